@@ -17,6 +17,9 @@ from typing import ClassVar
 
 Field = str | int
 
+_OTHER_FIELDS = (ValueError, IndexError, TypeError)
+"""What making a sentence raises when an error has other fields than its kind names."""
+
 
 class BlockStoreError(Exception):
     """The root. `retry` says whether the same request may simply be sent again. Whoever knows a better next
@@ -39,6 +42,12 @@ class BlockStoreError(Exception):
         self.fields: tuple[Field, ...] = fields
 
     def __str__(self) -> str:
+        try:
+            return self._sentence()
+        except _OTHER_FIELDS:  # torch, for one, raises a worker's error anew, made of one text
+            return BlockStoreError._sentence(self)
+
+    def _sentence(self) -> str:
         return " ".join(str(field) for field in self.fields)
 
 
@@ -80,7 +89,7 @@ class NotFound(_OfAThing, BlockStoreError, KeyError, FileNotFoundError):
         "Check the name: `blockstore ls`, or `list` after bucket, snapshot or node, shows what is there."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"There is no {self.fields[0]}."
 
 
@@ -91,7 +100,7 @@ class AlreadyExists(_OfAThing, BlockStoreError, FileExistsError):
     exit_code = 73  # EX_CANTCREAT
     next_step = "Choose another name, or use what is there."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         words = str(self.fields[0])
         article = "" if words.startswith("something") else "an " if words[:1] in "aeio" else "a "
         return f"There is already {article}{words}."
@@ -118,7 +127,7 @@ class NoAccess(BlockStoreError, PermissionError):
     exit_code = 77
     next_step = "Let this user read and write there, or name another place."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} cannot be used: {self.fields[1]}."
 
 
@@ -135,7 +144,7 @@ class PlanOutdated(BlockStoreError):
     exit_code = 65
     next_step = "Make the plan anew, with `--plan`, and look whether it still is what you want."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"The cluster has changed since the plan {self.fields[0]} was made."
 
 
@@ -155,7 +164,7 @@ class TakenOver(BlockStoreError):
     exit_code = 65
     next_step = "Find out who writes to it now; whoever opens it for writing again takes it back."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} was taken over by another writer, so this one may not write to it any more."
 
 
@@ -168,7 +177,7 @@ class SnapshotHeld(BlockStoreError):
         "release`), or `backup release` for a version."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} is held, so it cannot be deleted."
 
 
@@ -179,7 +188,7 @@ class NotAStore(BlockStoreError, FileNotFoundError):
     exit_code = 66
     next_step = "Name the directory of a store, an empty one to make one in, or an address: tcp://host:7440."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} is not a store: {self.fields[1]}."
 
 
@@ -189,7 +198,7 @@ class UnknownFormat(BlockStoreError):
     exit_code = 65
     next_step = "Open it with the release that wrote it, or a newer one; nothing was changed."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         what, found, known = self.fields
         return f"{what} has format version {found}; this program knows versions up to {known}."
 
@@ -204,7 +213,7 @@ class Busy(BlockStoreError):
     next_step = "Try again in a moment, with fewer requests in flight."
     retry = True
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"Busy: {self.fields[0]}."
 
 
@@ -234,7 +243,7 @@ class WrongNode(Unavailable):
         "`blockstore node list` shows where each should be."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"This is {self.fields[0]}, not {self.fields[1]}."
 
 
@@ -246,7 +255,7 @@ class QuorumLost(BlockStoreError, TimeoutError):
     next_step = "Bring nodes back, or see which are missing with `blockstore node list`."
     retry = True
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         what, answered, needed = self.fields
         return f"{what}: {answered} of {needed} required members answered."
 
@@ -257,7 +266,7 @@ class FileChanged(BlockStoreError):
     exit_code = 75
     next_step = "Try again when that program has finished with the file, or store a copy of it."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} changed while it was read, each time that this was tried."
 
 
@@ -275,7 +284,7 @@ class NoSpace(BlockStoreError, OSError):
     exit_code = 74  # EX_IOERR
     next_step = "Delete something (that always works) or add disks."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"No space left on {self.fields[0]}."
 
 
@@ -288,7 +297,7 @@ class Corrupt(BlockStoreError, OSError):
         "Other copies are used where there are any; keep the disk and look at `blockstore cluster status`."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} is damaged ({self.fields[1]})."
 
 
@@ -299,7 +308,7 @@ class DiskFailed(BlockStoreError, OSError):
     exit_code = 74
     next_step = "Check the disk and the kernel log; the data is read from its other copies."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"Disk {self.fields[0]} failed: {self.fields[1]}."
 
 
@@ -321,7 +330,7 @@ class ControlLost(BlockStoreError):
     exit_code = 74
     next_step = "Make it again from what the disks carry: `blockstore cluster recover DIRECTORY --plan`."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"The control state that was in {self.fields[0]} is gone."
 
 
@@ -336,7 +345,7 @@ class StoreLocked(BlockStoreError, BlockingIOError):
         "daemon's cluster, connect."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         directory, pid, *_ = self.fields
         return f"{directory} is in use by {f'process {pid}' if pid else 'another process'}."
 
@@ -348,7 +357,7 @@ class AddressInUse(BlockStoreError, OSError):
     exit_code = 69  # EX_UNAVAILABLE
     next_step = "Stop what listens there, or choose another port."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"{self.fields[0]} is already in use."
 
 
@@ -361,7 +370,7 @@ class RunsElsewhere(BlockStoreError):
         "this one again."
     )
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"Node {self.fields[0]} runs at {self.fields[1]}, from another copy of its directory."
 
 
@@ -380,7 +389,7 @@ class NotOwner(BlockStoreError):
 
     retry = True
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         volume, owner, epoch = self.fields
         return f"Volume {volume} is owned by node {owner} in epoch {epoch}."
 
@@ -390,14 +399,14 @@ class NotLeader(BlockStoreError):
 
     retry = True
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"This node does not lead control; node {self.fields[0]} may."
 
 
 class StaleEpoch(BlockStoreError):
     """Fenced: a later owner exists. Fields: volume, epoch carried, highest epoch seen."""
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         volume, carried, highest = self.fields
         return f"Volume {volume}: epoch {carried} was fenced by epoch {highest}."
 
@@ -405,21 +414,21 @@ class StaleEpoch(BlockStoreError):
 class OffsetMismatch(BlockStoreError):
     """An append that does not continue the fragment. Fields: the fragment's length."""
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"The fragment is {self.fields[0]} bytes long; the append does not continue it."
 
 
 class FragmentSealed(BlockStoreError):
     """Fields: the sealed length."""
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"The fragment is sealed at {self.fields[0]} bytes."
 
 
 class FragmentFull(BlockStoreError):
     """No room for this append in the fragment; seal it and go on in another."""
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return "The fragment is full."
 
 
@@ -428,7 +437,7 @@ class TransactionConflict(BlockStoreError):
 
     retry = True
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"Control: {self.fields[0]} changed meanwhile."
 
 
@@ -497,7 +506,7 @@ def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
         return BlockStoreError(f"{name}:", *fields)
     error = kind(*fields)
     try:
-        str(error)
-    except (ValueError, IndexError, TypeError):
+        error._sentence()
+    except _OTHER_FIELDS:
         return ProtocolViolation(f"a peer sent a malformed {name} error")
     return error

@@ -31,6 +31,12 @@ def test_an_error_stays_whole(kind: type[BlockStoreError]) -> None:
     assert not str(error).startswith(("'", '"', "(", "[")), "a sentence, not how KeyError or OSError show it"
 
 
+@pytest.mark.parametrize("kind", kinds(), ids=lambda kind: kind.__name__)
+def test_an_error_that_is_made_anew_of_one_text_says_it(kind: type[BlockStoreError]) -> None:
+    """So torch raises what a worker raised."""
+    assert "Caught in a worker" in str(kind("Caught in a worker")) or kind is errors.FragmentFull
+
+
 @pytest.mark.parametrize(
     ("kind", "relatives"),
     [
