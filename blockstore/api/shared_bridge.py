@@ -41,6 +41,7 @@ from blockstore.api.shared_directory import (
 )
 from blockstore.api.shared_opening import open_shared
 from blockstore.client.time_limit import Limit, seconds
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, StoreLocked, Unavailable
 from blockstore.kinds.turns import Wake
 from blockstore.runtime.machine.green_threads import check_real_threads
@@ -103,6 +104,8 @@ class _SharedStore:
             self.close()
             raise
         atexit.register(self.close)
+        # From now on the store is looked for within a call, by a worker for one. That waits as calls do.
+        self._timeout = max(self._timeout, OPERATION_SECONDS)
 
     def reduce(self) -> tuple[Callable[..., SharedBridge], tuple[object, ...]]:
         """A store, and what was made of it, may be sent to another process of this machine."""

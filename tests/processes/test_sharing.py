@@ -521,3 +521,16 @@ else:
 def test_the_one_that_serves_is_killed_again_and_again(tmp_path: Path) -> None:
     """No error reaches the others, no acknowledged write is lost, each is applied once."""
     sharing.run(tmp_path, n_kills=6, seed=1)
+
+
+@pytest.mark.parametrize("is_pickled", [False, True])
+def test_a_worker_waits_for_the_store_as_long_as_calls_do(directory: Path, is_pickled: bool) -> None:
+    """Collecting a DataLoader's iterator stops the thread that serves for longer than opening may take."""
+    with held(directory) as other, blockstore.open(directory, timeout=1) as store:
+        bucket = store.bucket("b")
+        sent = pickle.dumps(bucket)
+        other.send_signal(signal.SIGSTOP)
+        child = forked(lambda: (pickle.loads(sent) if is_pickled else bucket).get("x"))
+        time.sleep(2)  # how long it stands still
+        other.send_signal(signal.SIGCONT)
+        assert os.waitpid(child, 0)[1] == 0
