@@ -90,6 +90,7 @@ class Forks:
 
     def close(self) -> None:
         if self._asking is not None and self._forking is not None:
+            self._asking.shutdown(socket.SHUT_RDWR)  # a fork that a test left behind has the socket too
             self._asking.close()
             self._forking.wait()
 

@@ -35,7 +35,10 @@ def flip(store: Path, *values: bytes) -> None:
     """Damage these on the disk of a store; once more, and they are what they were."""
     wanted = set(values)
     for path in store.glob("disk-*/fragments/*"):
-        content = path.read_bytes()
+        try:
+            content = path.read_bytes()
+        except FileNotFoundError:  # the store is making it, under another name
+            continue
         for value in [one for one in wanted if one[101:200] in content]:
             wanted.remove(value)
             at = content.index(value[101:200]) - 1

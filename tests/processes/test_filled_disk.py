@@ -59,7 +59,8 @@ def until(holds: Callable[[], bool]) -> None:
 
 def n_kept(folder: Path) -> int:
     """Slots that have the room to delete."""
-    return sum(path.stat().st_blocks * 512 >= KEPT_BYTES for path in folder.rglob("fragments/*"))
+    made = [path for path in folder.rglob("fragments/*") if not path.suffix]  # others are being renamed
+    return sum(path.stat().st_blocks * 512 >= KEPT_BYTES for path in made)
 
 
 @contextmanager
