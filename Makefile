@@ -23,7 +23,7 @@ help:
 	@echo "make unit    the quick tests only (no daemon processes)"
 	@echo "make lowest  some tests with the oldest dependencies that pyproject.toml allows"
 	@echo "make newcomer  type README and quickstart on a bare Debian (as root on a Debian)"
-	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB and torch on stores, all rules of fsspec, examples (1 GB)"
+	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, all rules of fsspec, examples, S3 clients, a browser (1 GB)"
 	@echo "make pythons  set up the other Pythons that are installed, for the tests that fork"
 	@echo "make bench   put, get and read_many beside the raw disk and the raw loopback"
 	@echo "make chaos   kill and freeze daemons under load, then check every acknowledged write"
@@ -53,12 +53,13 @@ soak: $(VENV)/installed-dev
 # Which worker runs what is in tests/turns.py. One process compiles all tests before, as mypy runs: each worker would
 # do that by itself.
 SPREAD := --dist loadfile --no-loadscope-reorder --numprocesses
+NO_CLIENTS := --ignore=tests/s3/clients
 test: lint
-	@$(BIN)/python -m pytest --collect-only >$(VENV)/collected.log 2>&1 & collected=$$!; \
+	@$(BIN)/python -m pytest $(NO_CLIENTS) --collect-only >$(VENV)/collected.log 2>&1 & collected=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collected || { cat $(VENV)/collected.log; exit 1; }
 	@echo "== pytest"
-	@$(BIN)/python -m pytest $(SPREAD) 5
+	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 5
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"
@@ -80,7 +81,7 @@ pythons:
 	done; true
 
 unit: $(VENV)/installed-dev
-	@$(BIN)/python -m pytest $(SPREAD) 3 --ignore=tests/processes
+	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 3 --ignore=tests/processes
 
 # Each dependency once, and a small cluster.
 lowest: $(VENV)-lowest/installed
@@ -91,9 +92,9 @@ lowest: $(VENV)-lowest/installed
 	  "tests/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
 
 # What `make test` runs a part of, or skips because these libraries are large.
-programs: $(VENV)/installed-programs
-	@echo "== pytest with programs that read through fsspec"
-	@$(BIN)/python -m pytest tests/programs
+programs: $(VENV)/installed-programs $(VENV)-clients/installed
+	@echo "== pytest with programs that read through fsspec, clients of S3 and a browser"
+	@$(BIN)/python -m pytest -rfEs tests/programs tests/s3/clients tests/web
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.newcomer
@@ -126,6 +127,12 @@ $(VENV)/installed-dev: pyproject.toml | $(BIN)/python
 $(VENV)/installed-programs: $(VENV)/installed-dev
 	@echo "== installing programs to test with into $(VENV)"
 	@$(BIN)/python -m pip install $(QUICKLY) --editable '.[dev,programs]'
+	@touch $@
+
+$(VENV)-clients/installed: tests/s3/clients/requirements.txt | $(BIN)/python
+	@echo "== installing aws-cli and s3fs into $(VENV)-clients"
+	@$(BIN)/python -m venv --clear --without-pip $(VENV)-clients
+	@$(BIN)/python -m pip --python $(VENV)-clients/bin/python install $(QUICKLY) --requirement $<
 	@touch $@
 
 $(VENV)-lowest/installed: pyproject.toml | $(BIN)/python
