@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from blockstore.api.tree_path import TreePath
     from blockstore.api.volumes.cloning import Sharing
     from blockstore.api.volumes.volume_backup import VolumeBackup
+    from blockstore.client.access_keys import AccessKey
     from blockstore.codec.messages import (
         BackupScheduleView,
         BackupView,
@@ -88,6 +89,7 @@ _PLACES = {
     "ChunkReport": "blockstore.codec.messages",
     "Durability": "blockstore.codec.messages",
     "Protection": "blockstore.codec.messages",
+    "AccessKey": "blockstore.client.access_keys",
     "CredentialView": "blockstore.codec.messages",
     "ScheduleView": "blockstore.codec.messages",
     "BackupScheduleView": "blockstore.codec.messages",
@@ -132,6 +134,7 @@ __all__ = [
     "Durability",
     "Protection",
     "CredentialView",
+    "AccessKey",
     "ScheduleView",
     "BackupScheduleView",
     "BackupView",

@@ -23,6 +23,7 @@ from blockstore.api.store import Store
 from blockstore.api.trees.file_tree import TreeEntry
 from blockstore.api.trees.tree_file import TreeFile
 from blockstore.api.volumes.cloning import Sharing
+from blockstore.client.access_keys import AccessKey
 from blockstore.client.history import Changes
 from blockstore.kinds.block import RangeChange
 from blockstore.kinds.bucket import CommonPrefix, ObjectInfo
@@ -53,4 +54,5 @@ __all__ = [
     "ObjectVersion",
     "Restored",
     "Sharing",
+    "AccessKey",
 ]

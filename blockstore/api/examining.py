@@ -123,7 +123,8 @@ def _examine_cluster(place: Cluster) -> Iterator[Finding]:
             if place.credentials is not None:
                 with suppress(PermissionDenied):  # others than administrators do not see who there is
                     listed = store.credentials(timeout=STORE_SECONDS)
-                    yield check_administrators(sum(one.role == "admin" and not one.revoked for one in listed))
+                    valid = [one for one in listed if not one.revoked and not one.is_access_key]
+                    yield check_administrators(sum(one.role == "admin" for one in valid))
     except BlockStoreError as error:
         yield of_error("store", error)
 

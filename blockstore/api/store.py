@@ -26,6 +26,8 @@ from blockstore.api.snapshot import Snapshot
 from blockstore.api.trees.content.versions import fetch_version
 from blockstore.api.trees.file_tree import make_root
 from blockstore.api.trees.tree_names import TreeNames
+from blockstore.client import access_keys
+from blockstore.client.access_keys import AccessKey
 from blockstore.client.cluster import ClusterSession, told_volume
 from blockstore.client.history import fetch_snapshots, taken_before
 from blockstore.client.one_instant import snapshot_at_once
@@ -553,7 +555,7 @@ class Store:
     async def create_credential(
         self, name: str, role: str, path: str | os.PathLike[str], *, timeout: Limit = OPERATION_SECONDS
     ) -> CredentialView:
-        """Make a key for a client, list it with `role` (read, write or admin), and write its bundle to
+        """Make a key for a client, list it with `role` (read, edit, write or admin), and write its bundle to
         `path`, for this user's eyes only. The store's own credential must hold the authority's key: the
         administrator's does."""
         from blockstore.client import credentials  # slow to import, and rarely needed
@@ -561,22 +563,42 @@ class Store:
         ready = self._ready
         own, file_path = ready.credentials, os.fspath(path)
         if own is None:
-            raise InvalidRequest("This store runs without credentials, so there are none to make.")
+            raise InvalidRequest(
+                "This store runs without credentials, so there are none to make; it can have access keys "
+                "(`--s3`)."
+            )
         fingerprint = await ready.offload(lambda: credentials.make(own, name, role, file_path))
         message = CreateCredential(name, role, fingerprint, self._cluster.next_request())
         try:
-            await self._control(message, timeout)
+            if role == "edit":  # an older node would say that there is no such role
+                await access_keys.ask_upgraded(self._cluster, message, timeout)
+            else:
+                await self._control(message, timeout)
         except BaseException:
             os.unlink(file_path)
             raise
         return CredentialView(name, role, fingerprint, False)
 
+    async def create_access_key(
+        self, name: str, role: str, *, buckets: Iterable[str] = (), timeout: Limit = OPERATION_SECONDS
+    ) -> AccessKey:
+        """Make a key for S3 clients with `role` (read, edit, write or admin). With `buckets` it opens only
+        those, which need not exist yet. It is listed and revoked like any credential. AlreadyExists;
+        InvalidRequest for `edit` and for `buckets` while a node runs an older release."""
+        return await access_keys.create_access_key(self._cluster, name, role, buckets, timeout)
+
+    async def access_key(self, name: str, *, timeout: Limit = OPERATION_SECONDS) -> AccessKey:
+        """Fetch an access key with its secret, as a gateway does to check signatures. NotFound unless a valid
+        access key has the name; PermissionDenied when its role is above that of this store's credential."""
+        return await access_keys.fetch_access_key(self._cluster, name, timeout)
+
     async def credentials(self, *, timeout: Limit = OPERATION_SECONDS) -> list[CredentialView]:
-        """Every key that control knows, revoked ones too."""
-        return list((await self._control(ListCredentials(), timeout)).credentials)
+        """Every key that control knows, access keys and revoked ones too."""
+        return access_keys.with_plain_roles((await self._control(ListCredentials(), timeout)).credentials)
 
     async def revoke_credential(self, name: str, *, timeout: Limit = OPERATION_SECONDS) -> None:
-        """Refuse a credential from now on, and close its connections. NotFound."""
+        """Refuse a credential from now on, and close its connections. Gateways refuse an access key within a
+        minute. NotFound."""
         await self._control(RevokeCredential(name, self._cluster.next_request()), timeout)
 
     # --- inside

@@ -4,6 +4,7 @@ A part of `messages.py`, which has the rules for all messages, and from which th
 
 from __future__ import annotations
 
+from blockstore.codec.access_key import is_access_key
 from blockstore.codec.general_messages import Ok, Request, WireStruct
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 
@@ -47,6 +48,7 @@ class View(WireStruct, frozen=True, tag=61):
     authorities: tuple[str, ...] = ()  # PEM: whose nodes are to be trusted beside those of the first one
     level: int = 0  # what all nodes understand (`codec/level.py`)
     created: float = 0.0  # when the cluster was made, by the wall clock; 0.0 from nodes of early releases
+    own_level: int = 0  # what the node that answers understands; 0 from those below level 4
 
 
 class FetchView(Request[View], frozen=True, tag=60):
@@ -306,12 +308,17 @@ class RevokeCredential(Request[Ok], frozen=True, tag=77):
 
 
 class CredentialView(WireStruct, frozen=True):
-    """A client's key: its name and role. Revoked ones stay listed."""
+    """A client's certificate or an access key: its name and role. Revoked ones stay listed."""
 
     name: str
     role: str
     fingerprint: str
     revoked: bool
+    buckets: tuple[str, ...] = ()  # an access key opens only these; none: all
+
+    @property
+    def is_access_key(self) -> bool:
+        return is_access_key(self.fingerprint)
 
 
 class Credentials(WireStruct, frozen=True, tag=79):
@@ -320,6 +327,35 @@ class Credentials(WireStruct, frozen=True, tag=79):
 
 class ListCredentials(Request[Credentials], frozen=True, tag=78):
     pass
+
+
+class AccessKeyView(WireStruct, frozen=True, tag=152):
+    """An access key with its secret."""
+
+    name: str
+    role: str
+    buckets: tuple[str, ...]
+    secret: str
+
+    def __repr__(self) -> str:
+        return f"<AccessKeyView {self.name}>"
+
+
+class CreateAccessKey(Request[AccessKeyView], frozen=True, tag=150):
+    """List an access key. Only a node that names its `View.own_level` knows this and `FetchAccessKey`."""
+
+    name: str
+    role: str
+    buckets: tuple[str, ...]
+    salt: str  # 32 random bytes in hexadecimal digits
+    request: RequestId
+
+
+class FetchAccessKey(Request[AccessKeyView], frozen=True, tag=151):
+    """The node catches up with the leader first, so it tells no key that was revoked before. NotFound;
+    PermissionDenied for a key whose role is above the asker's."""
+
+    name: str
 
 
 class FlattenVolume(Request[View], frozen=True, tag=80):

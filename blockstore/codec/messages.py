@@ -107,6 +107,7 @@ WireMessage = (
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | Transacted
     | JoinNode | Joined | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status | FetchEvents | Events
     | CreateCredential | RevokeCredential | ListCredentials | Credentials | FlattenVolume | ChangePolicy
+    | CreateAccessKey | FetchAccessKey | AccessKeyView
     | FetchDurability | Durability
     | ChangeNode | ChangeZone
     | MuteFact | UnmuteFact | FetchVitals | Vitals

@@ -8,14 +8,17 @@ from __future__ import annotations
 
 from typing import Literal, cast
 
+from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import NodeRecord
 from blockstore.codec.messages import (
     ChangeNode,
     ChangePolicy,
     ChangeZone,
+    CreateAccessKey,
     CreateCredential,
     CreateVolume,
     DeleteVolume,
+    FetchAccessKey,
     FetchControlSnapshot,
     FetchDurability,
     FetchEvents,
@@ -39,9 +42,11 @@ from blockstore.errors import PermissionDenied
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 
-Role = Literal["node", "admin", "write", "read"]
+Role = Literal["node", "admin", "write", "edit", "read"]
 
-_EVERYBODY = frozenset({"read", "write", "admin", "node"})
+_EVERYBODY = frozenset({"read", "edit", "write", "admin", "node"})
+_CLIENTS = frozenset({"read", "edit", "write", "admin"})
+_EDITORS = frozenset({"edit", "write", "admin"})
 _WRITERS = frozenset({"write", "admin"})
 _ADMINS = frozenset({"admin"})
 _NODES = frozenset({"node"})
@@ -53,15 +58,17 @@ ALLOWED: dict[type, frozenset[str]] = {
     FetchStatus: _EVERYBODY,
     FetchDurability: _EVERYBODY,
     FetchEvents: _EVERYBODY,
-    CreateVolume: _WRITERS,
+    FetchAccessKey: _CLIENTS,
+    CreateVolume: _EDITORS,
     DeleteVolume: _WRITERS,
-    FlattenVolume: _WRITERS,
+    FlattenVolume: _EDITORS,
     ChangePolicy: _WRITERS,
     SetSchedule: _WRITERS,
     JoinNode: _ADMINS,
     ChangeNode: _ADMINS,
     ChangeZone: _ADMINS,
     CreateCredential: _ADMINS,
+    CreateAccessKey: _ADMINS,
     RevokeCredential: _ADMINS,
     ListCredentials: _ADMINS,
     MuteFact: _ADMINS,
@@ -84,7 +91,7 @@ def admit(views: Views, fingerprint: str, kind: str, name: str) -> Peer:
     if kind == "node":
         return _admit_node(views, fingerprint, name)
     record = views.credential_by_fingerprint(fingerprint)
-    if record is None:
+    if record is None or is_access_key(record.fingerprint):
         raise PermissionDenied(
             f"Client {name!r} shows a certificate that this cluster does not list "
             f"(fingerprint {fingerprint[:16]}…); list it with `blockstore credential create`."
@@ -119,5 +126,6 @@ def shows_own(record: NodeRecord, fingerprint: str) -> bool:
 
 def listed_fingerprints(views: Views) -> frozenset[str]:
     """The fingerprints of all certificates that are let in."""
-    clients = (one.fingerprint for one in views.credentials() if not one.revoked)
+    valid = (one.fingerprint for one in views.credentials() if not one.revoked)
+    clients = (fingerprint for fingerprint in valid if not is_access_key(fingerprint))
     return frozenset({*clients, *(node.fingerprint for node in views.nodes() if node.fingerprint)})

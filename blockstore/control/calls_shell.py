@@ -10,6 +10,7 @@ may be a moment behind.
 from __future__ import annotations
 
 import logging
+import secrets
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, replace
 from typing import Any, Protocol, assert_never, cast
@@ -19,17 +20,21 @@ from msgspec.structs import replace as replace_message
 
 from blockstore import config
 from blockstore.codec.files.control_record import Transaction, VolumeRecord
+from blockstore.codec.grant import KEY_BYTES
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import (
     ChangeNode,
     ChangePolicy,
     ChangeZone,
     ControlSnapshot,
+    CreateAccessKey,
     CreateCredential,
     CreateVolume,
     Credentials,
     CredentialView,
     DeleteVolume,
     Durability,
+    FetchAccessKey,
     FetchControlSnapshot,
     FetchDurability,
     FetchEvents,
@@ -58,7 +63,7 @@ from blockstore.codec.messages import (
     VolumeView,
     WireMessage,
 )
-from blockstore.control import backups, commands, departures, scheduling
+from blockstore.control import backups, commands, credentials, departures, scheduling
 from blockstore.control.admission import ALLOWED, check_allowed
 from blockstore.control.commands import Listening
 from blockstore.control.health import muting
@@ -135,6 +140,8 @@ ControlRequest = (
     | ChangeNode
     | ChangeZone
     | CreateCredential
+    | CreateAccessKey
+    | FetchAccessKey
     | RevokeCredential
     | ListCredentials
     | MuteFact
@@ -253,7 +260,7 @@ class Calls:
                 self._answer_as_leader(call, message, self._durability)
             case ListCredentials():
                 call.answer(Credentials(tuple(
-                    CredentialView(one.name, one.role, one.fingerprint, one.revoked)
+                    CredentialView(one.name, one.role, one.fingerprint, one.revoked, one.buckets)
                     for one in self._replica.views.credentials()
                 )))  # fmt: skip
             case ListSchedules():
@@ -285,6 +292,10 @@ class Calls:
                 self._start(call, lambda: self._change_zone(call, message))
             case CreateCredential():
                 self._start(call, lambda: self._create_credential(call, message))
+            case CreateAccessKey():
+                self._start(call, lambda: self._create_access_key(call, message))
+            case FetchAccessKey():
+                self._start(call, lambda: self._fetch_access_key(call, message))
             case RevokeCredential():
                 self._start(call, lambda: self._revoke_credential(call, message))
             case MuteFact():
@@ -397,6 +408,7 @@ class Calls:
             views.authorities(),
             views.common_level(),
             views.cluster().created,
+            LEVEL,
         )
 
     def _assumptions(self) -> Assumptions:
@@ -693,7 +705,7 @@ class Calls:
 
     async def _create_credential(self, call: IncomingCall, message: CreateCredential) -> _Answered:
         def build() -> Transaction:
-            return commands.create_credential(
+            return credentials.create_credential(
                 self._replica.views,
                 name=message.name,
                 role=message.role,
@@ -705,9 +717,24 @@ class Calls:
             self._surroundings.event("credential-created", f"{message.name!r} may {message.role}.")
         return Ok(), ()
 
+    async def _create_access_key(self, call: IncomingCall, message: CreateAccessKey) -> _Answered:
+        views = self._replica.views
+
+        def build() -> Transaction:
+            return credentials.create_access_key(views, message, secrets.token_bytes(KEY_BYTES))
+
+        if await self._change(call, message.request, build):
+            self._surroundings.event("credential-created", f"Access key {message.name!r} may {message.role}.")
+        return credentials.tell_created(views, message, call.peer), ()
+
+    async def _fetch_access_key(self, call: IncomingCall, message: FetchAccessKey) -> _Answered:
+        await self._replica.catch_up(call.deadline)  # a node that is cut off would tell revoked keys for ever
+        return credentials.tell_access_key(self._replica.views, message.name, call.peer), ()
+
     async def _revoke_credential(self, call: IncomingCall, message: RevokeCredential) -> _Answered:
         def build() -> Transaction | None:
-            return commands.revoke_credential(self._replica.views, name=message.name, request=message.request)
+            views = self._replica.views
+            return credentials.revoke_credential(views, name=message.name, request=message.request)
 
         if await self._change(call, message.request, build):
             self._surroundings.event("credential-revoked", f"{message.name!r} was revoked by {call.peer}.")

@@ -17,7 +17,6 @@ from blockstore.codec.files.control_record import (
     DELETED,
     Base,
     CloneRecord,
-    CredentialRecord,
     DiskRecord,
     NameRecord,
     NodeRecord,
@@ -34,7 +33,6 @@ from blockstore.control.state.views import (
     Views,
     clone_key,
     counter_key,
-    credential_key,
     disk_key,
     name_key,
     node_key,
@@ -47,7 +45,6 @@ from blockstore.placement.assumptions import ASSUMED, Assumptions
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import check_target, choose, target_text
 
-ROLES = ("read", "write", "admin")
 DISKS_PER_NODE_MAX = 256
 ZONE_LEVELS_MAX = 3  # room, rack, host
 BASES_MAX = 16
@@ -55,7 +52,7 @@ BASES_MAX = 16
 
 _NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,62}")
 _KIND = re.compile(r"[a-z]{1,16}")
-_FINGERPRINT = re.compile(r"[0-9a-f]{64}")
+FINGERPRINT = re.compile(r"[0-9a-f]{64}")
 _HOST = re.compile(r"[A-Za-z0-9:._%-]{1,255}")
 _ZONE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
 
@@ -80,7 +77,7 @@ class Lineage:
     revision: int
 
 
-def _check_name(name: str) -> None:
+def check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         raise InvalidRequest(
             f"{name!r} cannot be a name: 1 to 63 of a-z, 0-9, '.', '_' and '-', a letter or digit first."
@@ -106,7 +103,7 @@ def create_volume(
     """A new volume, owned at once by a live node. `policy` "": the cluster's default, or with a `target` the
     one that reaches so many nines on the disks there are."""
     _check_target(policy, target)
-    _check_name(name)
+    check_name(name)
     if not _KIND.fullmatch(kind) or kind == DELETED:
         raise InvalidRequest(f"{kind!r} is not a kind of volume.")
     existing = views.volume_by_name(name)
@@ -210,7 +207,7 @@ def _find_volume(views: Views, name: str, expected: VolumeId = BY_NAME) -> Volum
 
 def check_clone(views: Views, *, parent: VolumeId, name: str) -> None:
     """Raise what would stand in the way of a clone under this name."""
-    _check_name(name)
+    check_name(name)
     existing = views.volume_by_name(name)
     if existing is not None:
         raise AlreadyExists(f"{kind_words(existing.kind)} {name!r}", kind_words(existing.kind), name)
@@ -310,7 +307,7 @@ def join_node(
     if not 0 < len(disk_bytes) <= DISKS_PER_NODE_MAX or min(disk_bytes) <= 0:
         raise InvalidRequest(f"A node brings 1 to {DISKS_PER_NODE_MAX} disks, each with room for something.")
     secure = views.cluster().security != "plain"
-    if secure and not _FINGERPRINT.fullmatch(fingerprint):
+    if secure and not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidRequest("A node of this cluster needs a certificate.")
     for other in views.nodes():
         if secure and other.fingerprint == fingerprint:
@@ -410,50 +407,3 @@ def _node_record(
         node, incarnation, at.host, at.port, at.bus_port, at.unix, at.host_id, at.curve_public, zone,
         fingerprint, state, level, age,
     )  # fmt: skip
-
-
-# --- credentials
-
-
-def create_credential(
-    views: Views, *, name: str, role: str, fingerprint: str, request: RequestId
-) -> Transaction:
-    _check_name(name)
-    if role not in ROLES:
-        raise InvalidRequest(f"{role!r} is not a role; there are {', '.join(ROLES)}.")
-    if not _FINGERPRINT.fullmatch(fingerprint):
-        raise InvalidRequest("A fingerprint is the SHA-256 of a certificate in 64 hexadecimal digits.")
-    existing = views.credential(name)
-    if existing is not None and not existing.revoked:
-        raise AlreadyExists(f"credential {name!r}", "credential", name)
-    other = views.credential_by_fingerprint(fingerprint)
-    if other is not None or views.node_by_fingerprint(fingerprint) is not None:
-        whose = f": credential {other.name!r}" if other is not None else ", a node's"
-        raise AlreadyExists(f"listed certificate with this fingerprint{whose}")
-    draft = Draft(views)
-    draft.put(credential_key(name), CredentialRecord(name, role, fingerprint))
-    return draft.finish(request)
-
-
-def revoke_credential(views: Views, *, name: str, request: RequestId) -> Transaction | None:
-    record = views.credential(name)
-    if record is None:
-        raise NotFound(f"credential {name!r}", "credential", name)
-    if record.revoked:
-        return None
-    draft = Draft(views)
-    if record.role == "admin":
-        others = [
-            one for one in views.credentials() if one.role == "admin" and not one.revoked and one.name != name
-        ]
-        if not others:
-            raise InvalidRequest(
-                f"{name!r} is the last admin credential: without it nobody could administer this cluster. "
-                "Create another one first."
-            )
-        for other in others:  # two admins who revoke each other at one time must not both succeed
-            draft.rely_on(credential_key(other.name))
-    draft.put(
-        credential_key(name), CredentialRecord(record.name, record.role, record.fingerprint, revoked=True)
-    )
-    return draft.finish(request)

@@ -16,6 +16,7 @@ from functools import partial
 
 import trio
 
+from blockstore.codec.access_key import plain_role
 from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.config import OPERATION_SECONDS
@@ -75,7 +76,7 @@ class Backups:
             "keep": record.keep, "zone": record.zone, "minute": record.minute, "slot": slot,
             "store": self._store, "bundle": self._bundle,
             "credentials": [
-                (one.name, one.role, one.fingerprint)
+                (one.name, plain_role(one.role), one.fingerprint)
                 for one in self._control.views.credentials() if not one.revoked
             ],
         }  # fmt: skip

@@ -54,9 +54,9 @@ POOLED_BYTES_MIN = 64 * KiB
 """What a read needs from here on comes from kept buffers: below, making one costs less than keeping it."""
 
 _ROLES: dict[type[Any], tuple[str, ...]] = {
-    AppendFragment: ("node", "admin", "write"),
-    ReadFragments: ("node", "admin", "write", "read"),
-    LocateFragment: ("node", "admin", "write", "read"),
+    AppendFragment: ("node", "admin", "write", "edit"),
+    ReadFragments: ("node", "admin", "write", "edit", "read"),
+    LocateFragment: ("node", "admin", "write", "edit", "read"),
     Fence: ("node",),
     SealFragment: ("node",),
     DeleteFragment: ("node",),

@@ -119,12 +119,14 @@ class NameRecord(_Record, frozen=True, tag=6):
 
 
 class CredentialRecord(_Record, frozen=True, tag=7):
-    """Key `credential/<name>`: a client's certificate and what it may do."""
+    """Key `credential/<name>`: a client's certificate or an access key (`codec/access_key.py`), and what it
+    may do."""
 
     name: str
-    role: str  # "admin", "write" or "read"
+    role: str  # "admin", "write", "edit" or "read"; an access key's has "s3:" before it
     fingerprint: str
     revoked: bool = False
+    buckets: tuple[str, ...] = ()  # an access key opens only these; none: all
 
 
 class CounterRecord(_Record, frozen=True, tag=8):

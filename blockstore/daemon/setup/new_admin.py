@@ -18,7 +18,7 @@ from blockstore.codec.files.control_record import AuthorityRecord, Transaction, 
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import FetchControlSnapshot, Transact
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.commands import create_credential
+from blockstore.control.credentials import create_credential
 from blockstore.control.state.state import ControlState
 from blockstore.control.state.views import Views, authority_key
 from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile

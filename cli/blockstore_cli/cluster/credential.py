@@ -18,13 +18,34 @@ def credential() -> None:
 
 
 @credential.command(
-    "create", epilog=example("blockstore credential create trainer --role read --out trainer.pem")
+    "create",
+    epilog=example(
+        "blockstore credential create trainer --role read --out trainer.pem",
+        "blockstore credential create photos-app --role edit --s3 --bucket photos",
+    ),
 )
 @click.argument("name")
-@click.option("--role", type=click.Choice(["read", "write", "admin"]), required=True)
+@click.option(
+    "--role",
+    type=click.Choice(["read", "edit", "write", "admin"]),
+    required=True,
+    help="`edit` suits programs: it changes data, and deletes no snapshot, bucket, device or tree.",
+)
 @click.option("--out", type=click.Path(path_type=Path), help="Where to write it; NAME.pem if left out.")
-def create(name: str, role: str, out: Path | None) -> None:
-    """Make a key, list it with the cluster, and write it to a file that only you can read."""
+@click.option("--s3", is_flag=True, help="Make an access key for S3 clients, and show its secret.")
+@click.option("--bucket", "buckets", multiple=True, help="With --s3: open only this bucket. May be repeated.")
+def create(name: str, role: str, out: Path | None, s3: bool, buckets: tuple[str, ...]) -> None:
+    """Make a key, list it with the cluster, and write it to a file that only you can read.
+
+    With --s3 it is an access key for `blockstore s3 serve`, and no file is written. Embedded stores and plain
+    clusters can have those too."""
+    if s3 and out is not None:
+        raise click.UsageError("An access key is shown, not written to a file; leave out --out.")
+    if buckets and not s3:
+        raise click.UsageError("Only an access key can be limited to buckets; add --s3.")
+    if s3:
+        _create_access_key(name, role, buckets)
+        return
     path = out or Path(f"{name}.pem")
     with settings().open() as store:
         made = store.create_credential(name, role, path)
@@ -34,26 +55,48 @@ def create(name: str, role: str, out: Path | None) -> None:
     )
 
 
+def _create_access_key(name: str, role: str, buckets: tuple[str, ...]) -> None:
+    with settings().open(create=True) as store:
+        key = store.create_access_key(name, role, buckets=buckets)
+    answer(
+        {"name": key.name, "role": key.role, "buckets": list(key.buckets), "secret": key.secret},
+        f"Access key {key.name} may {key.role} {', '.join(key.buckets) or 'all buckets'}. "
+        "No command shows its secret again. S3 clients need:\n"
+        f"  export AWS_ACCESS_KEY_ID={key.name}\n"
+        f"  export AWS_SECRET_ACCESS_KEY={key.secret}\n"
+        "  export AWS_ENDPOINT_URL=http://127.0.0.1:9000  # or where `blockstore s3 serve` listens",
+    )
+
+
 @credential.command("list", epilog=example("blockstore credential list"))
 def list_credentials() -> None:
-    """List the credentials and their roles."""
+    """List the credentials and their roles, and the buckets of access keys."""
     with settings().open() as store:
         found = store.credentials()
     facts = [
-        {"name": one.name, "role": one.role, "fingerprint": one.fingerprint, "revoked": one.revoked}
+        {
+            "name": one.name, "role": one.role, "fingerprint": one.fingerprint, "revoked": one.revoked,
+            "s3": one.is_access_key, "buckets": list(one.buckets),
+        }
         for one in found
-    ]
+    ]  # fmt: skip
     rows = [
-        (one.name, one.role, "revoked" if one.revoked else "valid", one.fingerprint[:16]) for one in found
-    ]
-    answer({"credentials": facts}, table(("NAME", "ROLE", "STATE", "FINGERPRINT"), rows))
+        (
+            one.name, one.role, "revoked" if one.revoked else "valid", one.fingerprint[:16],
+            "access key" if one.is_access_key else "certificate", ",".join(one.buckets) or "(all)",
+        )
+        for one in found
+    ]  # fmt: skip
+    answer({"credentials": facts}, table(("NAME", "ROLE", "STATE", "FINGERPRINT", "KIND", "BUCKETS"), rows))
 
 
 @credential.command("revoke", epilog=example("blockstore credential revoke trainer --yes"))
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 def revoke(name: str, yes: bool) -> None:
-    """Refuse a credential from now on, and close its connections."""
+    """Refuse a credential from now on, and close its connections.
+
+    Gateways refuse an access key within a minute."""
     with settings().open() as store:
         confirm(f"Revoke credential {name!r}; whoever uses it is cut off", yes)
         store.revoke_credential(name)

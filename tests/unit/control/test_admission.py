@@ -9,7 +9,7 @@ from blockstore.codec.messages import (
     RevokeCredential,
     Transact,
 )
-from blockstore.control import commands
+from blockstore.control import credentials
 from blockstore.control.admission import Role, admit, check_allowed, listed_fingerprints
 from blockstore.errors import PermissionDenied
 from blockstore.ids import RequestId, SessionId
@@ -22,7 +22,7 @@ REQUEST = RequestId(SessionId(1), 1)
 def cluster_with_clients() -> Cluster:
     cluster = Cluster(2)
     for number, (name, role) in enumerate([("root", "admin"), ("loader", "read")], 100):
-        create = commands.create_credential(
+        create = credentials.create_credential(
             cluster.views,
             name=name,
             role=role,
@@ -63,7 +63,9 @@ def test_any_other_certificate_is_refused_with_a_sentence(
 def test_a_revoked_credential_is_refused_and_not_listed() -> None:
     cluster = cluster_with_clients()
     before = listed_fingerprints(cluster.views)
-    cluster.apply(commands.revoke_credential(cluster.views, name="loader", request=cluster.requests.next()))
+    cluster.apply(
+        credentials.revoke_credential(cluster.views, name="loader", request=cluster.requests.next())
+    )
     assert before - listed_fingerprints(cluster.views) == {fingerprint(101)}
     with pytest.raises(PermissionDenied, match="'loader' has been revoked"):
         admit(cluster.views, fingerprint(101), "client", "loader")

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import CredentialRecord, Transaction, encode_record
 from blockstore.codec.level import LEVEL
-from blockstore.control import commands
+from blockstore.control import commands, credentials
 from blockstore.control.assignment import with_owner
 from blockstore.control.state.group_table import table_transaction, tables_due
 from blockstore.control.state.views import node_key
@@ -276,7 +276,7 @@ def test_a_level_that_an_older_node_left_out_is_told_again() -> None:
 
 def credential(cluster: Cluster, name: str, role: str, number: int) -> None:
     cluster.apply(
-        commands.create_credential(
+        credentials.create_credential(
             cluster.views,
             name=name,
             role=role,
@@ -287,7 +287,7 @@ def credential(cluster: Cluster, name: str, role: str, number: int) -> None:
 
 
 def revoke(cluster: Cluster, name: str) -> None:
-    cluster.apply(commands.revoke_credential(cluster.views, name=name, request=cluster.requests.next()))
+    cluster.apply(credentials.revoke_credential(cluster.views, name=name, request=cluster.requests.next()))
 
 
 def test_a_credential_is_listed_and_revoked() -> None:
@@ -298,7 +298,9 @@ def test_a_credential_is_listed_and_revoked() -> None:
     assert cluster.views.credential("loader") == CredentialRecord(
         "loader", "read", fingerprint(101), revoked=True
     )
-    assert commands.revoke_credential(cluster.views, name="loader", request=cluster.requests.next()) is None
+    assert (
+        credentials.revoke_credential(cluster.views, name="loader", request=cluster.requests.next()) is None
+    )
     credential(cluster, "loader", "write", 102)
     assert cluster.views.credential_by_fingerprint(fingerprint(101)) is None
 
@@ -318,7 +320,7 @@ def test_two_admins_cannot_revoke_each_other_at_one_time() -> None:
     cluster = Cluster(1)
     credential(cluster, "a", "admin", 100)
     credential(cluster, "b", "admin", 101)
-    late = commands.revoke_credential(cluster.views, name="a", request=cluster.requests.next())
+    late = credentials.revoke_credential(cluster.views, name="a", request=cluster.requests.next())
     revoke(cluster, "b")
     with pytest.raises(TransactionConflict):
         cluster.apply(late)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from blockstore.control import commands
+from blockstore.control import commands, credentials
 from blockstore.control.commands import Listening, find_joined
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.ids import DiskId, GiB, NodeId
@@ -112,7 +112,7 @@ def test_a_node_that_starts_tells_of_its_own_disks_only() -> None:
 
 def credential(cluster: Cluster, name: str, number: int, role: str = "read") -> None:
     cluster.apply(
-        commands.create_credential(
+        credentials.create_credential(
             cluster.views,
             name=name,
             role=role,
@@ -128,8 +128,8 @@ def test_a_certificate_has_one_holder_and_a_revoked_name_is_free() -> None:
     for name, number in (("a", 51), ("b", 50), ("b", 2)):  # a name, a client's certificate, a node's
         with pytest.raises(AlreadyExists):
             credential(cluster, name, number)
-    cluster.apply(commands.revoke_credential(cluster.views, name="a", request=cluster.requests.next()))
-    assert commands.revoke_credential(cluster.views, name="a", request=cluster.requests.next()) is None
+    cluster.apply(credentials.revoke_credential(cluster.views, name="a", request=cluster.requests.next()))
+    assert credentials.revoke_credential(cluster.views, name="a", request=cluster.requests.next()) is None
     with pytest.raises(AlreadyExists):
         credential(cluster, "b", 50)  # it was revoked, and nobody gets in with it under another name
     credential(cluster, "a", 52, "write")
@@ -142,7 +142,9 @@ def test_the_last_admin_stays_and_others_do_not_count_for_one() -> None:
     cluster = Cluster(1)
     for number, (name, role) in enumerate((("root", "admin"), ("second", "admin"), ("w", "write")), 50):
         credential(cluster, name, number, role)
-    cluster.apply(commands.revoke_credential(cluster.views, name="second", request=cluster.requests.next()))
+    cluster.apply(
+        credentials.revoke_credential(cluster.views, name="second", request=cluster.requests.next())
+    )
     with pytest.raises(InvalidRequest, match="'root' is the last admin"):
-        commands.revoke_credential(cluster.views, name="root", request=cluster.requests.next())
-    cluster.apply(commands.revoke_credential(cluster.views, name="w", request=cluster.requests.next()))
+        credentials.revoke_credential(cluster.views, name="root", request=cluster.requests.next())
+    cluster.apply(credentials.revoke_credential(cluster.views, name="w", request=cluster.requests.next()))

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 import pytest
 
 from blockstore.codec.files.control_record import Transaction
-from blockstore.control import commands
+from blockstore.control import commands, credentials
 from blockstore.control.departures import (
     Departure,
     change_node,
@@ -53,7 +53,7 @@ def start(number: int) -> Build:
 
 
 def listed(name: str, number: int) -> Build:
-    return lambda made: commands.create_credential(
+    return lambda made: credentials.create_credential(
         made.views, name=name, role="read", fingerprint=fingerprint(number), request=made.requests.next()
     )
 

@@ -1,0 +1,132 @@
+"""Makes and fetches access keys, also in a cluster that is half upgraded.
+
+A node of an earlier release closes the connection on a message that it does not know, and so fails every
+other call on it. These messages therefore go only to nodes that have said that they know them.
+"""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from blockstore import config
+from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession, may_retry
+from blockstore.client.time_limit import Limit, seconds
+from blockstore.codec.access_key import SALT_BYTES, plain_role
+from blockstore.codec.general_messages import Request, answer_to, check_fields
+from blockstore.codec.messages import CreateAccessKey, CredentialView, FetchAccessKey, FetchView, View
+from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest, NotFound, Unavailable
+from blockstore.runtime.interfaces import Address
+
+A = TypeVar("A")
+
+NAME_CHARS_MAX = 63
+"""Control lists no longer name."""
+
+
+@dataclass(frozen=True, slots=True)
+class AccessKey:
+    """A key for S3 clients. `name` is their access key id, `secret` their secret access key."""
+
+    name: str
+    role: str
+    buckets: tuple[str, ...]
+    """The key opens only these; when there are none, it opens all."""
+    secret: str = field(repr=False)
+
+
+async def create_access_key(
+    cluster: ClusterSession, name: str, role: str, buckets: Iterable[str], timeout: Limit
+) -> AccessKey:
+    if isinstance(buckets, str):
+        raise InvalidRequest(f"Name buckets in a list: [{buckets!r}].")
+    salt = secrets.token_hex(SALT_BYTES)
+    message = CreateAccessKey(name, role, tuple(buckets), salt, cluster.next_request())
+    told = await ask_upgraded(cluster, message, timeout)
+    return AccessKey(told.name, told.role, told.buckets, told.secret)
+
+
+async def fetch_access_key(cluster: ClusterSession, name: str, timeout: Limit) -> AccessKey:
+    if isinstance(name, str) and not may_be_name(name):
+        raise NotFound("access key of such a name", "access key", "")
+    told = await ask_upgraded(cluster, FetchAccessKey(name), timeout, HEDGE_SECONDS)
+    return AccessKey(told.name, told.role, told.buckets, told.secret)
+
+
+def may_be_name(name: str) -> bool:
+    """Says whether it is worth asking for. Strangers choose what a gateway looks up."""
+    return 0 < len(name) <= NAME_CHARS_MAX and name.isascii() and name.isprintable()
+
+
+def with_plain_roles(listed: Iterable[CredentialView]) -> list[CredentialView]:
+    return [replace(one, role=plain_role(one.role)) for one in listed]
+
+
+async def ask_upgraded(
+    cluster: ClusterSession, message: Request[A], timeout: Limit, patience_s: float = config.ATTEMPT_SECONDS
+) -> A:
+    """Asks control at a node that knows access keys, and after `patience_s` without an answer at the next as
+    well. Raises InvalidRequest when no node knows them, and Unavailable."""
+    check_fields(message)
+    deadline = cluster.caller.now() + seconds(timeout)
+    try:
+        return await cluster.repeat(lambda: _ask_each(cluster, message, deadline, patience_s), deadline)
+    except BlockStoreError as error:
+        if not may_retry(error):
+            raise
+        raise Unavailable(f"Control did not answer in time: {error}") from error
+
+
+async def _ask_each(cluster: ClusterSession, message: Request[A], deadline: float, patience_s: float) -> A:
+    caller, probe = cluster.caller, FetchView()
+    waiting = _best_first(cluster, await cluster.fetch_view("", deadline))
+    failure: BlockStoreError | None = None
+    n_open = 0
+    flight = caller.flight()
+
+    def start(address: Address, question: Request[object]) -> None:
+        nonlocal n_open
+        n_open += 1
+        until = min(deadline, caller.now() + config.ATTEMPT_SECONDS)
+        flight.start((address, question), address, question, (), until)
+
+    try:
+        while waiting or n_open:
+            if waiting and not n_open:
+                start(waiting.pop(0), probe)
+            taken = await flight.next(min(deadline, caller.now() + patience_s) if waiting else deadline)
+            if taken is None:
+                if not waiting or caller.now() >= deadline:
+                    raise failure or DeadlineExceeded("No node that knows access keys answered.")
+                start(waiting.pop(0), probe)
+                continue
+            n_open -= 1
+            (address, question), outcome = taken
+            if isinstance(outcome, BlockStoreError):
+                if not may_retry(outcome):
+                    raise outcome
+                failure = outcome
+                continue
+            outcome.payload.release()
+            if question is message:
+                return answer_to(message, outcome.message)
+            if answer_to(probe, outcome.message).own_level:  # the field came with access keys
+                start(address, message)
+    finally:
+        flight.abandon()
+    raise failure or InvalidRequest(
+        "All nodes run an older release, which knows neither access keys nor the role edit; upgrade them."
+    )
+
+
+def _best_first(cluster: ClusterSession, view: View) -> list[Address]:
+    """Returns the addresses of the leader, of other live nodes, and of the rest."""
+    nodes = sorted(view.nodes, key=lambda node: (not node.live, node.node != view.leader))
+    addresses = [address for node in nodes if (address := cluster.find_address(node.node))]
+    if not addresses:
+        raise Unavailable("No node's address is known.")
+    return addresses

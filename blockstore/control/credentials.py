@@ -1,0 +1,137 @@
+"""Decides who is listed as a credential: certificates of clients, and access keys for the S3 gateway.
+
+Pure builders, as in `commands.py`. Both kinds share one set of names. `codec/access_key.py` says how their
+records differ.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from blockstore.codec.access_key import MARK, derive_secret, is_access_key, plain_role
+from blockstore.codec.files.control_record import CredentialRecord, Transaction
+from blockstore.codec.messages import AccessKeyView, CreateAccessKey
+from blockstore.control.commands import FINGERPRINT, check_name
+from blockstore.control.state.draft import Draft
+from blockstore.control.state.views import CLUSTER, Views, credential_key
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PermissionDenied
+from blockstore.ids import RequestId
+from blockstore.runtime.interfaces import Peer
+
+ROLES: Final = ("read", "edit", "write", "admin")
+"""Each may do all that those before it may."""
+
+LEVEL_WITH_RIGHTS: Final = 4
+"""Nodes know the role `edit` and keys for single buckets from this level on."""
+
+BUCKETS_MAX: Final = 100
+"""Limit for one access key: every node keeps its record in memory."""
+
+
+def create_credential(
+    views: Views, *, name: str, role: str, fingerprint: str, request: RequestId
+) -> Transaction:
+    """Lists a certificate."""
+    check_name(name)
+    _check_role(views, role)
+    if not FINGERPRINT.fullmatch(fingerprint):
+        raise InvalidRequest("A fingerprint is the SHA-256 of a certificate in 64 hexadecimal digits.")
+    return _listing(views, CredentialRecord(name, role, fingerprint)).finish(request)
+
+
+def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: bytes) -> Transaction:
+    """Lists an access key. A cluster that has no grant key gets the spare one in the same transaction."""
+    check_name(message.name)
+    _check_role(views, message.role)
+    if not FINGERPRINT.fullmatch(message.salt):
+        raise InvalidRequest("The salt of an access key is 64 hexadecimal digits.")
+    buckets = tuple(sorted(set(message.buckets)))
+    if len(buckets) > BUCKETS_MAX:
+        raise InvalidRequest(f"An access key names up to {BUCKETS_MAX} buckets, not {len(buckets)}.")
+    for bucket in buckets:
+        check_name(bucket)
+    if buckets:
+        _check_level(views, "keys for single buckets")
+    record = CredentialRecord(message.name, MARK + message.role, MARK + message.salt, buckets=buckets)
+    draft = _listing(views, record)
+    if not views.cluster().grant_key:
+        draft.put(CLUSTER, replace(views.cluster(), grant_key=spare_grant_key))
+    return draft.finish(message.request)
+
+
+def revoke_credential(views: Views, *, name: str, request: RequestId) -> Transaction | None:
+    """Ends a credential of either kind. Only a certificate can administer, and the last such one stays."""
+    record = views.credential(name)
+    if record is None:
+        raise NotFound(f"credential {name!r}", "credential", name)
+    if record.revoked:
+        return None
+    draft = Draft(views)
+    if record.role == "admin":
+        others = [
+            one for one in views.credentials() if one.role == "admin" and not one.revoked and one.name != name
+        ]
+        if not others:
+            raise InvalidRequest(
+                f"{name!r} is the last admin credential: without it nobody could administer this cluster. "
+                "Create another one first."
+            )
+        for other in others:  # two admins who revoke each other at one time must not both succeed
+            draft.rely_on(credential_key(other.name))
+    draft.put(credential_key(name), replace(record, revoked=True))
+    return draft.finish(request)
+
+
+def tell_access_key(views: Views, name: str, asker: Peer) -> AccessKeyView:
+    """Returns the key with its secret. Raises NotFound, or PermissionDenied when its role is above the
+    asker's: the secret would let the asker do more than it may."""
+    record = views.credential(name)
+    if record is None or record.revoked or not is_access_key(record.fingerprint):
+        raise NotFound(f"access key {name!r}", "access key", name)
+    role = plain_role(record.role)
+    if asker.role not in ROLES or role not in ROLES[: ROLES.index(asker.role) + 1]:
+        raise PermissionDenied(
+            f"{str(asker).capitalize()} has the role {asker.role}, and is not told the access key {name!r}, "
+            f"which has the role {role}."
+        )
+    secret = derive_secret(views.cluster().grant_key, name, record.fingerprint)
+    return AccessKeyView(name, role, record.buckets, secret)
+
+
+def tell_created(views: Views, message: CreateAccessKey, asker: Peer) -> AccessKeyView:
+    """Returns the key that this message made. A late repetition gets no other that has the name by then."""
+    record = views.credential(message.name)
+    if record is None or record.fingerprint != MARK + message.salt:
+        raise NotFound(f"access key {message.name!r} of this request any more", "access key", message.name)
+    return tell_access_key(views, message.name, asker)
+
+
+def _check_role(views: Views, role: str) -> None:
+    if role not in ROLES:
+        raise InvalidRequest(f"{role!r} is not a role; there are {', '.join(ROLES)}.")
+    if role == "edit":
+        _check_level(views, "the role edit")
+
+
+def _check_level(views: Views, what: str) -> None:
+    if views.common_level() < LEVEL_WITH_RIGHTS:
+        old = ", ".join(str(node.node) for node in views.nodes() if node.level < LEVEL_WITH_RIGHTS)
+        raise InvalidRequest(
+            f"An older release runs on node {old}, and does not know {what}; upgrade all nodes first."
+        )
+
+
+def _listing(views: Views, record: CredentialRecord) -> Draft:
+    name, fingerprint = record.name, record.fingerprint
+    existing = views.credential(name)
+    if existing is not None and not existing.revoked:
+        raise AlreadyExists(f"credential {name!r}", "credential", name)
+    other = views.credential_by_fingerprint(fingerprint)
+    if other is not None or views.node_by_fingerprint(fingerprint) is not None:
+        whose = f": credential {other.name!r}" if other is not None else ", a node's"
+        raise AlreadyExists(f"listed certificate with this fingerprint{whose}")
+    draft = Draft(views)
+    draft.put(credential_key(name), record)
+    return draft

@@ -1,0 +1,137 @@
+"""Remembers access keys for a gateway, which needs one for every request.
+
+A key is believed for a minute, so revoking it takes that long. Then the next request asks control again. If
+control does not answer within a second, the key goes on working, and is asked for every five seconds. That
+ends 15 minutes after control last confirmed it.
+
+Strangers choose the names that are looked up. Unknown names therefore have a map and a limit of their own:
+they neither push known keys out nor delay their renewal.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field, replace
+
+import trio
+
+from blockstore.api.store import Store
+from blockstore.client.access_keys import AccessKey, may_be_name
+from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, Unavailable
+from blockstore.recent import Latest
+
+log = logging.getLogger("blockstore.gateway")
+
+KNOWN_SECONDS = 60.0
+UNKNOWN_SECONDS = 1.0
+"""A key that was tried before it was made works so much later."""
+FETCH_SECONDS = 10.0
+"""Limit for a name that is not known. It outlasts an election."""
+RENEWAL_SECONDS = 1.0
+"""Limit for a key that is known."""
+RETRY_SECONDS = 5.0
+UNCONFIRMED_SECONDS_MAX = 15 * 60.0
+
+KEYS_MAX = 10_000
+"""Limit for known keys, and for unknown names: a few megabytes each."""
+FETCHES_MAX = 16
+"""Limit for names that are not known and are asked for at once. A node serves 256 calls to control."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Known:
+    key: AccessKey
+    confirmed: float  # when control was asked and had it
+    until: float  # nobody asks before
+
+
+@dataclass(slots=True)
+class _Fetch:
+    """A question under way. All who want that name share its outcome."""
+
+    over: trio.Event = field(default_factory=trio.Event)
+    is_answered: bool = False
+    key: AccessKey | None = None
+    error: BlockStoreError | None = None
+
+
+class AccessKeys:
+    """Many tasks of one trio run may use it at once. It starts no task of its own."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._known = Latest[str, _Known](KEYS_MAX)
+        self._unknown_until = Latest[str, float](KEYS_MAX)
+        self._fetches: dict[str, _Fetch] = {}
+        self._turns = trio.Semaphore(FETCHES_MAX)
+
+    async def find(self, name: str) -> AccessKey | None:
+        """Returns None when there is no such key, or when its role is above the gateway's own, which the log
+        then says. Raises Unavailable when control does not answer and the key is not remembered."""
+        while True:
+            known, now = self._known.get(name), trio.current_time()
+            if known is not None and now < known.until:
+                return known.key
+            if not may_be_name(name) or now < self._unknown_until.get(name, now):
+                return None
+            fetch = self._fetches.get(name)
+            if fetch is None:
+                return await self._fetch_for_all(name, known)
+            await fetch.over.wait()
+            if fetch.error is not None:
+                raise type(fetch.error)(*fetch.error.fields)
+            if fetch.is_answered:  # otherwise its task was cancelled, and another asks
+                return fetch.key
+
+    async def _fetch_for_all(self, name: str, known: _Known | None) -> AccessKey | None:
+        fetch = self._fetches[name] = _Fetch()
+        try:
+            if known is not None and trio.current_time() < known.confirmed + UNCONFIRMED_SECONDS_MAX:
+                fetch.key = await self._renew(known)
+            else:
+                fetch.key = await self._fetch_in_turn(name)
+            fetch.is_answered = True
+            return fetch.key
+        except BlockStoreError as error:
+            fetch.error = error
+            raise
+        finally:
+            del self._fetches[name]
+            fetch.over.set()
+
+    async def _renew(self, known: _Known) -> AccessKey | None:
+        name = known.key.name
+        try:
+            return await self._fetch(name, RENEWAL_SECONDS)
+        except BlockStoreError as error:
+            if not error.retry:
+                raise
+            log.info("access_key_unconfirmed name=%s why=%s", name, error)
+            until = min(trio.current_time() + RETRY_SECONDS, known.confirmed + UNCONFIRMED_SECONDS_MAX)
+            self._known.keep(name, replace(known, until=until))
+            return known.key
+
+    async def _fetch_in_turn(self, name: str) -> AccessKey | None:
+        deadline = trio.current_time() + FETCH_SECONDS
+        with trio.move_on_at(deadline - RENEWAL_SECONDS) as waiting:
+            await self._turns.acquire()
+        if waiting.cancelled_caught:
+            raise Unavailable("Too many access keys are being looked up just now.")
+        try:
+            return await self._fetch(name, max(RENEWAL_SECONDS, deadline - trio.current_time()))
+        finally:
+            self._turns.release()
+
+    async def _fetch(self, name: str, timeout_s: float) -> AccessKey | None:
+        asked = trio.current_time()
+        try:
+            key = await self._store.access_key(name, timeout=timeout_s)
+        except (NotFound, PermissionDenied) as error:
+            if isinstance(error, PermissionDenied) and name not in self._unknown_until:
+                log.warning("access_key_withheld name=%r why=%s", name, error)
+            self._known.pop(name, None)
+            self._unknown_until.keep(name, asked + UNKNOWN_SECONDS)
+            return None
+        self._unknown_until.pop(name, None)
+        self._known.keep(name, _Known(key, asked, asked + KNOWN_SECONDS))
+        return key
