@@ -10,6 +10,7 @@ import sys
 import time
 import urllib.request
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ class Server(NamedTuple):
     """It has the bucket `backups`."""
 
     port: int
+    pid: int = 0
 
     def settings(self, endpoint: str = "") -> dict[str, str]:
         """Where it is, and who asks. With all of these nobody looks for credentials elsewhere."""
@@ -51,7 +53,16 @@ class Server(NamedTuple):
 
 @pytest.fixture(scope="session")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    folder = tmp_path_factory.mktemp("s3")
+    with serving(tmp_path_factory.mktemp("s3")) as made, pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            patch.delenv(name)
+        for name, value in made.settings().items():  # what a test might forget to say
+            patch.setenv(name, value)
+        yield made
+
+
+@contextmanager
+def serving(folder: Path, volume_mb: int = 64) -> Iterator[Server]:
     who = {
         "name": "backup",
         "credentials": [{"accessKey": "backup", "secretKey": "secret"}],
@@ -62,10 +73,10 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     ports = {name: first + 2 * i for i, name in enumerate(("master", "volume", "filer", "s3"))}
     options = [f"-{name}.port={port}" for name, port in ports.items()]
     options += [f"-{name}.port.grpc={port + 1}" for name, port in ports.items()]
-    options += ["-master.telemetry=false", "-master.volumeSizeLimitMB=64", "-volume.max=20", f"-dir={folder}"]
+    options += ["-master.telemetry=false", f"-master.volumeSizeLimitMB={volume_mb}"]
+    options += ["-volume.max=20", f"-dir={folder}"]
     options += ["-s3.port.iceberg=0", "-s3.port.lance=0"]  # they would be the same for every server
     command = [WEED, "server", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-s3", f"-s3.config={folder}/who.json"]
-    patch = pytest.MonkeyPatch()
     with (
         (folder / "log").open("wb") as log,
         subprocess.Popen([*command, *options], stdout=log, stderr=log) as server,
@@ -78,14 +89,8 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
                 assert time.monotonic() < until, (folder / "log").read_text()[-2000:]
                 assert server.poll() is None, (folder / "log").read_text()[-2000:]
                 time.sleep(0.2)
-            made = Server(ports["s3"])
-            for name in [name for name in os.environ if name.startswith("AWS_")]:
-                patch.delenv(name)
-            for name, value in made.settings().items():  # what a test might forget to say
-                patch.setenv(name, value)
-            yield made
+            yield Server(ports["s3"], server.pid)
         finally:
-            patch.undo()
             server.kill()  # else it takes its time
 
 

@@ -1,0 +1,163 @@
+"""Processes of `blockstore s3 serve`, and what a client must know to use one."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Self
+
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+
+LIMIT_SECONDS = 240
+"""For each thing that a test waits for. The machine may be very busy."""
+COMMAND = (sys.executable, "-m", "blockstore_cli.main")
+REGION = "us-east-1"
+
+
+@dataclass(frozen=True)
+class Door:
+    """Where a server of S3 listens on this machine, and who asks."""
+
+    port: int
+    key: str
+    secret: str
+    authority: Path | None = None
+    """With TLS: the certificate to trust."""
+
+    @property
+    def host(self) -> str:
+        return f"127.0.0.1:{self.port}"
+
+    @property
+    def endpoint(self) -> str:
+        return f"{'https' if self.authority else 'http'}://{self.host}"
+
+
+class Served:
+    """A store with an access key that may write."""
+
+    def __init__(self, store: LocalCluster | Path, logs: Path) -> None:
+        self.logs = logs
+        if isinstance(store, Path):
+            self._options = ["--store", str(store)]
+            self.command("bucket", "create", "first")  # makes the store
+        else:
+            self._options = ["--store", store.location]
+            self._options += ["--credentials", str(store.credentials)] if store.credentials else []
+        made = self.command("credential", "create", "tester", "--role", "write", "--s3", "--json")
+        self.key, self.secret = "tester", json.loads(made)["secret"]
+
+    def words(self, *arguments: str) -> list[str]:
+        return [*COMMAND, *arguments, *self._options]
+
+    def command(self, *arguments: str) -> str:
+        done = subprocess.run(
+            self.words(*arguments), capture_output=True, text=True, timeout=LIMIT_SECONDS, check=False
+        )
+        assert not done.returncode, done.stderr
+        return done.stdout
+
+
+class Gateway:
+    """Runs within `with`. Started again, it has the same port. A traceback in its log fails the test."""
+
+    def __init__(self, served: Served, *options: str, authority: Path | None = None) -> None:
+        self.door = Door(free_ports(1), served.key, served.secret, authority)
+        self.log = served.logs / f"gateway-{self.door.port}.log"
+        self._words = served.words("s3", "serve", "--listen", self.door.host, "--json", *options)
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self.kill()
+        said = self.log.read_text(errors="replace")
+        sys.stderr.write(said[-10_000:])
+        assert kind or "Traceback" not in said
+
+    def start(self) -> None:
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                self._words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=log
+            )
+        try:
+            is_ready = select.select([self.process.stdout], [], [], LIMIT_SECONDS)[0]
+            line = self.process.stdout.readline() if is_ready else b""
+            assert line, self.log.read_text()
+            assert json.loads(line)["endpoint"] == self.door.endpoint
+        except BaseException:
+            self.kill()
+            raise
+
+    def kill(self) -> None:
+        """With all its processes. Returns when they are dead."""
+        with watching(self.family() if self.process.poll() is None else []) as files:
+            kill_all(files)
+            wait_for_ends(files)
+        self.process.wait(LIMIT_SECONDS)
+        self.process.stdout.close()
+
+    def restart(self) -> None:
+        self.kill()
+        self.start()
+
+    def family(self) -> list[int]:
+        """Its process, and all that descend from it."""
+        parents = {}
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                parents[int(path.name)] = int(facts_of(int(path.name))[1])
+        found = [self.process.pid]
+        for pid in found:
+            found += [child for child, parent in parents.items() if parent == pid]
+        return found
+
+
+def facts_of(pid: int) -> list[str]:
+    """The fields of /proc/PID/stat from the third on."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+
+
+def processor_seconds(pid: int) -> float:
+    """Of all its threads, in the kernel too."""
+    return sum(map(int, facts_of(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+
+
+def peak_memory_mb(pid: int) -> float:
+    return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024 / 1e6
+
+
+@contextmanager
+def watching(pids: list[int]) -> Iterator[list[int]]:
+    """A file for each process, which goes on meaning it when another gets its number."""
+    files = []
+    try:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                files.append(os.pidfd_open(pid))
+        yield files
+    finally:
+        for file in files:
+            os.close(file)
+
+
+def kill_all(files: list[int]) -> None:
+    for file in files:
+        with suppress(ProcessLookupError):
+            signal.pidfd_send_signal(file, signal.SIGKILL)
+
+
+def wait_for_ends(files: list[int]) -> None:
+    for file in files:
+        poll = select.poll()
+        poll.register(file, select.POLLIN)
+        assert poll.poll(LIMIT_SECONDS * 1000), "a process goes on"

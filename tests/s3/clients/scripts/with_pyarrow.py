@@ -1,0 +1,64 @@
+"""What a user of pyarrow writes. The first argument names a function; keys and endpoint are in the
+environment."""
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+import pyarrow
+import pyarrow.fs
+
+fs = pyarrow.fs.S3FileSystem(
+    access_key=os.environ["AWS_ACCESS_KEY_ID"],
+    secret_key=os.environ["AWS_SECRET_ACCESS_KEY"],
+    region=os.environ["AWS_REGION"],
+    endpoint_override=os.environ["AWS_ENDPOINT_URL"],
+    allow_bucket_creation=True,
+    allow_bucket_deletion=True,
+    background_writes=False,
+    connect_timeout=120,  # both are a few seconds, too few for a busy machine
+    request_timeout=120,
+)
+
+
+def send(folder, place):
+    pyarrow.fs.copy_files(folder, place, destination_filesystem=fs)
+
+
+def fetch(place, folder):
+    for found in fs.get_file_info(pyarrow.fs.FileSelector(place, recursive=True)):
+        if found.is_file:
+            path = Path(folder, found.path.removeprefix(f"{place}/"))
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with fs.open_input_stream(found.path, compression=None) as source:
+                path.write_bytes(source.read())
+
+
+def upload(file, place):
+    with open(file, "rb") as source, fs.open_output_stream(place) as target:
+        shutil.copyfileobj(source, target)
+
+
+def work(bucket):
+    from pyarrow import dataset, parquet
+
+    fs.create_dir(bucket)
+    towns = ["Köln", "New York", "a+b", "100%"]
+    table = pyarrow.table({"n": range(40_000), "town": towns * 10_000})
+    parquet.write_to_dataset(table, f"{bucket}/visits", partition_cols=["town"], filesystem=fs)
+    visits = dataset.dataset(f"{bucket}/visits", partitioning="hive", filesystem=fs)
+    assert visits.to_table().sort_by("n").to_pydict() == table.to_pydict()
+    assert visits.count_rows(dataset.field("town") == "Köln") == 10_000
+
+    parquet.write_table(table, f"{bucket}/new.parquet", filesystem=fs, row_group_size=1000)
+    fs.move(f"{bucket}/new.parquet", f"{bucket}/all ü+%.parquet")
+    some = parquet.read_table(f"{bucket}/all ü+%.parquet", filesystem=fs, filters=[("n", ">=", 39_998)])
+    assert some["town"].to_pylist() == towns[2:]
+    fs.delete_dir(f"{bucket}/visits")
+    assert [one.base_name for one in fs.get_file_info(pyarrow.fs.FileSelector(bucket))] == ["all ü+%.parquet"]
+    fs.delete_dir(bucket)
+    assert fs.get_file_info(bucket).type == pyarrow.fs.FileType.NotFound
+
+
+globals()[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,50 @@
+"""What a user of s3fs writes. The first argument names a function; keys and endpoint are in the
+environment."""
+
+import shutil
+import sys
+
+import s3fs
+
+fs = s3fs.S3FileSystem()
+
+
+def send(folder, place):
+    fs.put(f"{folder}/", f"{place}/", recursive=True)
+
+
+def fetch(place, folder):
+    fs.get(f"{place}/", f"{folder}/", recursive=True)
+
+
+def upload(file, place):
+    with open(file, "rb") as source, fs.open(place, "wb", block_size=5 << 20) as target:
+        shutil.copyfileobj(source, target)
+
+
+def work(bucket):
+    fs.mkdir(bucket)
+    fs.pipe(f"{bucket}/a//b", b"two slashes")
+    assert fs.cat_file(f"{bucket}/a//b", 4, 9) == b"slash"
+    assert not fs.exists(f"{bucket}/a/b")
+    fs.rm_file(f"{bucket}/a//b")
+
+    log, first = f"{bucket}/logs/größe 1+1.txt", bytes(range(256)) * 24_000
+    fs.pipe(log, first)
+    with fs.open(log, "ab") as file:  # above 5 MiB, the server copies what is there into a part
+        file.write(b"more")
+    with fs.open(log) as file:
+        file.seek(-6, 2)
+        assert file.read() == b"\xfe\xffmore"
+    fs.setxattr(log, colour="red")
+    fs.mv(log, f"{bucket}/old/100%.txt")
+    assert fs.getxattr(f"{bucket}/old/100%.txt", "colour") == "red"
+    fs.touch(f"{bucket}/old/empty")
+    assert fs.glob(f"{bucket}/*/*.txt") == [f"{bucket}/old/100%.txt"]
+    assert fs.du(bucket) == len(first) + 4
+    assert fs.isdir(f"{bucket}/old")
+    fs.rm(bucket, recursive=True)
+    assert bucket not in fs.ls("", refresh=True)
+
+
+globals()[sys.argv[1]](*sys.argv[2:])
