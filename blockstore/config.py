@@ -209,6 +209,10 @@ RESTORE_KEYS_MAX = 1_000
 RESTORE_KEY_BYTES_MAX = 512 * KiB
 """Their names together, half of what a frame's header may have."""
 
+VALUE_EXTENTS_MAX = 24_000
+"""Extents of one value: 40 bytes each in a message, they fill a frame's header. 94 GiB in appends of 4
+MiB."""
+
 BATCH_KEYS_MAX = 1_000
 """Changes that one record makes, all or none: some 10 ms to apply."""
 

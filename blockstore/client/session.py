@@ -6,6 +6,7 @@ looking up once more where it is."""
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Protocol
 
 import msgspec
@@ -27,10 +28,12 @@ from blockstore.client.many_values import (
     waves,
 )
 from blockstore.client.remembering import RememberingSession
+from blockstore.client.stream_sessions import StreamSessions
 from blockstore.client.time_limit import Limit, seconds
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.general_messages import answer_to
 from blockstore.codec.messages import (
+    Delete,
     Entry,
     Extent,
     Found,
@@ -63,9 +66,7 @@ TRANSFER_PIECE_BYTES = 16 * MiB
 """Large values move in pieces of this, each with the whole timeout anew: memory stays bounded, and a transfer
 of any size goes on as long as it makes progress. Four full appends, so the members are kept busy."""
 
-EXTENTS_MAX = 24_000
-"""Extents of one value: 40 bytes each in a message, they fill a frame's header. 94 GiB in appends of 4
-MiB."""
+EXTENTS_MAX = config.VALUE_EXTENTS_MAX
 
 REWRITES_MIN = 3
 """The bytes of one large value are written anew at least so often, because owners changed before it was
@@ -121,6 +122,14 @@ class VolumeSession(RememberingSession):
     ) -> None:
         super().__init__(cluster, name, kind, volume)
         self._writer = DataWriter(cluster.caller, cluster.nodes, self._grant, cluster.rng)
+        self.streams = StreamSessions(self._new_sibling, cluster.caller.now)
+        """Sessions for large values whose senders may stop halfway."""
+
+    def _new_sibling(self) -> VolumeSession:
+        """Return another session with the same volume, which knows the owner if this one does."""
+        sibling = VolumeSession(self.cluster, self.name, self.kind, self.volume)
+        sibling._epoch, sibling._owner = self._epoch, self._owner
+        return sibling
 
     # --- writing values
 
@@ -164,10 +173,18 @@ class VolumeSession(RememberingSession):
                 continue
             return written.sequence, size, crc
 
-    async def write_extents(self, data: memoryview, piece_bytes: int, timeout: Limit) -> tuple[Extent, ...]:
+    async def write_extents(
+        self, data: memoryview, piece_bytes: int | None, timeout: Limit
+    ) -> tuple[Extent, ...]:
         """Write `data` into granted chunks; none of its extents crosses a multiple of `piece_bytes`. It is
         there for whoever commits them through this session."""
         return await self._writer.write(data, self._deadline(timeout), piece_bytes)
+
+    async def give_sign(self, timeout: Limit) -> None:
+        """Let the owner hear of this session, so that it keeps the bytes that are not committed yet. Only
+        changes count for that. Owners of every release note this one, and refuse it before the journal."""
+        with suppress(InvalidRequest):
+            await self.ask(Delete(b""), timeout)
 
     def leave_chunks(self, extents: Iterable[Extent]) -> None:
         """The owner does not take these extents: nothing more is written where they are."""

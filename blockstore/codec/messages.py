@@ -103,7 +103,7 @@ WireMessage = (
     | SnapshotCreate | SnapshotDelete | SnapshotList | SnapshotRecord | SnapshotRecords | Grant | Granted
     | VolumeInfo | VolumeFacts | ListChanges | ChangePage | KeyHistory | KeyVersions
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
-    | HoldChanges | ChangeKeys | Watch | Changed
+    | HoldChanges | ChangeKeys | Watch | Changed | JoinKeys
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | Transacted
     | JoinNode | Joined | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status | FetchEvents | Events
     | CreateCredential | RevokeCredential | ListCredentials | Credentials | FlattenVolume | ChangePolicy

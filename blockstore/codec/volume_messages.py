@@ -88,6 +88,12 @@ class ExplainChunks(VolumeRequest[ChunkReports], frozen=True, tag=57):
 ANY = -1
 ABSENT = 0
 
+HIDDEN = b"\0"
+"""Keys that begin with this are hidden: owners leave them out of listings, changes, watches and counts. Only
+a listing whose prefix begins with it shows them. No name of any kind of volume does."""
+FIRST_SHOWN = b"\1"
+"""The smallest key that is not hidden."""
+
 
 class Written(WireStruct, frozen=True, tag=33):
     sequence: int
@@ -203,6 +209,7 @@ class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):
     """SnapshotHeld when it is held."""
 
     name: str
+    is_undo: bool = False  # this session has just taken it in vain: the role `edit` may then delete it
 
 
 class SnapshotRecord(WireStruct, frozen=True, tag=43):
@@ -384,6 +391,21 @@ class ChangeKeys(VolumeRequest[Written], frozen=True, tag=82):
     bounds: tuple[tuple[bytes, int, int, int], ...] = ()
 
 
+class JoinKeys(VolumeRequest[Written], frozen=True, tag=100):
+    """`key` gets by reference what up to 1,000 `sources` have, one after the other, and `deletes` are
+    deleted: all or none. `size` and `crc` are those of the whole. Conditions as in `WriteMany`.
+    InvalidRequest for a source that is not that version, and for a value with too many extents."""
+
+    key: bytes
+    meta: bytes
+    size: int
+    crc: int
+    sources: tuple[tuple[bytes, int], ...]  # key, and the sequence that its present version must have
+    expected: int = ANY
+    conditions: tuple[tuple[bytes, int], ...] = ()
+    deletes: tuple[bytes, ...] = ()
+
+
 class SnapshotClone(VolumeRequest[Ok], frozen=True, tag=56):
     """Make a new volume called `clone` of a snapshot: of the same kind, under the same policy, with what the
     snapshot shows. NotFound, AlreadyExists."""
@@ -439,5 +461,6 @@ VolumeOp = (
     | HoldChanges
     | ChangeKeys
     | Watch
+    | JoinKeys
 )
 """What an owner is asked."""

@@ -16,6 +16,7 @@ from blockstore.codec.files import journal_record, run_file
 from blockstore.codec.files.journal_record import (
     BatchRecord,
     DeleteRecord,
+    JoinRecord,
     PutRecord,
     RestoreRecord,
     build_batch,
@@ -327,6 +328,13 @@ def test_a_restore_has_the_bytes_that_it_always_had() -> None:
     data = memoryview(encode_header(built, CHUNK, 0, 17) + built.body)
     header = decode_header(data, CHUNK, 0)
     assert decode_records(header, data[64:], "here") == (restore,)
+
+
+def test_a_join_has_the_bytes_that_it_always_had() -> None:
+    request, sources = RequestId(SessionId(1), 4), ((b"p", 5), (b"q", 6))
+    join = JoinRecord(request, 1, b"k", b"m", 3, 9, sources, -1, ((b"u", 2),), (b"u",))
+    golden = "919b1392010401c4016bc4016d0309" + "9292c401700592c4017106" + "ff" + "9192c4017502" + "91c40175"
+    assert journal_record.build_batch(1, [(join, None)]).body.hex() == golden
 
 
 def test_a_batch_of_changes_has_the_bytes_that_it_always_had() -> None:

@@ -19,6 +19,7 @@ from blockstore.codec.files.journal_record import (
     ChunkOpenedRecord,
     DeleteRecord,
     EpochRecord,
+    JoinRecord,
     JournalRecord,
     MovedRecord,
     PutRecord,
@@ -90,6 +91,7 @@ class VolumeMachine(RuleBasedStateMachine):
         self.held: set[str] = set()
         self.restores: dict[RequestId, RestoreRecord] = {}
         self.derived: dict[RequestId, list[tuple[bytes, bytes | None, bool]]] = {}
+        self.joins: dict[RequestId, tuple[JoinRecord, bytes]] = {}
         self.checkpoint: CheckpointHead | None = None
         self.applied_to: tuple[ChunkId, int] | None = None
         self.journal = Journal(SessionId(1), 1, {}, batch_bytes_max=BATCH_BYTES_MAX)
@@ -208,6 +210,26 @@ class VolumeMachine(RuleBasedStateMachine):
         self.derived[request] = [(key, source, source in known) for key, source in chosen]
         self.add(ChangeRecord(request, 0, tuple(deeds)), b"".join(values) or None, request)
 
+    @precondition(lambda self: self.head)
+    @rule(key=KEYS, data=st.data())
+    def join(self, key: bytes, data: st.DataObject) -> None:
+        """The key becomes what two others are, unless one of them has changed when its turn comes."""
+        keys = data.draw(st.lists(st.sampled_from(sorted(self.head)), min_size=2, max_size=2))
+        versions = self.runs.asked(lambda: self.state.map.find_many(keys))
+        sources = tuple((one, version.sequence) for one, version in zip(keys, versions, strict=True))
+        value = b"".join(self.head[one] for one in keys)
+        if len(value) > 120:
+            return
+        request = self.request(("join", b"", b""))
+        record = JoinRecord(request, 0, key, b"m", len(value), crc32c(value), sources, ANY)
+        self.joins[request] = record, value
+        self.add(record, None, request)
+
+    def model_joins(self, record: JoinRecord, value: bytes, *, failed: bool) -> None:
+        if not failed:
+            assert value == b"".join(self.head[key] for key, _ in record.sources)
+            self.head = {**self.head, record.key: value}
+
     def model_derives(self, chosen: list[tuple[bytes, bytes | None, bool]], *, failed: bool) -> None:
         needed = [
             key if source is None else source for key, source, is_key in chosen if is_key or source is None
@@ -301,6 +323,8 @@ class VolumeMachine(RuleBasedStateMachine):
                         self.head = {k: v for k, v in self.head.items() if k not in deletes} | puts
                 elif token in self.derived:
                     self.model_derives(self.derived.pop(token), failed=failed)
+                elif token in self.joins:
+                    self.model_joins(*self.joins.pop(token), failed=failed)
                 elif token in self.restores:
                     self.model_restores(self.restores.pop(token), failed=failed)
                 else:
@@ -426,10 +450,11 @@ class VolumeMachine(RuleBasedStateMachine):
         return found
 
     def value_of(self, version: StoredVersion) -> bytes:
-        (extent,) = version.extents
-        end = extent.offset + extent.length
-        holder = next(disk for disk in self.contents[extent.chunk].values() if len(disk) >= end)
-        value = bytes(holder[extent.offset : end])
+        value = b""
+        for extent in version.extents:
+            end = extent.offset + extent.length
+            holder = next(disk for disk in self.contents[extent.chunk].values() if len(disk) >= end)
+            value += holder[extent.offset : end]
         assert crc32c(value) == version.crc
         return value
 

@@ -76,6 +76,7 @@ CHOICES: dict[str, Sequence[int | float]] = {
 
 DEFAULTS: tuple[tuple[Any, int, str], ...] = (
     (OwnerCore.__init__, 0, "CHUNK_BYTES_MAX"),
+    (OwnerCore.__init__, 1, "SESSION_IDLE_SECONDS"),
     (VersionedMap.__init__, 0, "KNOWN_KEYS_MAX"),
     (BlockCache.__init__, 0, "BLOCK_CACHE_BYTES"),
     (RunBuilder.__init__, 0, "RUN_BLOCK_BYTES"),

@@ -122,7 +122,11 @@ async def delete_many(session: VolumeSession, names: Iterable[str], timeout: Lim
     request."""
     if isinstance(names, str):
         raise InvalidRequest(f"Name the objects to delete in a list: [{names!r}].")
-    keys = list(dict.fromkeys(key_of(name) for name in names))
+    return await delete_keys(session, list(dict.fromkeys(key_of(name) for name in names)), timeout)
+
+
+async def delete_keys(session: VolumeSession, keys: Sequence[bytes], timeout: Limit) -> int:
+    """Do the same with distinct keys."""
     return sum([await _delete_some(session, some, timeout) for some in _batches(keys)])
 
 

@@ -3,12 +3,17 @@ whether a file of its own is the same."""
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import BinaryIO
 
 from blockstore.codec.checksum import crc32c
 from blockstore.ids import MiB
 
 _PIECE_BYTES = 1 * MiB
+
+CRC32C, CRC32 = 0x82F63B78, 0xEDB88320
+_ONE = 0x80000000
+"""Polynomials are reflected, as CRC-32C has them: the highest bit is x to the 0."""
 
 
 def checksum_in_etag(etag: str) -> str:
@@ -22,3 +27,29 @@ def checksum_of(file: BinaryIO) -> str:
     while piece := file.read(_PIECE_BYTES):
         crc = crc32c(piece, crc)
     return f"{crc:08x}"
+
+
+def joined_crc(first: int, second: int, second_bytes: int, polynomial: int = CRC32C) -> int:
+    """Return the checksum of two runs of bytes, one after the other, from theirs. A checksum is a remainder,
+    so appending n bytes multiplies the first by x to the 8n; zlib's `crc32_combine` does the same."""
+    return _times(_shift(second_bytes, polynomial), first, polynomial) ^ second
+
+
+@lru_cache(256)
+def _shift(n_bytes: int, polynomial: int) -> int:
+    """Return x to the 8 * `n_bytes`. Parts mostly have one length, and powers of two are used again."""
+    if n_bytes <= 1:
+        return _ONE >> 8 * n_bytes
+    lowest = n_bytes & -n_bytes
+    part = lowest if lowest < n_bytes else n_bytes // 2
+    return _times(_shift(part, polynomial), _shift(n_bytes - part, polynomial), polynomial)
+
+
+def _times(a: int, b: int, polynomial: int) -> int:
+    product = 0
+    while a:
+        if a & _ONE:
+            product ^= b
+        a = a << 1 & 0xFFFFFFFF
+        b = b >> 1 ^ polynomial if b & 1 else b >> 1
+    return product

@@ -162,6 +162,22 @@ class ChangeRecord(_Record, frozen=True, tag=18):
     bounds: tuple[tuple[bytes, int, int, int], ...] = ()
 
 
+class JoinRecord(_Record, frozen=True, tag=19):
+    """`key` gets the extents of `sources`, one after the other, and `deletes` are deleted; or nothing
+    changes. Written from level 4 on."""
+
+    request: RequestId
+    settled: int
+    key: bytes
+    meta: bytes
+    size: int
+    crc: int
+    sources: tuple[tuple[bytes, int], ...]
+    expected: int
+    conditions: tuple[tuple[bytes, int], ...] = ()
+    deletes: tuple[bytes, ...] = ()
+
+
 class AnchorRecord(_Record, frozen=True, tag=13):
     """A clone of this snapshot is being made: from here on no chunk is dropped, and the map keeps what the
     snapshot sees. The record's sequence is the anchor's number."""
@@ -211,6 +227,7 @@ RequestRecord = (
     PutRecord
     | BatchRecord
     | ChangeRecord
+    | JoinRecord
     | DeleteRecord
     | SnapshotRecord
     | SnapshotDeleteRecord
@@ -246,6 +263,8 @@ def work_of(record: JournalRecord) -> int:
         return len(record.changes) + len(record.conditions)
     if isinstance(record, ChangeRecord):
         return len(record.deeds) + len(record.conditions) + len(record.bounds)
+    if isinstance(record, JoinRecord):
+        return 1 + len(record.sources) + len(record.conditions) + len(record.deletes)
     return max(1, len(record.moves)) if isinstance(record, MovedRecord) else 1
 
 

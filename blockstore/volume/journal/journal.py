@@ -30,6 +30,7 @@ from blockstore.codec.files.journal_record import (
     ChunkOpenedRecord,
     ChunkSealedRecord,
     DeleteRecord,
+    JoinRecord,
     JournalBatch,
     JournalRecord,
     MovedRecord,
@@ -334,6 +335,9 @@ def _cost(record: JournalRecord, value: bytes | memoryview | None) -> int:
             + EXTENT_BYTES * len(one.extents) + NUMBER_BYTES * len(one.numbers)
             for one in record.deeds
         )  # fmt: skip
+    elif isinstance(record, JoinRecord):
+        cost += len(record.meta) + sum(len(key) + KEY_BYTES for key in (record.key, *record.deletes))
+        cost += sum(len(key) + KEY_BYTES for key, _ in (*record.sources, *record.conditions))
     elif isinstance(record, RestoreRecord):
         cost += sum(len(key) + KEY_BYTES for key in (*record.keys, *record.targets))
     return cost

@@ -23,6 +23,7 @@ from blockstore.codec.files.journal_record import (
     DeleteRecord,
     EpochRecord,
     FlattenedRecord,
+    JoinRecord,
     JournalRecord,
     MovedRecord,
     NotedRecord,
@@ -67,6 +68,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import ChunkId, VolumeId
 from blockstore.volume.chunks.chunk_table import EVERY_CHUNK, ChunkEntry, ChunkTable
+from blockstore.volume.journal.joining import joined
 from blockstore.volume.journal.numbers import number, with_numbers
 from blockstore.volume.journal.sessions import Sessions
 from blockstore.volume.lsm.sorted_run import SortedRun
@@ -84,7 +86,7 @@ ANCHORS_MAX = 1_000
 _OK = Ok()
 
 
-CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, RestoreRecord)
+CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, JoinRecord, RestoreRecord)
 """What gives keys other values."""
 
 
@@ -221,6 +223,8 @@ class VolumeState:
             return held
         if isinstance(record, RestoreRecord):
             return self._restore(record, sequence)
+        if isinstance(record, JoinRecord):
+            return self._join(record, sequence)
         if isinstance(record, AnchorRecord):
             return self._set_anchor(record, sequence)
         if isinstance(record, AnchorFixedRecord):
@@ -319,6 +323,21 @@ class VolumeState:
         meta = with_numbers(deed.meta, deed.numbers)
         return StoredVersion(sequence, meta, deed.size, deed.crc, extents), value_offset
 
+    def _join(self, record: JoinRecord, sequence: int) -> Written:
+        """Everything is judged before anything changes. The sources stay, so their chunks are there."""
+        for key, expected in (*record.conditions, (record.key, record.expected)):
+            self._check_expected(key, expected)
+        for key in record.deletes:
+            if self.map.find(key) is None:
+                raise no_object(key)
+        whole = joined(record, sequence, self.map, self.chunks)
+        self.chunks.add_live(whole.extents)
+        self.n_foreign_restored += sum(extent.chunk.volume != self.volume for extent in whole.extents)
+        self._give_back(self.map.put(record.key, whole, self.newest_seen))
+        for key in record.deletes:
+            self._give_back(self.map.put(key, StoredVersion(sequence, None), self.newest_seen))
+        return Written(sequence)
+
     def _check_bound(self, key: bytes, which: int, least: int, most: int) -> None:
         version = self.map.find(key)
         if version is None or version.meta is None:
@@ -336,6 +355,8 @@ class VolumeState:
 
     def _move(self, record: MovedRecord) -> None:
         for key, sequence, extents in record.moves:
+            if any(self.chunks.find(extent.chunk) is None for extent in extents):
+                continue  # some were to stay where they were, and another move has taken them away since
             former = self.map.move(key, sequence, extents)
             if former is not None:
                 self.chunks.add_live(extents)
@@ -475,6 +496,8 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
     if isinstance(record, ChangeRecord):
         found = {key for deed in record.deeds for key in (deed.key, deed.source) if key}
         return found.union(judged_keys(record.conditions, record.bounds))
+    if isinstance(record, JoinRecord):
+        return {record.key, *record.deletes, *(key for key, _ in (*record.sources, *record.conditions))}
     if isinstance(record, MovedRecord):
         return [key for key, _, _ in record.moves]
     if isinstance(record, RestoreRecord):

@@ -32,7 +32,7 @@ from blockstore.codec.files.run_file import (
     encode_version,
     stored_from,
 )
-from blockstore.codec.messages import Entry, Extent
+from blockstore.codec.messages import FIRST_SHOWN, Entry, Extent
 from blockstore.config import FRAME_HEADER_BYTES_MAX
 from blockstore.ids import ChunkId
 from blockstore.recent import Recent
@@ -93,7 +93,7 @@ class _Pin:
 class VersionedMap:
     def __init__(self, known_keys_max: int = KNOWN_KEYS_MAX, cache: BlockCache | None = None) -> None:
         self.cache = BlockCache() if cache is None else cache
-        self.n_live = 0
+        self.n_live = 0  # keys that the head sees, without hidden ones
         self._recent = Memtable()
         self._frozen: Memtable | None = None  # a run is being made of it
         self._runs: list[SortedRun] = []  # from the newest to the oldest
@@ -322,15 +322,16 @@ class VersionedMap:
         """Make `version` the newest. `version.meta` None deletes."""
         former, older = self.state_of(key)
         freed: Freed = []
+        counts = key >= FIRST_SHOWN
         if former is not None:
             was = decode_version(former)
-            self.n_live -= was.meta is not None
+            self.n_live -= counts and was.meta is not None
             if was.sequence <= newest_snapshot:
                 older = (former, *older)
             elif was.meta is not None:
                 freed.append(was)
         self._set(key, GONE if version.meta is None and not older else (encode_version(version), older))
-        self.n_live += version.meta is not None
+        self.n_live += counts and version.meta is not None
         return freed
 
     def move(self, key: bytes, sequence: int, extents: tuple[Extent, ...]) -> StoredVersion | None:

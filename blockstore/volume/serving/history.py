@@ -8,6 +8,7 @@ from bisect import bisect_left
 
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import (
+    FIRST_SHOWN,
     ChangePage,
     Entry,
     KeyChange,
@@ -27,11 +28,11 @@ VERSION_BYTES = 640
 
 
 def list_changes(op: ListChanges, state: VolumeState) -> ChangePage:
-    """Raise InvalidRequest or NotFound."""
+    """Leave out hidden keys. Raise InvalidRequest or NotFound."""
     check_limit(op.limit)
     check_retained(op.since, state)
     check_retained(op.until, state)
-    changes, rest = state.map.changes(op.since, op.until, op.start, op.end, op.limit)
+    changes, rest = state.map.changes(op.since, op.until, max(op.start, FIRST_SHOWN), op.end, op.limit)
     return ChangePage(tuple(KeyChange(key, _entry(old), _entry(new)) for key, old, new in changes), rest)
 
 

@@ -13,6 +13,7 @@ from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
     DeleteRecord,
+    JoinRecord,
     JournalRecord,
     PutRecord,
     RestoreRecord,
@@ -22,9 +23,11 @@ from blockstore.codec.files.journal_record import (
 )
 from blockstore.codec.messages import (
     ANY,
+    HIDDEN,
     ChangeKeys,
     Delete,
     Extent,
+    JoinKeys,
     KeyWrite,
     ListKeys,
     Lookup,
@@ -41,7 +44,7 @@ from blockstore.codec.messages import (
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, RESTORE_KEYS_MAX
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.ids import TiB
-from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.journal.state import VolumeState, keys_of
 
 KEY_BYTES_MAX = 1_024
 META_BYTES_MAX = 16 * 1_024
@@ -53,7 +56,17 @@ LOOKUP_KEYS_MAX = 1_000
 LIST_LIMIT_MAX = 1_000
 SNAPSHOT_NAME_MAX = 255
 
-Write = Put | Delete | WriteMany | ChangeKeys | SnapshotCreate | SnapshotDelete | SnapshotHold | Restore
+Write = (
+    Put
+    | Delete
+    | WriteMany
+    | ChangeKeys
+    | JoinKeys
+    | SnapshotCreate
+    | SnapshotDelete
+    | SnapshotHold
+    | Restore
+)
 
 
 def to_record(call: VolumeCall, payload: memoryview, wall: float) -> tuple[JournalRecord, memoryview | None]:
@@ -73,6 +86,10 @@ def to_record(call: VolumeCall, payload: memoryview, wall: float) -> tuple[Journ
         case ChangeKeys():
             _check_change(op, call, payload)
             return ChangeRecord(request, settled, op.deeds, op.conditions, op.bounds), payload
+        case JoinKeys():
+            _check_join(op, payload)
+            value = op.key, op.meta, op.size, op.crc, op.sources
+            return JoinRecord(request, settled, *value, op.expected, op.conditions, op.deletes), None
         case SnapshotCreate():
             _check_snapshot_name(op.name)
             return SnapshotRecord(request, settled, op.name, wall), None
@@ -85,6 +102,14 @@ def to_record(call: VolumeCall, payload: memoryview, wall: float) -> tuple[Journ
             return SnapshotDeleteRecord(request, settled, op.name), None
         case _:
             assert_never(op)
+
+
+def is_of_uploads(record: JournalRecord) -> bool:
+    """Whether it joins keys or names a hidden one. Releases before level 4 could not read the former, and
+    would show the latter."""
+    if isinstance(record, PutRecord):  # the usual one, without building a tuple
+        return record.key.startswith(HIDDEN)
+    return isinstance(record, JoinRecord) or any(key.startswith(HIDDEN) for key in keys_of(record))
 
 
 def _put_record(op: Put, call: VolumeCall, payload: memoryview) -> tuple[JournalRecord, memoryview | None]:
@@ -149,6 +174,23 @@ def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None
     _check_values(values, call, payload)
 
 
+def _check_join(op: JoinKeys, payload: memoryview) -> None:
+    changed = [op.key, *op.deletes]
+    _check_conditions(len(changed), changed, [key for key, _ in op.conditions])
+    if not 0 < len(op.sources) <= BATCH_KEYS_MAX:
+        raise InvalidRequest(f"1 to {BATCH_KEYS_MAX:,} keys are joined at once, not {len(op.sources):,}.")
+    keys = [*changed, *(key for key, _ in op.sources)]
+    for key in keys:
+        check_key(key)
+    if len(op.meta) > META_BYTES_MAX:
+        raise InvalidRequest(f"The metadata has {len(op.meta)} bytes; at most {META_BYTES_MAX} are kept.")
+    if payload.nbytes or not 0 <= op.crc < 1 << 32 or sum(map(len, keys)) > BATCH_BYTES_MAX:
+        raise InvalidRequest(
+            f"A join has a checksum of 32 bits, no bytes of its own, and keys of {BATCH_BYTES_MAX:,} bytes "
+            "at most."
+        )
+
+
 def _check_conditions(n_changes: int, changed: Sequence[bytes], conditions: Sequence[bytes]) -> None:
     if not 0 < n_changes <= BATCH_KEYS_MAX:
         raise InvalidRequest(f"A batch has 1 to {BATCH_KEYS_MAX:,} changes, not {n_changes:,}.")
@@ -189,6 +231,8 @@ def _check_restore(op: Restore) -> None:
         raise InvalidRequest("As many targets as keys, or none.")
     for key in (*op.keys, *op.targets):
         check_key(key)
+        if key.startswith(HIDDEN):
+            raise InvalidRequest("Hidden keys are not restored.")
     targets = op.targets or op.keys
     if len(set(targets)) < len(targets):
         raise InvalidRequest("A key can be restored to one state, not to two.")

@@ -32,7 +32,9 @@ from blockstore.codec.messages import (
     LookupMany,
     Ok,
     SnapshotClone,
+    SnapshotCreate,
     SnapshotList,
+    SnapshotRecord,
     SnapshotRecords,
     VolumeCall,
     VolumeFacts,
@@ -45,7 +47,6 @@ from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, Precond
 from blockstore.ids import NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.interfaces import IncomingCall
-from blockstore.runtime.roles import check_role
 from blockstore.volume.chunks.chunk_places import ChunkPlaces
 from blockstore.volume.chunks.garbage import Garbage
 from blockstore.volume.chunks.world import OwnerWorld
@@ -65,7 +66,8 @@ from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys
 from blockstore.volume.serving.read_shell import ReadShell
 from blockstore.volume.serving.records_shell import Records, answer
-from blockstore.volume.serving.requests import Write, to_record
+from blockstore.volume.serving.requests import Write, is_of_uploads, to_record
+from blockstore.volume.serving.rights import Rights
 from blockstore.volume.serving.stillness import CHANGES, Stillness
 from blockstore.volume.serving.watch_shell import WatchShell
 from blockstore.volume.upkeep.clone_shell import CloneShell
@@ -79,11 +81,11 @@ from blockstore.volume.upkeep.upkeep_shell import Upkeep
 
 QUIET_SECONDS = 0.05
 """After the last call, work in the background rests no more: who asks in a row has asked again by then."""
-WRITERS = ("admin", "node", "write")
 TIMELESS = (Lookup, LookupMany)
 """Their answers do not say how far the journal has come. What does must wait while control does not know the
 journal's chunk: the next owner may count the same sequences anew."""
 LEVEL_WITH_DEEDS = 2
+LEVEL_WITH_UPLOADS = 4
 
 Reading = (
     Lookup
@@ -119,6 +121,7 @@ class Serving:
         self._fallen: NotOwner | None = None
         self._called_at = float("-inf")  # when somebody last asked for something
         self._stillness = stillness
+        self._rights = Rights()
         self._change_waits = trio.Event()
         self._pause = trio.CancelScope()
         self._blocks = BlockShell(world)
@@ -243,7 +246,7 @@ class Serving:
         if isinstance(op, Reading):
             self._read(call, op, {})
             return
-        check_role(call.peer, type(op).__name__, WRITERS)
+        self._rights.check(call.peer, message, self.state.snapshots, self._world.clock.now())
         if isinstance(op, Write):
             self._write(call, message)
         elif isinstance(op, Grant):
@@ -324,6 +327,8 @@ class Serving:
         if isinstance(message.op, ChangeKeys) and self._world.control.views.common_level() < LEVEL_WITH_DEEDS:
             raise InvalidRequest("Some nodes run an earlier release, which could not read this change.")
         record, value = to_record(message, call.payload.view, self._world.clock.wall())
+        if is_of_uploads(record) and self._world.control.views.common_level() < LEVEL_WITH_UPLOADS:
+            raise InvalidRequest("Some nodes run an earlier release, which knows no uploads in parts.")
         if brings_values(record) and self.journal.is_full:
             raise self._tenure.no_space()
         self.upkeep.check_room()
@@ -331,6 +336,8 @@ class Serving:
 
         def on_result(result: Result | BlockStoreError) -> None:
             call.payload.release()
+            if isinstance(result, SnapshotRecord) and isinstance(message.op, SnapshotCreate):
+                self._rights.on_taken(call.peer, message.request.session, result, self._world.clock.now())
             answer(call, result)
 
         self._records.submit(message.request, record, value, on_result)

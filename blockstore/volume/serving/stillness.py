@@ -19,7 +19,7 @@ instant (`client/one_instant.py`). Who holds them dies with the owner, and hears
 
 from __future__ import annotations
 
-from blockstore.codec.messages import ChangeKeys, Delete, Put, Restore, WriteMany
+from blockstore.codec.messages import ChangeKeys, Delete, JoinKeys, Put, Restore, WriteMany
 from blockstore.errors import Busy, InvalidRequest, PreconditionFailed
 
 PROMISE_SECONDS = 0.02
@@ -31,7 +31,7 @@ STILL_SECONDS = 1.0
 
 HOLD_SECONDS_MAX = 5.0
 
-CHANGES = (Put, Delete, WriteMany, ChangeKeys, Restore)
+CHANGES = (Put, Delete, WriteMany, ChangeKeys, JoinKeys, Restore)
 """What gives keys other values."""
 
 

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import trio
 
 from blockstore.codec.files.journal_record import JournalRecord
-from blockstore.codec.messages import Changed, Watch
+from blockstore.codec.messages import FIRST_SHOWN, Changed, Watch
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.interfaces import Clock, IncomingCall
 from blockstore.volume.journal.owner import OwnerCore
@@ -44,7 +44,10 @@ class WatchShell:
 
     def _note(self, sequence: int, record: JournalRecord) -> None:
         if isinstance(record, CHANGES) and self._watching is not None:
-            self._watching.note(sequence, keys_of(record))
+            shown = [key for key in keys_of(record) if key >= FIRST_SHOWN]
+            if not shown:
+                return
+            self._watching.note(sequence, shown)
             if self._waiting:
                 self._news.set()
 

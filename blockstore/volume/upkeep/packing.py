@@ -12,6 +12,9 @@ Small values share a stripe, each of them whole in one data shard: reading one i
     shard 0   aaaabbbccc..                    unit: as short as these values allow
     shard 1   ddddddeefff.
 
+Of a value larger than one append only the extents move that must: the small last part of an upload lies in
+the journal, and must not take the gigabytes before it along.
+
 A move changes where a version's bytes are and nothing else, so it needs no condition: a version that was
 replaced meanwhile is gone, and its move says nothing. Crash before the record of a move is durable: the new
 bytes are garbage, the old ones are referred to. After: the other way round. The bytes are read with their

@@ -14,7 +14,7 @@ import trio
 
 from blockstore.chunk.chunk_shell import DataWriter
 from blockstore.codec.messages import Extent
-from blockstore.config import OPERATION_SECONDS
+from blockstore.config import APPEND_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import ChunkId
 from blockstore.volume.journal.block_shell import with_blocks
@@ -29,6 +29,7 @@ ATTEMPTS_MAX = 3
 """At writing a stripe in one piece."""
 ITEMS_MAX = 50_000
 """Laid out together: some 20 MB of memory."""
+LEVEL_WITH_PARTIAL_MOVES = 4
 
 
 class Packer:
@@ -60,7 +61,7 @@ class Packer:
                 await trio.lowlevel.checkpoint()
                 if not start:
                     break
-            await self._move(items)
+            await self._move(items, chunks)
             if not start or not self._may_go_on():
                 break
         n_moved = self.moved_values - moved_before
@@ -86,11 +87,11 @@ class Packer:
                 return n_bytes
             await trio.lowlevel.checkpoint()
 
-    async def _move(self, items: Sequence[Item]) -> None:
+    async def _move(self, items: Sequence[Item], chunks: frozenset[ChunkId]) -> None:
         stripes, alone = plan(items, self._k)
         moves = [
             *(partial(self._move_stripe, one) for one in stripes),
-            *(partial(self._move_alone, one) for one in alone),
+            *(partial(self._move_alone, one, self._staying(one, chunks)) for one in alone),
         ]
         for move in moves:
             if not self._may_go_on():
@@ -98,6 +99,16 @@ class Packer:
             began = self._world.clock.now()
             await move()
             await self._rest(began)
+
+    def _staying(self, item: Item, emptied: frozenset[ChunkId]) -> frozenset[ChunkId]:
+        """Return the chunks in which a large value keeps its extents. None is another volume's: flattening
+        relies on it that no move brings those back."""
+        if item.version.size <= APPEND_BYTES_MAX:
+            return frozenset()
+        if self._world.control.views.common_level() < LEVEL_WITH_PARTIAL_MOVES:
+            return frozenset()
+        chunks = {extent.chunk for extent in item.version.extents} - emptied
+        return frozenset(chunk for chunk in chunks if chunk.volume == self._state.volume)
 
     async def _rest(self, began: float) -> None:
         await trio.sleep(0 if self._is_quiet() else self._world.clock.now() - began)
@@ -127,15 +138,18 @@ class Packer:
             # each. What was written is garbage, and the next chunk has room.
         raise Busy("the chunks for packed values, which end again and again")
 
-    async def _move_alone(self, item: Item) -> None:
+    async def _move_alone(self, item: Item, staying: frozenset[ChunkId] = frozenset()) -> None:
         """Extent by extent: of a value of any size, one append at a time is in memory."""
         extents: list[Extent] = []
         for extent in item.version.extents:
+            if extent.chunk in staying:
+                extents.append(extent)
+                continue
             (data,) = await self._read([(item, (extent,))])
             if data is None:
                 return  # what was written of it is garbage
             extents += await self._write(data)
-        await self._commit_moves(list(item.moves(tuple(extents))))
+        await self._commit_moves(list(item.moves(tuple(extents))), staying)
 
     async def _read(self, wanted: Sequence[tuple[Item, tuple[Extent, ...]]]) -> list[bytes | None]:
         """Their bytes; None for what was replaced meanwhile, and for what cannot be read now."""
@@ -163,9 +177,11 @@ class Packer:
         self._written |= {extent.chunk for extent in extents}
         return extents
 
-    async def _commit_moves(self, moves: Sequence[Move]) -> None:
+    async def _commit_moves(self, moves: Sequence[Move], staying: frozenset[ChunkId] = frozenset()) -> None:
         for record in records_of(moves):
             await self._commit(record)
         self.moved_values += len(moves)
-        self.moved_bytes += sum(extent.length for _, _, extents in moves for extent in extents)
+        self.moved_bytes += sum(
+            one.length for _, _, extents in moves for one in extents if one.chunk not in staying
+        )
         self._written.clear()

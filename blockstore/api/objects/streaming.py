@@ -1,0 +1,145 @@
+"""Puts a value whose bytes arrive in pieces and can be read only once, as those of an HTTP request do.
+
+The metadata is made after the last byte, so it may hold a digest. A small value costs one request, as with
+`Bucket.put`. A large one is written in a separate session (`client/stream_sessions.py`), so that an
+interrupted put gives its space back. This module runs under trio only."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Protocol
+
+import trio
+
+from blockstore import config
+from blockstore.client.session import Refusals, VolumeSession
+from blockstore.client.stream_sessions import SIGN_SECONDS
+from blockstore.client.time_limit import Limit
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.messages import ANY, Entry, Extent, KeyWrite, Put, WriteMany
+from blockstore.errors import BlockStoreError, InvalidRequest, StaleEpoch, Unavailable
+from blockstore.runtime.interfaces import Buffer
+from blockstore.runtime.loop.owned_nursery import OwnedNursery
+
+KEEP_SECONDS = 0.1
+"""The first piece is kept for this long while the next is awaited: a value of one piece says at once that it
+has ended, and a slow sender must not hold memory here."""
+
+Conditions = Sequence[tuple[bytes, int]]
+
+
+class Pieces(Protocol):
+    """The bytes of a value, in order."""
+
+    async def next(self) -> Buffer:
+        """Return up to 4 MiB, or nothing at the end. A piece of INLINE_BYTES_MAX or fewer is the last one.
+        The maker may drop a piece once this is called again. Whatever this raises ends the put."""
+        ...
+
+
+async def put_pieces(
+    session: VolumeSession,
+    key: bytes,
+    pieces: Pieces,
+    meta: Callable[[int], bytes],
+    *,
+    expected: int = ANY,
+    conditions: Conditions = (),
+    timeout: Limit = None,
+) -> Entry:
+    """Make the pieces the value of `key`, with the metadata `meta(crc)`; the entry has no extents. Nothing is
+    committed before `pieces` has come to its end. `timeout` is for writing each piece, and for the commit.
+
+    Raises what `pieces` raises; PreconditionFailed if `expected` or a condition fails; and Unavailable if the
+    owner does not take bytes that are no longer at hand."""
+    value = _Value()
+    value.piece = await pieces.next()
+    if memoryview(value.piece).nbytes <= config.INLINE_BYTES_MAX:
+        data, value.piece = bytes(value.piece), b""
+        if data and memoryview(await pieces.next()).nbytes:
+            raise InvalidRequest(f"A piece of {len(data):,} bytes must be the last one of its value.")
+        crc = crc32c(data)
+        write = KeyWrite(key, meta(crc), len(data), crc, expected)
+        return await _commit(session, write, conditions, (data,) if data else (), timeout)
+    with session.streams.use() as own:
+        await _write_all(own, value, pieces, timeout)
+        made = meta(value.crc)
+        refusals = Refusals(own, timeout)
+        while True:
+            write = KeyWrite(key, made, value.size, value.crc, expected, tuple(value.extents))
+            try:
+                return await _commit(own, write, conditions, (), timeout)
+            except StaleEpoch as error:
+                refusals.add(value.extents, error)
+                if value.whole is None:
+                    raise Unavailable(
+                        "The owner changed while the value was being written, and its bytes are no longer at "
+                        "hand; put it once more."
+                    ) from error
+            value.extents = list(await own.write_extents(memoryview(value.whole), None, timeout))
+
+
+@dataclass(slots=True)
+class _Value:
+    """A value on its way. Its bytes are referred to from here alone, so that they can be let go."""
+
+    piece: Buffer = b""  # to be written next
+    whole: bytes | None = None  # all bytes so far, while they are one piece
+    extents: list[Extent] = field(default_factory=list[Extent])
+    size: int = 0
+    crc: int = 0
+
+
+async def _write_all(own: VolumeSession, value: _Value, pieces: Pieces, timeout: Limit) -> None:
+    """Write `value.piece` and all that follow."""
+    value.whole = bytes(value.piece)
+    await _write_piece(own, value, timeout)
+    beside = OwnedNursery()  # a plain one would wrap what `pieces` raises in a group
+    await beside.open()
+    try:
+        beside.start_soon(lambda: _attend(own, value))
+        while True:
+            value.piece = await pieces.next()
+            if not memoryview(value.piece).nbytes:
+                return
+            value.whole = None
+            await _write_piece(own, value, timeout)
+    finally:
+        await beside.close()
+
+
+async def _write_piece(own: VolumeSession, value: _Value, timeout: Limit) -> None:
+    value.size += memoryview(value.piece).nbytes
+    value.crc = crc32c(value.piece, value.crc)
+    value.extents += await own.write_extents(memoryview(value.piece), None, timeout)
+    value.piece = b""
+    if len(value.extents) > config.VALUE_EXTENTS_MAX:
+        raise InvalidRequest(
+            f"The value is too large: {value.size:,} bytes took {len(value.extents):,} appends."
+        )
+
+
+async def _attend(own: VolumeSession, value: _Value) -> None:
+    """Let go of the first piece, and keep the owner from taking a slow sender's session for gone."""
+    await trio.sleep(KEEP_SECONDS)
+    value.whole = None
+    while True:
+        with suppress(BlockStoreError):  # the commit finds out what has become of the bytes
+            await own.give_sign(SIGN_SECONDS)
+        await trio.sleep(SIGN_SECONDS)
+
+
+async def _commit(
+    session: VolumeSession, write: KeyWrite, conditions: Conditions, payload: Sequence[Buffer], timeout: Limit
+) -> Entry:
+    key, meta, size, crc = write.key, write.meta, write.size, write.crc
+    assert meta is not None
+    op = (
+        WriteMany((write,), tuple(conditions))
+        if conditions
+        else Put(key, meta, size, crc, write.extents, write.expected)
+    )
+    written = await session.ask(op, timeout, payload)
+    return Entry(key, written.sequence, meta, size, crc, ())

@@ -1,0 +1,272 @@
+"""Keeps uploads in parts as hidden keys of their bucket, and joins the parts into an object by reference.
+
+All state is in the bucket, so any process may go on with any upload. Every change of an upload has the
+condition that the upload's key is unchanged: nothing is stored after it has ended. docs/design/uploads.md
+says what a crash leaves at each step."""
+
+from __future__ import annotations
+
+import builtins
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from blockstore.api.objects.batch import delete_keys
+from blockstore.api.objects.checksums import joined_crc
+from blockstore.api.objects.streaming import Pieces, put_pieces
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import ABSENT, ANY, Delete, Entry, JoinKeys, ListKeys, Put
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.ids import VolumeId
+from blockstore.kinds.bucket import decode_meta, encode_meta, is_of_object, key_of
+from blockstore.kinds.upload import (
+    PARTS,
+    SEPARATOR,
+    UPLOADS,
+    UploadKeys,
+    decode_upload,
+    encode_upload,
+    new_keys,
+    no_upload,
+    number_of,
+    parse_id,
+    uploads_of,
+)
+
+LEVEL_WITH_UPLOADS = 4
+
+SLICE_PARTS = 500
+"""Parts that one change joins. More are joined in slices first, so that the owner answers others between."""
+
+CRCS_AT_ONCE = 50
+"""Checksums that are joined before other tasks run: 4 ms if all parts have different lengths."""
+
+
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """An object that is being uploaded. `begun` is wall-clock time."""
+
+    id: str
+    name: str
+    metadata: dict[str, str]
+    begun: float
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """One version of one part. `modified` is wall-clock time."""
+
+    number: int
+    size: int
+    crc: int
+    sequence: int
+    modified: float
+    metadata: dict[str, str]
+
+
+class _Source(NamedTuple):
+    """A version that is joined with others."""
+
+    key: bytes
+    sequence: int
+    size: int
+    crc: int
+
+
+class Uploads:
+    """The uploads of one bucket. A method that is given an upload raises NotFound of the kind "upload" when
+    that has ended, or never was."""
+
+    def __init__(self, session: VolumeSession, wall: Callable[[], float]) -> None:
+        self._session, self._wall = session, wall
+
+    async def begin(self, name: str, metadata: dict[str, str]) -> Upload:
+        """Begin an upload of the object `name`. InvalidRequest while some node is too old for that."""
+        session, begun = self._session, self._wall()
+        meta = encode_upload(name, metadata, begun)
+        if not await session.cluster.understands(LEVEL_WITH_UPLOADS, OPERATION_SECONDS):
+            raise InvalidRequest(
+                "Uploads in parts are refused while some nodes run an earlier release, which could neither "
+                "hide the parts nor join them; upgrade all nodes, or put the object in one piece."
+            )
+        keys = new_keys(await self._volume(), session.cluster.rng.getrandbits(64))
+        written = await session.ask(Put(keys.upload, meta, 0, 0, (), ABSENT), OPERATION_SECONDS)
+        return Upload(keys.id_at(written.sequence), name, dict(metadata), begun)
+
+    async def find(self, upload_id: str) -> Upload:
+        """Return the upload with this id, which may be any text."""
+        keys, sequence = parse_id(await self._volume(), upload_id)
+        entry = await self._try_entry(keys.upload)
+        if entry is None or entry.sequence != sequence:
+            raise no_upload(upload_id)
+        return Upload(upload_id, *decode_upload(entry.meta))
+
+    async def put_part(
+        self, upload_id: str, number: int, pieces: Pieces, metadata: Callable[[int], dict[str, str]]
+    ) -> Part:
+        """Store a part with the metadata `metadata(crc)`, in place of one with that number. No piece is asked
+        for if the upload has ended before."""
+        keys, sequence = parse_id(await self._volume(), upload_id)
+        key = keys.part(number)
+        await self.find(upload_id)
+
+        def meta(crc: int) -> bytes:
+            return encode_meta(metadata(crc), self._wall())
+
+        conditions = ((keys.upload, sequence),)
+        try:
+            entry = await put_pieces(
+                self._session, key, pieces, meta, conditions=conditions, timeout=OPERATION_SECONDS
+            )
+        except PreconditionFailed:
+            await self.find(upload_id)
+            raise  # of the pieces
+        return _part(entry)
+
+    async def parts(self, upload_id: str) -> builtins.list[Part]:
+        """Return the parts by number."""
+        keys, _ = parse_id(await self._volume(), upload_id)
+        entries = await self._entries(keys.numbered_parts)
+        await self.find(upload_id)  # afterwards: the parts of an upload that has ended go one by one
+        return [_part(entry) for entry in entries]
+
+    async def complete(
+        self,
+        upload: Upload,
+        parts: Sequence[Part],
+        metadata: Callable[[int], dict[str, str]],
+        *,
+        expected: int = ANY,
+    ) -> Entry:
+        """Make the object of these parts, in this order, with the metadata `metadata(crc)`. The same change
+        ends the upload. No byte is copied, and the entry has no extents.
+
+        PreconditionFailed if the object is not as `expected`; InvalidRequest if a part was replaced since it
+        was listed, or the object would be too large. The upload goes on then."""
+        keys, sequence = parse_id(await self._volume(), upload.id)
+        if not parts:
+            raise InvalidRequest("An upload is completed with one part at least.")
+        if len({part.number for part in parts}) < len(parts):
+            raise InvalidRequest("An upload is completed with each part once at most.")
+        sources = [_Source(keys.part(part.number), part.sequence, part.size, part.crc) for part in parts]
+        key, conditions = key_of(upload.name), ((keys.upload, sequence),)
+        try:
+            if len(sources) > SLICE_PARTS:
+                sources = await self._join_slices(keys, sources, conditions)
+            size, crc = await self._sum(sources)
+            meta = encode_meta(metadata(crc), self._wall())
+            op = JoinKeys(key, meta, size, crc, _named(sources), expected, conditions, (keys.upload,))
+            written = await self._session.ask(op, OPERATION_SECONDS)
+        except PreconditionFailed:
+            await self.find(upload.id)
+            raise
+        with suppress(BlockStoreError):  # the object is there; `clear` takes what is left
+            await self._delete_parts(keys)
+        return Entry(key, written.sequence, meta, size, crc, ())
+
+    async def abort(self, upload_id: str) -> None:
+        """End the upload, and delete its parts."""
+        await self.find(upload_id)
+        keys, _ = parse_id(await self._volume(), upload_id)
+        if not await self._try_end(keys):
+            raise no_upload(upload_id)
+        with suppress(BlockStoreError):  # the upload has ended; `clear` takes what is left
+            await self._delete_parts(keys)
+
+    async def list(self) -> builtins.list[Upload]:
+        """Return all uploads of the bucket by name, then by time."""
+        entries = await self._entries(uploads_of(await self._volume()))
+        uploads = [Upload(_keys(one).id_at(one.sequence), *decode_upload(one.meta)) for one in entries]
+        return sorted(uploads, key=lambda upload: (upload.name, upload.begun, upload.id))
+
+    async def clear(self, older_than_s: float) -> int:
+        """End the uploads that began at least so long ago and those that a clone has inherited, and delete
+        parts without an upload. Return of how many uploads this call has removed something. Several
+        processes may clear at once."""
+        own, before = uploads_of(await self._volume()), self._wall() - older_than_s
+        cleared: set[UploadKeys] = set()
+        for entry in await self._entries(UPLOADS):
+            is_over = not entry.key.startswith(own) or decode_upload(entry.meta)[2] <= before
+            if is_over and await self._try_end(_keys(entry)):
+                cleared.add(_keys(entry))
+        for folded in await self._entries(PARTS, SEPARATOR):
+            keys = UploadKeys(folded.key.removeprefix(PARTS).removesuffix(SEPARATOR))
+            # The upload is looked up after its parts were seen: one that is missing now never comes back.
+            if await self._try_entry(keys.upload) is None and await self._delete_parts(keys):
+                cleared.add(keys)
+        return len(cleared)
+
+    async def _volume(self) -> VolumeId:
+        session = self._session
+        return session.volume or (await session.fetch_view(OPERATION_SECONDS)).volume
+
+    async def _try_entry(self, key: bytes) -> Entry | None:
+        try:
+            return await self._session.fetch_entry(key, 0, OPERATION_SECONDS)
+        except NotFound as error:
+            if not is_of_object(error):
+                raise
+            return None
+
+    async def _entries(self, prefix: bytes, delimiter: bytes = b"") -> builtins.list[Entry]:
+        """Return the hidden keys with this prefix. Each page is as of when it was asked for."""
+        entries: builtins.list[Entry] = []
+        start = b""
+        while True:
+            op = ListKeys(prefix, delimiter=delimiter, start=start)
+            page = await self._session.fetch_page(op, OPERATION_SECONDS)
+            entries += page.entries
+            if not page.more:
+                return entries
+            start = page.next
+
+    async def _join_slices(
+        self, keys: UploadKeys, sources: Sequence[_Source], conditions: tuple[tuple[bytes, int], ...]
+    ) -> builtins.list[_Source]:
+        """Return fewer sources with the same bytes. Their keys go with the parts."""
+        attempt = self._session.cluster.rng.getrandbits(64)
+        slices: builtins.list[_Source] = []
+        for start in range(0, len(sources), SLICE_PARTS):
+            key, some = keys.slice(attempt, len(slices)), sources[start : start + SLICE_PARTS]
+            size, crc = await self._sum(some)
+            op = JoinKeys(key, b"", size, crc, _named(some), ANY, conditions)
+            written = await self._session.ask(op, OPERATION_SECONDS)
+            slices.append(_Source(key, written.sequence, size, crc))
+        return slices
+
+    async def _sum(self, sources: Sequence[_Source]) -> tuple[int, int]:
+        """Return the size and the checksum of the sources, one after the other."""
+        size = crc = 0
+        for n_joined, source in enumerate(sources, 1):
+            size, crc = size + source.size, joined_crc(crc, source.crc, source.size)
+            if not n_joined % CRCS_AT_ONCE:
+                await self._session.cluster.caller.sleep(0)
+        return size, crc
+
+    async def _try_end(self, keys: UploadKeys) -> bool:
+        """Delete the upload's key. Return False if somebody else was first."""
+        try:
+            await self._session.ask(Delete(keys.upload), OPERATION_SECONDS)
+        except NotFound as error:
+            if not is_of_object(error):
+                raise
+            return False
+        return True
+
+    async def _delete_parts(self, keys: UploadKeys) -> int:
+        entries = await self._entries(keys.all_parts)
+        return await delete_keys(self._session, [entry.key for entry in entries], OPERATION_SECONDS)
+
+
+def _keys(upload: Entry) -> UploadKeys:
+    return UploadKeys(upload.key.removeprefix(UPLOADS))
+
+
+def _part(entry: Entry) -> Part:
+    return Part(number_of(entry.key), entry.size, entry.crc, entry.sequence, *decode_meta(entry.meta))
+
+
+def _named(sources: Sequence[_Source]) -> tuple[tuple[bytes, int], ...]:
+    return tuple((source.key, source.sequence) for source in sources)

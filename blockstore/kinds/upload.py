@@ -1,0 +1,115 @@
+"""What hidden keys mean in a bucket: uploads in parts. docs/formats/bucket.md has the layout.
+
+Pure. An upload is named by a token: its volume's id and a random number, 16 hexadecimal digits each. A clone
+inherits the keys of its parent's uploads, and the volume's id tells it that they are not its own. The id that
+clients see is the random number and the sequence of the upload's key."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+
+from blockstore.codec.malformed import MALFORMED
+from blockstore.codec.messages import HIDDEN
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, UnknownFormat
+from blockstore.ids import VolumeId
+from blockstore.kinds.bucket import decode_meta, encode_meta, key_of
+
+UPLOADS: Final = HIDDEN + b"u"
+PARTS: Final = HIDDEN + b"p"
+SEPARATOR: Final = b"/"
+PARTS_MAX: Final = 10_000
+UPLOAD_VERSION: Final = 1
+
+_ID = re.compile(r"([0-9a-f]{16})([1-9a-f][0-9a-f]{0,14})")
+
+
+@dataclass(frozen=True, slots=True)
+class UploadKeys:
+    """The keys of one upload."""
+
+    token: bytes
+
+    @property
+    def upload(self) -> bytes:
+        return UPLOADS + self.token
+
+    @property
+    def all_parts(self) -> bytes:
+        """The prefix of the parts and of the slices: they go when the upload ends."""
+        return PARTS + self.token + SEPARATOR
+
+    @property
+    def numbered_parts(self) -> bytes:
+        """The prefix of the parts."""
+        return self.all_parts + b"n"
+
+    def part(self, number: int) -> bytes:
+        if not 1 <= number <= PARTS_MAX:
+            raise InvalidRequest(f"Parts have the numbers 1 to {PARTS_MAX:,}, not {number}.")
+        return self.numbered_parts + b"%05d" % number
+
+    def slice(self, attempt: int, index: int) -> bytes:
+        """The key under which one attempt at completing joins some of the parts."""
+        return self.all_parts + b"s%016x%02d" % (attempt, index)
+
+    def id_at(self, sequence: int) -> str:
+        """The upload's id, if its key has that sequence."""
+        return f"{self.token[16:].decode()}{sequence:x}"
+
+
+def uploads_of(volume: VolumeId) -> bytes:
+    """The prefix of the uploads that were begun in this volume."""
+    return UPLOADS + b"%016x" % volume
+
+
+def new_keys(volume: VolumeId, chance: int) -> UploadKeys:
+    return UploadKeys(b"%016x%016x" % (volume, chance))
+
+
+def parse_id(volume: VolumeId, upload_id: str) -> tuple[UploadKeys, int]:
+    """Return the upload's keys and the sequence that its own key must have. NotFound for what is no id."""
+    match = _ID.fullmatch(upload_id)
+    if match is None:
+        raise no_upload(upload_id)
+    return new_keys(volume, int(match[1], 16)), int(match[2], 16)
+
+
+def number_of(part_key: bytes) -> int:
+    return int(part_key[-5:])
+
+
+def no_upload(upload_id: str) -> NotFound:
+    shown = ascii(upload_id[:64])
+    return NotFound(f"upload {shown}", "upload", shown[1:-1])
+
+
+class _Upload(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    version: int
+    name: str
+    meta: bytes  # as an object's, with the time at which the upload began
+
+
+_decode = msgspec.msgpack.Decoder(_Upload).decode
+
+
+def encode_upload(name: str, metadata: Mapping[str, str], begun: float) -> bytes:
+    """Return the metadata of an upload's key. InvalidRequest for what no object could have."""
+    key_of(name)
+    return msgspec.msgpack.encode(_Upload(UPLOAD_VERSION, name, encode_meta(metadata, begun)))
+
+
+def decode_upload(meta: bytes) -> tuple[str, dict[str, str], float]:
+    """Return what `encode_upload` was given."""
+    try:
+        record = _decode(meta)
+    except MALFORMED as error:
+        raise Corrupt("An upload's record", str(error)) from None
+    if record.version != UPLOAD_VERSION:
+        raise UnknownFormat("An upload's record", record.version, UPLOAD_VERSION)
+    begun, metadata = decode_meta(record.meta)
+    return record.name, metadata, begun

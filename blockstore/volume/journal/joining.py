@@ -1,0 +1,52 @@
+"""Makes one version of several: it refers to their extents, one after the other.
+
+Pure. The whole value's checksum is the client's word, as in a put of extents; readers check it, and each
+extent keeps its own."""
+
+from __future__ import annotations
+
+from blockstore.codec.files.journal_record import JoinRecord
+from blockstore.codec.files.run_file import StoredVersion, encode_version
+from blockstore.codec.messages import Extent
+from blockstore.config import FRAME_HEADER_BYTES_MAX, VALUE_EXTENTS_MAX
+from blockstore.errors import InvalidRequest
+from blockstore.ids import KiB
+from blockstore.volume.chunks.chunk_table import ChunkTable
+from blockstore.volume.lsm.versioned_map import VersionedMap
+
+ANSWER_BYTES_MAX = FRAME_HEADER_BYTES_MAX - 64 * KiB
+"""A version and the places of its chunks must fit the answer to a look-up, also after packing has moved it.
+Replay judges by this and by VALUE_EXTENTS_MAX, so other values need another record."""
+
+_PLACE_BYTES = 16
+_DISK_BYTES = 3
+"""A chunk's place takes these in a message: once, and for each disk."""
+
+
+def joined(record: JoinRecord, sequence: int, keys: VersionedMap, chunks: ChunkTable) -> StoredVersion:
+    """Return what the record's key becomes, and change nothing. InvalidRequest."""
+    extents: list[Extent] = []
+    size = 0
+    for key, wanted in record.sources:
+        source = keys.find(key)
+        if source is None or source.sequence != wanted:
+            raise InvalidRequest("A part was replaced or deleted since it was listed; list the parts again.")
+        extents += source.extents
+        size += source.size
+        if len(extents) > VALUE_EXTENTS_MAX:
+            raise _too_large(record)
+    if size != record.size:
+        raise InvalidRequest(f"The value is said to have {record.size} bytes, but its parts have {size}.")
+    version = StoredVersion(sequence, record.meta, size, record.crc, tuple(extents))
+    places = chunks.placements_of(extents).values()
+    n_bytes = sum(_PLACE_BYTES + _DISK_BYTES * len(place.disks) for place in places)
+    if n_bytes + len(encode_version(version)) > ANSWER_BYTES_MAX:
+        raise _too_large(record)
+    return version
+
+
+def _too_large(record: JoinRecord) -> InvalidRequest:
+    return InvalidRequest(
+        f"The object is too large: its {record.size:,} bytes lie in more places than one object can name "
+        f"({VALUE_EXTENTS_MAX:,} at most, of up to 4 MiB each)."
+    )
