@@ -28,7 +28,8 @@ LAYERS = (
     "api.advice", "api.volumes", "api.devices", "api.objects", "api.trees", "api.copying",
     "api.datasets", "api",
     "backup",
-    "gateway.fuse.known", "gateway.fuse", "gateway.fsspec", "gateway",
+    "gateway.fuse.known", "gateway.fuse", "gateway.fsspec",
+    "gateway.http", "gateway.objects", "gateway.s3", "gateway.web", "gateway",
 )  # fmt: skip
 """Folders and single modules, lowest first: a module imports from its own folder and from those before it."""
 

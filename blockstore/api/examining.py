@@ -29,12 +29,12 @@ from blockstore.api.location import Cluster, Directories, read_config, resolve
 from blockstore.api.opening import load_identity
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
-from blockstore.daemon.main import DESCRIPTORS_WANTED
 from blockstore.daemon.setup.embedded_directories import find_directories
 from blockstore.daemon.setup.node_directory import LOOPBACK, VERSION, NodeDirectory, NodeFile
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied, StoreLocked
 from blockstore.runtime.interfaces import host_port
 from blockstore.runtime.machine.file_systems import why_unreliable
+from blockstore.runtime.machine.service import DESCRIPTORS_WANTED
 from blockstore.runtime.net.sockets import UNIX_BUFFER_BYTES
 from blockstore.version import RELEASE
 

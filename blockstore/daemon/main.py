@@ -6,9 +6,7 @@ import gc
 import json
 import logging
 import os
-import resource
 import signal
-import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from functools import partial
@@ -22,14 +20,14 @@ from blockstore.daemon.node_shell import Arrival, Node, open_node
 from blockstore.daemon.real_doors_shell import DaemonDoors
 from blockstore.daemon.setup.addresses import EVERYWHERE, relocate
 from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile, parse_listen
-from blockstore.errors import InvalidRequest, NotAStore
+from blockstore.errors import NotAStore
 from blockstore.ids import NodeId
 from blockstore.runtime.loop.ending_signals import ending_signals
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.machine.freed_memory import keep_freed_memory
 from blockstore.runtime.machine.own_address import own_address
+from blockstore.runtime.machine.service import begin_logging, raise_descriptor_limit
 
-DESCRIPTORS_WANTED = 16_384
 OBJECTS_BEFORE_COLLECTION = 10_000
 """New ones among which Python looks for unreachable cycles. At its usual 700, an owner of a million keys
 spends a twelfth of its time on looking at them again and again."""
@@ -61,14 +59,7 @@ def run_node(
 
     `from_copy`: the directory was put back from an older copy, though nobody remembers more than it knows."""
     scrapers = ("127.0.0.1", 0) if metrics_at is None else parse_listen(metrics_at)
-    level = os.environ.get("BLOCKSTORE_LOG", "INFO")
-    if level not in logging.getLevelNamesMapping():
-        raise InvalidRequest(f"BLOCKSTORE_LOG is {level!r}; it may be DEBUG, INFO, WARNING or ERROR.")
-    logging.basicConfig(
-        level=level,
-        stream=sys.stderr,
-        format="%(asctime)s %(levelname)s %(name)s %(message)s",
-    )
+    begin_logging()
     move = partial(relocate, listen=listen, advertise=advertise, find_own=_find_own)
     arrival = Arrival(has_moved=listen is not None or advertise is not None, is_copy=from_copy)
     run = partial(_run, directory, scrapers, ready_json, accept_empty_disks, move, arrival)
@@ -163,11 +154,3 @@ async def _cancel_at_signal(node: NodeId, signals: AsyncIterator[int], scope: tr
     while await _next_signal(node, signals) is signal.SIGHUP:
         pass
     scope.cancel()
-
-
-def raise_descriptor_limit() -> None:
-    """A node of many disks and clients holds more files than a shell's usual 1,024 (KILLERS 14)."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(DESCRIPTORS_WANTED, hard)
-    if soft < wanted:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))

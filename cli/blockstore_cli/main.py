@@ -31,6 +31,7 @@ COMMANDS = {
     "fs": "trees.fs:fs",
     "mount": "trees.mount:mount",
     "umount": "trees.mount:umount",
+    "s3": "doors.s3:s3",
     "put": "files.objects:put",
     "get": "files.objects:get",
     "cat": "files.objects:cat",

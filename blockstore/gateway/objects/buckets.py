@@ -1,0 +1,96 @@
+"""Buckets by name, for a door that is asked for them by name in every request.
+
+A name is looked up once. When its bucket turns out to be gone, it is looked up again: another may have it."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, TypeVar
+
+from blockstore.api.bucket import Bucket
+from blockstore.api.store import KIND, Store
+from blockstore.client.history import fetch_snapshots
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import HoldChanges, ListKeys
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed, Unavailable
+from blockstore.recent import Latest
+
+T = TypeVar("T")
+
+BUCKETS_MAX: Final = 10_000
+HOLD_SECONDS: Final = 5.0
+"""Changes wait while a bucket is seen to be empty and deleted; so long at most."""
+
+
+@dataclass(frozen=True, slots=True)
+class OpenBucket:
+    bucket: Bucket
+    session: VolumeSession
+
+
+class Buckets:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._known = Latest[str, OpenBucket](BUCKETS_MAX)
+
+    async def use(
+        self, name: str, work: Callable[[OpenBucket], Awaitable[T]], *, is_repeatable: bool = False
+    ) -> T:
+        """What `work` makes of the bucket that has the name. NotFound when none has. If it was made anew
+        since the last use, work that `is_repeatable` begins again, and other work raises Unavailable."""
+        known = self._known.get(name)
+        if known is None:
+            return await work(await self.find(name))
+        try:
+            return await work(known)
+        except NotFound as error:
+            if error.kind != KIND:
+                raise
+            found = await self.find(name)
+            if found.session.volume == known.session.volume:
+                raise  # it is another bucket that is missing
+        if not is_repeatable:
+            raise Unavailable(f"Bucket {name!r} was deleted and made anew meanwhile; send it again.")
+        return await work(found)
+
+    async def find(self, name: str) -> OpenBucket:
+        """The bucket that has the name now. NotFound, also if it is that of a device or a tree."""
+        self._known.pop(name, None)
+        try:
+            bucket = await self._store.bucket(name)
+        except InvalidRequest:
+            raise NotFound(f"bucket {name[:64]!r}", KIND, name) from None
+        found = OpenBucket(bucket, self._store.session(name, KIND, bucket.view.volume))
+        self._known.keep(name, found)
+        return found
+
+    async def delete_if_empty(self, name: str) -> None:
+        """PreconditionFailed when it has objects or snapshots. Puts wait meanwhile, and then find no bucket,
+        so that none is acknowledged and lost."""
+        session = (await self.find(name)).session
+        await _check_empty(session)  # writers of a bucket that is in use need not wait
+        token = session.cluster.rng.randbytes(16)
+        await session.ask(HoldChanges(token, HOLD_SECONDS), None)
+        try:
+            await _check_empty(session)
+            await self._store.delete_bucket(name)
+        except BlockStoreError:
+            with suppress(BlockStoreError):
+                await session.ask(HoldChanges(token, 0.0), HOLD_SECONDS)
+            raise
+        self._known.pop(name, None)
+
+
+async def _check_empty(session: VolumeSession) -> None:
+    start, more = b"", True
+    while more:
+        page = await session.fetch_page(ListKeys(limit=1, start=start), None)
+        if page.entries:
+            raise PreconditionFailed(f"Bucket {session.name!r} has objects.")
+        start, more = page.next, page.more
+    if await fetch_snapshots(session, None):
+        raise PreconditionFailed(
+            f"Bucket {session.name!r} has snapshots; `blockstore bucket delete` deletes it with them."
+        )

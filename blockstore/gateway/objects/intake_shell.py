@@ -1,0 +1,117 @@
+"""Bodies of uploads, gathered into the pieces that a store writes, within one bound on memory.
+
+Each upload may hold `PIECE_BYTES_MIN` for itself. Its piece grows to `PIECE_BYTES_MAX` while the room that
+all share lasts; when that is taken, it writes what it has. So slow clients make pieces smaller, and keep
+nobody waiting. Only when more than `UPLOADS_MAX` large ones are under way, the others wait, and read
+nothing."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager
+from typing import Final, Protocol
+
+import trio
+
+from blockstore.config import INLINE_BYTES_MAX
+from blockstore.gateway.http.messages import Read
+from blockstore.ids import KiB, MiB
+
+PIECE_BYTES_MIN: Final = 512 * KiB
+PIECE_BYTES_MAX: Final = 4 * MiB
+"""One append: an object has at most 24,000 of them."""
+SHARED_BYTES_MAX: Final = 64 * MiB
+UPLOADS_MAX: Final = 256
+THREAD_BYTES_MIN: Final = 256 * KiB
+"""MD5 of so much takes 0.4 ms: for more, others should not wait."""
+
+
+class Promises(Protocol):
+    """What a client said of the bytes that it sends."""
+
+    def update(self, data: bytes) -> None:
+        """Take in the next bytes; in any thread."""
+        ...
+
+    def check(self, md5: bytes) -> None:
+        """All have come. Raise if they are others than was said."""
+        ...
+
+
+class Intake:
+    """One for a process."""
+
+    def __init__(self) -> None:
+        self.n_shared_left = SHARED_BYTES_MAX
+        self.turns = trio.Semaphore(UPLOADS_MAX)
+
+    @asynccontextmanager
+    async def gather(self, read: Read, promises: Promises | None = None) -> AsyncGenerator[Gathered]:
+        gathered = Gathered(self, read, promises)
+        try:
+            yield gathered
+        finally:
+            gathered.end()
+
+
+class Gathered:
+    """One upload's pieces. The last is given only when the promises were found true."""
+
+    def __init__(self, intake: Intake, read: Read, promises: Promises | None) -> None:
+        self._intake, self._read, self._promises = intake, read, promises
+        self._md5 = hashlib.md5(usedforsecurity=False)
+        self._rest = b""
+        self._n_shared = 0
+        self._has_turn = self._is_at_end = False
+
+    @property
+    def md5(self) -> str:
+        return self._md5.hexdigest()
+
+    async def next(self) -> bytes:
+        if self._is_at_end:
+            return b""
+        self._hold(0)
+        piece = await self._gather()
+        if len(piece) > THREAD_BYTES_MIN:
+            await trio.to_thread.run_sync(self._digest, piece)
+        else:
+            self._digest(piece)
+        if self._is_at_end and self._promises is not None:
+            self._promises.check(self._md5.digest())
+        return piece
+
+    def end(self) -> None:
+        self._hold(0)
+        if self._has_turn:
+            self._has_turn = False
+            self._intake.turns.release()
+
+    async def _gather(self) -> bytes:
+        parts, n_bytes = list[bytes](), 0
+        while n_bytes < PIECE_BYTES_MIN or (n_bytes < PIECE_BYTES_MAX and self._intake.n_shared_left > 0):
+            if n_bytes > INLINE_BYTES_MAX and not self._has_turn:
+                await self._intake.turns.acquire()
+                self._has_turn = True
+            data = self._rest or await self._read()
+            if not data:
+                self._is_at_end = True
+                break
+            data, self._rest = data[: PIECE_BYTES_MAX - n_bytes], data[PIECE_BYTES_MAX - n_bytes :]
+            parts.append(data)
+            n_bytes += len(data)
+            if len(parts) > 1_024:  # a byte at a time would take forty times its room
+                parts = [b"".join(parts)]
+            self._hold(n_bytes)
+        return b"".join(parts)
+
+    def _hold(self, n_bytes: int) -> None:
+        n_shared = max(0, n_bytes - PIECE_BYTES_MIN)
+        self._intake.n_shared_left -= n_shared - self._n_shared
+        self._n_shared = n_shared
+
+    def _digest(self, piece: bytes) -> None:
+        self._md5.update(piece)
+        if self._promises is not None:
+            self._promises.update(piece)

@@ -1,0 +1,116 @@
+"""One version of an object, or a range of it, for a response: small ones at once, large ones in pieces."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass
+from typing import Final
+
+from blockstore.client.session import VolumeSession
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.messages import Found
+from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
+from blockstore.gateway.http.messages import Response
+from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.marks import s3_etag
+from blockstore.ids import MiB
+from blockstore.kinds.bucket import decode_meta, key_of
+
+PIECE_BYTES: Final = 1 * MiB
+"""What a slow reader makes the gateway hold."""
+
+_RANGE = re.compile(r"bytes=([0-9]{0,18})-([0-9]{0,18})")
+
+
+@dataclass(frozen=True, slots=True)
+class Span:
+    """Bytes [start, end). `end` -1 is the object's end; a negative `start` counts back from there."""
+
+    start: int = 0
+    end: int = -1
+
+    def within(self, size: int) -> tuple[int, int]:
+        start = max(0, size + self.start) if self.start < 0 else min(self.start, size)
+        return start, size if self.end < 0 else min(self.end, size)
+
+
+WHOLE: Final = Span()
+
+
+def parse_range(text: str) -> Span | None:
+    """The header `Range`. None for several ranges and for nonsense, which mean the whole (RFC 9110, 14.2)."""
+    match = _RANGE.fullmatch(text)
+    if match is None or not (match[1] or match[2]):
+        return None
+    if not match[1]:
+        return Span(-int(match[2])) if int(match[2]) else Span(0, 0)
+    if not match[2]:
+        return Span(int(match[1]))
+    return Span(int(match[1]), int(match[2]) + 1) if int(match[2]) >= int(match[1]) else None
+
+
+class Download:
+    """Bytes [start, end) of one version. They are all of that version, or reading them fails."""
+
+    def __init__(self, session: VolumeSession, at: int, found: Found, span: Span, data: bytes | None) -> None:
+        self._session, self._found, self._data = session, found, data
+        self.at = at
+        self.entry = entry = found.entry
+        self.modified, self.metadata = decode_meta(entry.meta)
+        self.etag = s3_etag(self.metadata, entry.sequence, entry.crc)
+        self.start, self.end = span.within(entry.size)
+        self._position, self._crc = self.start, 0
+
+    async def read(self) -> bytes:
+        """The next piece; empty at the end. Unavailable when the version was replaced and is gone."""
+        start, end, entry = self._position, self.end, self.entry
+        if start >= end:
+            return b""
+        if self._data is not None:
+            self._position = end
+            return self._data
+        self._position = until = min(end, start + PIECE_BYTES)
+        try:
+            piece = await self._session.fetch_version(self._found, self.at, start, until, None)
+        except PreconditionFailed as error:
+            raise Unavailable(str(error)) from None
+        if end - self.start == entry.size > PIECE_BYTES:
+            self._crc = crc32c(piece, self._crc)
+            if until == end and self._crc != entry.crc:
+                raise Corrupt(f"The value of {entry.key!r}", "its checksum is not the one it was put with")
+        return piece
+
+    async def response(self, status: int, headers: dict[str, str]) -> Response:
+        """The first piece is read now, while a failure can still be told."""
+        first = await self.read()
+        if self._position >= self.end:
+            return Response(status, headers, first)
+        return Response(status, headers, self._pieces(first), self.end - self.start)
+
+    async def _pieces(self, piece: bytes) -> AsyncGenerator[bytes]:
+        while piece:
+            yield piece
+            piece = await self.read()
+
+
+async def read_object(bucket: OpenBucket, name: str, at: int = 0, span: Span = WHOLE) -> Download:
+    """The object as it is now, or as of a snapshot's sequence. NotFound."""
+    session, key = bucket.session, key_of(name)
+    try:
+        start = max(0, span.start)
+        found, data = await session.fetch_inline(key, at, start, span.end, None)
+    except NotFound as error:
+        raise bucket.bucket.not_found(name, error) from None
+    if data is not None and span.start < 0:
+        data = data[span.start :]
+    return Download(session, at, found, span, data)
+
+
+async def stat_object(bucket: OpenBucket, name: str, at: int = 0, span: Span = WHOLE) -> Download:
+    """As `read_object`, for who will not read the bytes."""
+    try:
+        entry = await bucket.session.fetch_entry(key_of(name), at, None)
+    except NotFound as error:
+        raise bucket.bucket.not_found(name, error) from None
+    return Download(bucket.session, at, Found(entry), span, None)

@@ -1,0 +1,37 @@
+"""Storing what a client sends as an object, with the ETag that S3 clients expect."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping
+
+from blockstore.api.objects.streaming import put_pieces
+from blockstore.codec.messages import ANY
+from blockstore.gateway.http.messages import Read
+from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake, Promises
+from blockstore.gateway.objects.marks import marked
+from blockstore.kinds.bucket import encode_meta, key_of
+
+
+async def write_object(
+    bucket: OpenBucket,
+    intake: Intake,
+    name: str,
+    read: Read,
+    metadata: Mapping[str, str],
+    *,
+    expected: int = ANY,
+    promises: Promises | None = None,
+) -> str:
+    """Make all that `read` gives the object `name`, and return its ETag; durable then. Whatever `read` or
+    the `promises` raise leaves the bucket as it was. `expected` is ANY, ABSENT or the sequence of the present
+    version; PreconditionFailed otherwise."""
+    key = key_of(name)
+    async with intake.gather(read, promises) as pieces:
+
+        def meta(crc: int) -> bytes:
+            return encode_meta(marked(metadata, pieces.md5, crc), time.time())
+
+        await put_pieces(bucket.session, key, pieces, meta, expected=expected)
+    return pieces.md5

@@ -1,0 +1,152 @@
+"""What a request brings, and all that its client promised of it: length, SHA-256, MD5, checksums."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import re
+import zlib
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from blockstore.codec.checksum import crc32c
+from blockstore.gateway.s3.call import Call, whole_number
+from blockstore.gateway.s3.chunked import Chunks
+from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.signature import CONTENT_SHA256, UNSIGNED
+from blockstore.ids import GiB, MiB
+
+PUT_BYTES_MAX: Final = 5 * GiB
+"""Of one put or one part, as Amazon has it."""
+DOCUMENT_BYTES_MAX: Final = 2 * MiB
+
+_SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")
+_UNSIGNED_CHUNKS: Final = "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+_is_sha256 = re.compile("[0-9a-fA-F]{64}").fullmatch
+
+
+class Digest(Protocol):
+    def update(self, data: bytes, /) -> None: ...
+
+    def digest(self) -> bytes: ...
+
+
+class _Crc:
+    def __init__(self, function: Callable[[bytes, int], int]) -> None:
+        self._function, self._value = function, 0
+
+    def update(self, data: bytes, /) -> None:
+        self._value = self._function(data, self._value)
+
+    def digest(self) -> bytes:
+        return self._value.to_bytes(4)
+
+
+CHECKSUMS: Final[dict[str, Callable[[], Digest]]] = {
+    "x-amz-checksum-crc32": lambda: _Crc(zlib.crc32),
+    "x-amz-checksum-crc32c": lambda: _Crc(crc32c),
+    "x-amz-checksum-sha1": hashlib.sha1,
+    "x-amz-checksum-sha256": hashlib.sha256,
+    "x-amz-checksum-sha512": hashlib.sha512,
+}
+"""By header. CRC64NVME is passed over."""
+
+
+class Body:
+    """Whoever reads it gives all of it to `update`, and calls `check` before anything is committed."""
+
+    def __init__(self, call: Call, n_bytes_max: int = PUT_BYTES_MAX, *, has_checksums: bool = True) -> None:
+        """Refuses what can be refused by the headers alone. Without `has_checksums`, those in the headers are
+        of something else."""
+        self._call, self._n_bytes_max = call, n_bytes_max
+        headers = call.headers
+        how = headers.get(CONTENT_SHA256, UNSIGNED)
+        self._chunks = _chunks_for(how, call)
+        self._sha256 = (hashlib.sha256(), how.lower()) if _is_sha256(how) else None
+        length = headers.get("content-length" if self._chunks is None else "x-amz-decoded-content-length")
+        if "content-length" not in headers and "transfer-encoding" not in headers:
+            raise S3Error("MissingContentLength", "The request needs the header Content-Length.")
+        self._length = None if length is None else whole_number(length, "The length")
+        self._n_bytes = 0
+        self._check_size(self._length or 0)
+        self._md5 = _promised_md5(headers.get("content-md5"))
+        trailing = headers.get("x-amz-trailer", "").lower().replace(" ", "").split(",")
+        promised = [name for name in CHECKSUMS if has_checksums and (name in headers or name in trailing)]
+        self._checksums = {name: CHECKSUMS[name]() for name in promised}
+
+    async def read(self) -> bytes:
+        read, chunks = self._call.request.read, self._chunks
+        data = await read()
+        if chunks is not None:
+            while data and not (content := chunks.feed(data)):
+                data = await read()
+            if not data:
+                chunks.end()
+                return b""
+            data = content
+        self._n_bytes += len(data)
+        self._check_size(self._n_bytes)
+        return data
+
+    def update(self, data: bytes) -> None:
+        if self._sha256 is not None:
+            self._sha256[0].update(data)
+        for digest in self._checksums.values():
+            digest.update(data)
+
+    def check(self, md5: bytes) -> None:
+        if self._length not in (None, self._n_bytes):
+            raise S3Error("IncompleteBody", f"{self._n_bytes} bytes came, not {self._length}.")
+        if self._sha256 is not None and self._sha256[0].hexdigest() != self._sha256[1]:
+            raise S3Error("XAmzContentSHA256Mismatch", "The body is not the one that was signed.")
+        if self._md5 not in (None, md5):
+            raise S3Error("BadDigest", "The body does not have the MD5 that Content-MD5 says.")
+        trailers = {} if self._chunks is None else self._chunks.trailers
+        for name, digest in self._checksums.items():
+            found = base64.b64encode(digest.digest()).decode()
+            if found != trailers.get(name, self._call.headers.get(name)):
+                raise S3Error("BadDigest", f"The body does not have the checksum that {name} says.")
+            self._call.answered[name] = found
+
+    def _check_size(self, n_bytes: int) -> None:
+        if n_bytes <= self._n_bytes_max:
+            return
+        if self._n_bytes_max == PUT_BYTES_MAX:
+            raise S3Error("EntityTooLarge", "One request brings at most 5 GiB; upload more in parts.")
+        raise S3Error("MaxMessageLengthExceeded", f"This document has at most {self._n_bytes_max} bytes.")
+
+
+async def read_document(call: Call, *, has_checksums: bool = True) -> bytes:
+    """All of a small body, checked."""
+    body, whole = Body(call, DOCUMENT_BYTES_MAX, has_checksums=has_checksums), bytearray()
+    while data := await body.read():
+        whole += data
+    document = bytes(whole)
+    body.update(document)
+    body.check(hashlib.md5(document, usedforsecurity=False).digest())
+    call.answered.clear()
+    return document
+
+
+def _chunks_for(how: str, call: Call) -> Chunks | None:
+    if how == UNSIGNED or _is_sha256(how):
+        return None
+    if how == _UNSIGNED_CHUNKS:
+        return Chunks(None)
+    if how in _SIGNED_CHUNKS and call.chain is not None:
+        return Chunks(call.chain)
+    if how.startswith("STREAMING-"):
+        raise not_implemented(f"{how[:60]} for this signature")
+    raise S3Error("InvalidArgument", f"{CONTENT_SHA256} must be a SHA-256, or {UNSIGNED}.")
+
+
+def _promised_md5(text: str | None) -> bytes | None:
+    if text is None:
+        return None
+    try:
+        md5 = base64.b64decode(text, validate=True)
+    except ValueError:
+        md5 = b""
+    if len(md5) != 16:
+        raise S3Error("InvalidDigest", "Content-MD5 must be 16 bytes in base64.")
+    return md5

@@ -1,0 +1,103 @@
+"""Making, listing and deleting buckets, and the fixed answers about what they do not have."""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from blockstore.api.store import Store
+from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
+from blockstore.gateway.http.messages import Response
+from blockstore.gateway.objects.buckets import Buckets, OpenBucket
+from blockstore.gateway.objects.reading import stat_object
+from blockstore.gateway.s3.call import Call
+from blockstore.gateway.s3.documents import document, iso_date, leaf, owner, tag
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.snapshot_folder import locate
+
+ABSENT_SETTINGS: Final = {
+    "cors": "NoSuchCORSConfiguration",
+    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
+    "lifecycle": "NoSuchLifecycleConfiguration",
+    "object-lock": "ObjectLockConfigurationNotFoundError",
+    "ownershipControls": "OwnershipControlsNotFoundError",
+    "policy": "NoSuchBucketPolicy",
+    "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
+    "replication": "ReplicationConfigurationNotFoundError",
+    "tagging": "NoSuchTagSet",
+    "website": "NoSuchWebsiteConfiguration",
+}
+"""By parameter: the error with which S3 says that a bucket has no such setting."""
+EMPTY_SETTINGS: Final = {"location": "LocationConstraint", "versioning": "VersioningConfiguration"}
+"""By parameter: the document that says so by being empty."""
+
+_is_name = re.compile(r"(?![0-9.]+$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]").fullmatch
+_EVERYTHING: Final = (
+    '<AccessControlList><Grant><Grantee xmlns:xsi="http://www.w3.org/2001/XMLSchema-instance" '
+    'xsi:type="CanonicalUser"><ID>blockstore</ID><DisplayName>blockstore</DisplayName></Grantee>'
+    "<Permission>FULL_CONTROL</Permission></Grant></AccessControlList>"
+)
+
+
+async def list_buckets(call: Call, store: Store) -> Response:
+    """Those that the key may use. The store does not know when a bucket was made."""
+    assert call.key is not None
+    own, prefix = call.key.buckets, call.query.get("prefix", "")
+    found = [
+        tag("Bucket", leaf("Name", one.name), leaf("CreationDate", iso_date(0)))
+        for one in await store.buckets()
+        if one.name.startswith(prefix) and (not own or one.name in own)
+    ]
+    return document("ListAllMyBucketsResult", owner(), tag("Buckets", *found))
+
+
+async def create_bucket(call: Call, store: Store, buckets: Buckets) -> Response:
+    """Under the store's default policy. A region in the body is passed over: every one is right."""
+    name = call.bucket
+    if not await _is_there(name, buckets):
+        if not _is_name(name):
+            raise S3Error("InvalidBucketName", "A name has 3 to 63 of a-z 0-9 . - and is no address.")
+        try:
+            await store.create_bucket(name)
+            return Response(200, {"Location": f"/{name}"})
+        except AlreadyExists as error:
+            if not await _is_there(name, buckets):  # a block device or a file tree has the name
+                raise S3Error("BucketAlreadyExists", str(error)) from None
+    raise S3Error("BucketAlreadyOwnedByYou", f"There is already a bucket {name!r}.")
+
+
+async def head_bucket(call: Call, buckets: Buckets) -> Response:
+    await buckets.find(call.bucket)
+    return Response()
+
+
+async def delete_bucket(call: Call, buckets: Buckets) -> Response:
+    try:
+        await buckets.delete_if_empty(call.bucket)
+    except PreconditionFailed as error:
+        raise S3Error("BucketNotEmpty", str(error)) from None
+    return Response(204)
+
+
+async def get_setting(call: Call, buckets: Buckets, setting: str) -> Response:
+    await buckets.find(call.bucket)
+    if setting == "acl":
+        return document("AccessControlPolicy", owner(), _EVERYTHING)
+    if setting in EMPTY_SETTINGS:
+        return document(EMPTY_SETTINGS[setting])
+    raise S3Error(ABSENT_SETTINGS[setting], f"Buckets of this store have no {setting}.")
+
+
+async def get_object_setting(call: Call, bucket: OpenBucket) -> Response:
+    await stat_object(bucket, *await locate(bucket, call.name))
+    if "acl" in call.query:
+        return document("AccessControlPolicy", owner(), _EVERYTHING)
+    return document("Tagging", tag("TagSet"))
+
+
+async def _is_there(name: str, buckets: Buckets) -> bool:
+    try:
+        await buckets.find(name)
+    except NotFound:
+        return False
+    return True

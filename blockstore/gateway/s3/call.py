@@ -1,0 +1,76 @@
+"""A request in the words of S3: which bucket, which object, which parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from urllib.parse import unquote_to_bytes
+
+from blockstore.client.access_keys import AccessKey
+from blockstore.gateway.http.messages import Request
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.signature import Chain
+from blockstore.kinds.bucket import OBJECT_NAME_BYTES_MAX
+
+
+@dataclass(slots=True)
+class Call:
+    request: Request
+    headers: dict[str, str]
+    query: dict[str, str]
+    bucket: str  # "": the store itself is asked
+    name: str  # "": the bucket itself is asked
+    is_hosted: bool  # the bucket is named by the host, not by the path
+    key: AccessKey | None = None  # whose signature it has
+    chain: Chain | None = None  # what chunks of its body are signed with
+    answered: dict[str, str] = field(default_factory=dict)  # checksums that were found true, by header
+
+    def number(self, parameter: str, otherwise: int) -> int:
+        text = self.query.get(parameter, "")
+        return whole_number(text, parameter) if text else otherwise
+
+
+def call_of(request: Request, domains: Sequence[str]) -> Call:
+    """A host below one of the `domains` names a bucket."""
+    query = dict(map(_parameter, request.query.split("&"))) if request.query else {}
+    path = decoded(request.path[1:])
+    host = request.headers.get("host", "").partition(":")[0].lower()
+    hosted = next((host[: -len(one) - 1] for one in domains if host.endswith(f".{one}")), "")
+    bucket, _, name = (hosted, "", path) if hosted else path.partition("/")
+    if name and not bucket:
+        raise S3Error("InvalidURI", "The path names no bucket.")
+    check_name(name)
+    return Call(request, request.headers, query, bucket, name, bool(hosted))
+
+
+def check_name(name: str) -> None:
+    if len(name.encode()) > OBJECT_NAME_BYTES_MAX:
+        raise S3Error("KeyTooLongError", f"A name has at most {OBJECT_NAME_BYTES_MAX} bytes.")
+
+
+def decoded(spelled: bytes) -> str:
+    """A path, or a part of a query, as text."""
+    try:
+        text = (unquote_to_bytes(spelled) if b"%" in spelled else spelled).decode()
+    except UnicodeDecodeError:
+        raise S3Error("InvalidURI", "Names and parameters must be UTF-8.") from None
+    if "\0" in text:
+        raise S3Error("InvalidURI", "Names and parameters must not hold NUL.")
+    return text
+
+
+def whole_number(text: str, what: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) <= 18):
+        raise S3Error("InvalidArgument", f"{what} must be a whole number, not {text[:40]!r}.")
+    return int(text)
+
+
+def _parameter(part: str) -> tuple[str, str]:
+    return _remembered(part) if len(part) <= 256 else _remembered.__wrapped__(part)
+
+
+@lru_cache(4_096)
+def _remembered(part: str) -> tuple[str, str]:
+    name, _, value = part.replace("+", " ").encode("latin-1").partition(b"=")
+    return decoded(name), decoded(value)

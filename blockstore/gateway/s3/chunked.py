@@ -1,0 +1,91 @@
+"""The encoding `aws-chunked`: a body in chunks, each signed or none, and then trailing headers.
+
+    SIZE[;chunk-signature=HEX] CRLF  BYTES CRLF   …   0[;chunk-signature=HEX] CRLF  [NAME:VALUE CRLF]…  CRLF
+
+Pure. Bytes are given out before their chunk's signature has come, so nothing may be committed before `end`.
+
+Source: Amazon S3 API Reference, "Transferring Payload in Multiple Chunks", "Including Trailing Headers"."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Final
+
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.signature import Chain
+
+LINE_BYTES_MAX: Final = 1_024
+TRAILERS_MAX: Final = 8
+TRAILER_SIGNATURE: Final = "x-amz-trailer-signature"
+
+_SIZE_LINE = re.compile(r"([0-9a-fA-F]{1,12})(?:;chunk-signature=([0-9a-f]{64}))?")
+
+
+class Chunks:
+    def __init__(self, chain: Chain | None) -> None:
+        """Without a `chain` the chunks are not signed."""
+        self.trailers: dict[str, str] = {}
+        self._chain = chain
+        self._line = b""
+        self._take_line = self._take_size
+        self._n_left = 0
+        self._sha256, self._claimed = hashlib.sha256(), ""
+
+    def feed(self, data: bytes) -> bytes:
+        """The content that is in the next bytes; there may be none."""
+        content, at = list[bytes](), 0
+        while at < len(data):
+            if self._n_left:
+                piece = data[at : at + self._n_left]
+                content.append(piece)
+                at, self._n_left = at + len(piece), self._n_left - len(piece)
+                if self._chain is not None:
+                    self._sha256.update(piece)
+                continue
+            end = data.find(b"\n", at) + 1 or len(data)
+            self._line, at = self._line + data[at:end], end
+            if len(self._line) > LINE_BYTES_MAX:
+                raise _malformed("a line is too long")
+            if self._line.endswith(b"\n"):
+                line, self._line = self._line.rstrip(b"\r\n").decode("latin-1"), b""
+                self._take_line(line)
+        return b"".join(content)
+
+    def end(self) -> None:
+        """Nothing more comes. Raise unless the body is whole and as it was signed."""
+        if self._take_line != self._take_trailer or self._line:
+            raise S3Error("IncompleteBody", "The body ends before its last chunk.")
+        if self._chain is not None and self.trailers:
+            claimed = self.trailers.pop(TRAILER_SIGNATURE, "")
+            text = "".join(f"{name}:{value}\n" for name, value in self.trailers.items())
+            self._chain.check_trailer(hashlib.sha256(text.encode("latin-1")).hexdigest(), claimed)
+
+    def _take_size(self, line: str) -> None:
+        match = _SIZE_LINE.fullmatch(line)
+        if match is None:
+            raise _malformed("a chunk does not begin with its size")
+        self._n_left, self._claimed, self._sha256 = int(match[1], 16), match[2] or "", hashlib.sha256()
+        if self._n_left:
+            self._take_line = self._take_chunk_end
+        else:
+            self._take_chunk_end("")
+            self._take_line = self._take_trailer
+
+    def _take_chunk_end(self, line: str) -> None:
+        if line:
+            raise _malformed("a chunk is longer than it says")
+        if self._chain is not None:
+            self._chain.check_chunk(self._sha256.hexdigest(), self._claimed)
+        self._take_line = self._take_size
+
+    def _take_trailer(self, line: str) -> None:
+        if line:
+            name, colon, value = line.partition(":")
+            if not colon or len(self.trailers) == TRAILERS_MAX:
+                raise S3Error("MalformedTrailerError", "What follows the last chunk is no few headers.")
+            self.trailers[name.strip().lower()] = value.strip()
+
+
+def _malformed(why: str) -> S3Error:
+    return S3Error("InvalidRequest", f"The body is not `aws-chunked`: {why}.")

@@ -1,0 +1,45 @@
+"""Gives back the space of uploads that nobody completed. Every gateway does it, each at its own time."""
+
+from __future__ import annotations
+
+import logging
+import random
+from typing import Final
+
+import trio
+
+from blockstore.api.store import Store
+from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
+from blockstore.gateway.objects.buckets import Buckets
+from blockstore.gateway.s3.multipart import uploads_of
+
+UPLOAD_SECONDS_MAX: Final = 7 * 86_400.0
+EVERY_SECONDS: Final = 3_600.0
+FIRST_SECONDS: Final = (60.0, 300.0)
+"""After the start, at random between these: a gateway that never runs for an hour clears too."""
+
+log = logging.getLogger("blockstore.s3")
+
+
+async def clear_for_ever(store: Store, buckets: Buckets) -> None:
+    await trio.sleep(random.uniform(*FIRST_SECONDS))
+    while True:
+        await clear(store, buckets)
+        await trio.sleep(EVERY_SECONDS)
+
+
+async def clear(store: Store, buckets: Buckets, older_than_s: float = UPLOAD_SECONDS_MAX) -> None:
+    """One round. What fails waits for the next, and keeps no other bucket from its turn."""
+    try:
+        names = [view.name for view in await store.buckets()]
+    except BlockStoreError as error:
+        log.warning("uploads_not_cleared why=%r", str(error))
+        return
+    for name in names:
+        try:
+            if n_cleared := await uploads_of(await buckets.find(name)).clear(older_than_s):
+                log.info("uploads_cleared bucket=%s n=%d", name, n_cleared)
+        except (NotFound, PermissionDenied):  # deleted just now; or this gateway only reads
+            continue
+        except BlockStoreError as error:
+            log.warning("uploads_not_cleared bucket=%s why=%r", name, str(error))

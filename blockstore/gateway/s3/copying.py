@@ -1,0 +1,87 @@
+"""Copies of objects. Within a bucket, from its snapshots too, a copy refers to the same bytes and costs one
+change; between buckets the bytes pass through the gateway."""
+
+from __future__ import annotations
+
+import time
+
+from blockstore.api.objects.copying import knows_deeds
+from blockstore.codec.messages import ANY, ChangeKeys, Deed
+from blockstore.errors import PreconditionFailed, Unavailable
+from blockstore.gateway.http.messages import Response
+from blockstore.gateway.objects.buckets import Buckets, OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.objects.marks import ETAG, UPLOAD, s3_etag
+from blockstore.gateway.objects.reading import WHOLE, Download, Span, read_object
+from blockstore.gateway.objects.writing import write_object
+from blockstore.gateway.s3.call import Call, check_name, decoded
+from blockstore.gateway.s3.conditions import check_read, expected_version
+from blockstore.gateway.s3.documents import document, etag_leaf, iso_date, leaf
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.object_headers import metadata_from
+from blockstore.gateway.s3.objects import check_version
+from blockstore.gateway.s3.snapshot_folder import locate
+from blockstore.kinds.bucket import encode_meta, key_of
+
+SOURCE = "x-amz-copy-source"
+
+
+def source_of(call: Call) -> tuple[str, str]:
+    """The bucket and the name of what is to be copied."""
+    path, _, version = call.headers[SOURCE].partition("?versionId=")
+    check_version(version)
+    bucket, _, name = decoded(path.encode("latin-1")).removeprefix("/").partition("/")
+    if not (bucket and name):
+        raise S3Error("InvalidArgument", f"{SOURCE} must be BUCKET/NAME.")
+    check_name(name)
+    return bucket, name
+
+
+async def open_source(call: Call, buckets: Buckets, span: Span = WHOLE) -> Download:
+    """What is to be copied, if the request's conditions hold for it."""
+    bucket, name = source_of(call)
+
+    async def read(origin: OpenBucket) -> Download:
+        return await read_object(origin, *await locate(origin, name), span)
+
+    source = await buckets.use(bucket, read, is_repeatable=True)
+    check_read(call.headers, source, f"{SOURCE}-")
+    return source
+
+
+async def copy_object(call: Call, bucket: OpenBucket, buckets: Buckets, intake: Intake) -> Response:
+    directive = call.headers.get("x-amz-metadata-directive", "COPY")
+    if directive not in ("COPY", "REPLACE"):
+        raise S3Error("InvalidArgument", "x-amz-metadata-directive must be COPY or REPLACE.")
+    origin, name = source_of(call)
+    if (origin, name, directive) == (call.bucket, call.name, "COPY"):
+        raise S3Error("InvalidRequest", "A copy onto itself must replace the metadata.")
+    expected = await expected_version(call, bucket)
+    source = await open_source(call, buckets)
+    if directive == "COPY":
+        metadata = {key: value for key, value in source.metadata.items() if key != UPLOAD}
+    else:
+        metadata = metadata_from(call.headers)
+    now = time.time()
+    if origin == call.bucket and await knows_deeds(bucket.session, None):
+        etag = await _refer(bucket, call.name, source, metadata, expected, now)
+    else:
+        etag = await write_object(bucket, intake, call.name, source.read, metadata, expected=expected)
+    return document("CopyObjectResult", etag_leaf(etag), leaf("LastModified", iso_date(int(now))))
+
+
+async def _refer(
+    bucket: OpenBucket, name: str, source: Download, metadata: dict[str, str], expected: int, now: float
+) -> str:
+    entry = source.entry
+    if ETAG in source.metadata:
+        metadata[ETAG] = source.metadata[ETAG]
+    deed = Deed(key_of(name), encode_meta(metadata, now), expected=expected, source=entry.key, at=source.at)
+    unchanged = () if source.at else ((entry.key, entry.sequence),)
+    try:
+        written = await bucket.session.ask(ChangeKeys((deed,), unchanged), None)
+    except PreconditionFailed:
+        if expected != ANY:
+            raise
+        raise Unavailable("The source was replaced while it was being copied; copy it again.") from None
+    return s3_etag(metadata, written.sequence, entry.crc)

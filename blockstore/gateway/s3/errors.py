@@ -1,0 +1,65 @@
+"""The errors of the S3 protocol, and which of them an error of the store is.
+
+Clients go by the code, and repeat a request by themselves after 500 and 503."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from blockstore import errors
+from blockstore.errors import BlockStoreError
+
+_CODES_BY_STATUS: Final = {
+    304: "NotModified",
+    400: "AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest EntityTooLarge "
+    "EntityTooSmall IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart "
+    "InvalidPartOrder InvalidRequest InvalidURI KeyTooLongError MalformedTrailerError MalformedXML "
+    "MaxMessageLengthExceeded MetadataTooLarge XAmzContentSHA256Mismatch",
+    403: "AccessDenied InvalidAccessKeyId RequestTimeTooSkewed SignatureDoesNotMatch",
+    404: "NoSuchBucket NoSuchKey NoSuchUpload NoSuchVersion NoSuchBucketPolicy NoSuchCORSConfiguration "
+    "NoSuchTagSet NoSuchLifecycleConfiguration NoSuchWebsiteConfiguration "
+    "ObjectLockConfigurationNotFoundError "
+    "ServerSideEncryptionConfigurationNotFoundError ReplicationConfigurationNotFoundError "
+    "NoSuchPublicAccessBlockConfiguration OwnershipControlsNotFoundError",
+    405: "MethodNotAllowed",
+    409: "BucketAlreadyExists BucketAlreadyOwnedByYou BucketNotEmpty",
+    411: "MissingContentLength",
+    412: "PreconditionFailed",
+    416: "InvalidRange",
+    500: "InternalError",
+    501: "NotImplemented",
+    503: "ServiceUnavailable SlowDown",
+    507: "InsufficientStorage",
+}
+STATUS: Final = {code: status for status, codes in _CODES_BY_STATUS.items() for code in codes.split()}
+
+_MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload"}
+_OF_KINDS: Final = (
+    (errors.PreconditionFailed, "PreconditionFailed"),
+    (errors.PermissionDenied, "AccessDenied"),
+    (errors.InvalidRequest, "InvalidRequest"),
+    (errors.NoSpace, "InsufficientStorage"),
+    (errors.Busy, "SlowDown"),
+)
+
+
+class S3Error(Exception):
+    """`fields` stand in the error's document beside its code and message, `headers` in its head."""
+
+    def __init__(self, code: str, message: str, headers: dict[str, str] | None = None, **fields: str) -> None:
+        super().__init__(message)
+        self.code, self.status = code, STATUS[code]
+        self.headers, self.fields = headers or {}, fields
+
+
+def s3_error_of(error: BlockStoreError) -> S3Error:
+    if isinstance(error, errors.NotFound):
+        return S3Error(_MISSING.get(error.kind, "NoSuchKey"), str(error))
+    for kind, code in _OF_KINDS:
+        if isinstance(error, kind):
+            return S3Error(code, str(error))
+    return S3Error("ServiceUnavailable" if error.retry else "InternalError", str(error))
+
+
+def not_implemented(what: str) -> S3Error:
+    return S3Error("NotImplemented", f"This store has no {what}.")

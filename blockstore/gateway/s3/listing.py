@@ -1,0 +1,171 @@
+"""The three listings of a bucket: `ListObjects`, `ListObjectsV2`, and versions, of which each object has one.
+
+A continuation token is the name at which the rest starts, so any gateway goes on, and the last page costs
+what the first does. Each page is as of when it was asked for."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final
+from urllib.parse import quote
+
+from blockstore.client.history import fetch_snapshots
+from blockstore.codec.messages import Entry, ListKeys
+from blockstore.gateway.http.messages import Response
+from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.marks import s3_etag
+from blockstore.gateway.s3.call import Call, check_name
+from blockstore.gateway.s3.documents import document, etag_leaf, iso_date, leaf, owner, tag
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.snapshot_folder import FOLDER
+from blockstore.kinds.bucket import decode_meta, name_of
+
+PAGE_NAMES_MAX: Final = 1_000
+_FOLDER: Final = FOLDER.encode()
+
+Spell = Callable[[str], str]
+
+
+@dataclass(slots=True)
+class Page:
+    """What was asked for, with names as clients see them, and what was found so far."""
+
+    prefix: bytes
+    delimiter: bytes
+    after: bytes
+    start: bytes
+    n_max: int
+    found: list[tuple[bytes, Entry | None]] = field(default_factory=list)  # None: a common prefix
+    rest: bytes = b""  # where the next page starts; empty: there is none
+
+
+async def list_objects(call: Call, bucket: OpenBucket) -> Response:
+    marker, spell = call.query.get("marker", ""), spelling(call)
+    page = await _fetch_page(call, bucket, marker, b"")
+    own = [
+        leaf("Prefix", page.prefix.decode()),
+        leaf("Marker", spell(marker)),
+    ]  # boto3 decodes no Prefix here
+    if page.rest:
+        own.append(leaf("NextMarker", spell(name_of(page.found[-1][0]))))
+    return document("ListBucketResult", *own, *_common(call, page, "Contents", owner()))
+
+
+async def list_objects_2(call: Call, bucket: OpenBucket) -> Response:
+    query, spell = call.query, spelling(call)
+    after, token = query.get("start-after", ""), query.get("continuation-token")
+    page = await _fetch_page(call, bucket, "" if token else after, _start_of(token or ""))
+    own = [leaf("Prefix", spell(page.prefix.decode())), leaf("KeyCount", len(page.found))]
+    if after:
+        own.append(leaf("StartAfter", spell(after)))
+    if token is not None:
+        own.append(leaf("ContinuationToken", token))
+    if page.rest:
+        own.append(leaf("NextContinuationToken", base64.urlsafe_b64encode(page.rest).decode()))
+    each = owner() if query.get("fetch-owner") == "true" else ""
+    return document("ListBucketResult", *own, *_common(call, page, "Contents", each))
+
+
+async def list_versions(call: Call, bucket: OpenBucket) -> Response:
+    marker, spell = call.query.get("key-marker", ""), spelling(call)
+    page = await _fetch_page(call, bucket, marker, b"")
+    own = [leaf("Prefix", spell(page.prefix.decode())), leaf("KeyMarker", spell(marker))]
+    if page.rest:
+        own += [leaf("NextKeyMarker", spell(name_of(page.found[-1][0]))), leaf("NextVersionIdMarker", "null")]
+    each = leaf("VersionId", "null") + leaf("IsLatest", True) + owner()
+    return document("ListVersionsResult", *own, *_common(call, page, "Version", each))
+
+
+def spelling(call: Call) -> Spell:
+    """How the client wants names spelled in a listing."""
+    encoding = call.query.get("encoding-type")
+    if encoding not in (None, "url"):
+        raise S3Error("InvalidArgument", "The only encoding-type is `url`.")
+    return quote if encoding else str
+
+
+def _common(call: Call, page: Page, element: str, each: str) -> list[str]:
+    spell = spelling(call)
+    parts = [leaf("Name", call.bucket), leaf("MaxKeys", page.n_max), leaf("IsTruncated", bool(page.rest))]
+    if page.delimiter:
+        parts.append(leaf("Delimiter", spell(page.delimiter.decode())))
+    if "encoding-type" in call.query:
+        parts.append(leaf("EncodingType", "url"))
+    each += leaf("StorageClass", "STANDARD")
+    folders = []
+    for key, entry in page.found:
+        name = spell(name_of(key))
+        if entry is None:
+            folders.append(tag("CommonPrefixes", leaf("Prefix", name)))
+            continue
+        modified, metadata = decode_meta(entry.meta)
+        etag = etag_leaf(s3_etag(metadata, entry.sequence, entry.crc))
+        date = leaf("LastModified", iso_date(int(modified)))
+        parts.append(tag(element, leaf("Key", name), date, etag, leaf("Size", entry.size), each))
+    return parts + folders
+
+
+def _start_of(token: str) -> bytes:
+    try:
+        return base64.b64decode(token, altchars=b"-_", validate=True)
+    except ValueError:
+        raise S3Error("InvalidArgument", "The continuation token is not one of this store's.") from None
+
+
+async def _fetch_page(call: Call, bucket: OpenBucket, after: str, start: bytes) -> Page:
+    prefix, delimiter = call.query.get("prefix", ""), call.query.get("delimiter", "")
+    check_name(delimiter)
+    n_max = min(PAGE_NAMES_MAX, call.number("max-keys", PAGE_NAMES_MAX))
+    page = Page(prefix.encode(), delimiter.encode(), after.encode(), start, n_max)
+    if not n_max:
+        await bucket.bucket.exists("?")  # is the bucket there?
+    elif prefix.startswith(FOLDER):
+        await _fill_from_snapshots(page, bucket)
+    else:
+        await _fill(page, bucket, b"", 0)
+    return page
+
+
+async def _fill_from_snapshots(page: Page, bucket: OpenBucket) -> None:
+    records = await fetch_snapshots(bucket.session, None)
+    for folder, at in sorted((b"%s%s/" % (_FOLDER, one.name.encode()), one.sequence) for one in records):
+        passed = max(page.after, page.start)
+        if not (folder.startswith(page.prefix) or page.prefix.startswith(folder)):
+            continue
+        if folder < passed and not passed.startswith(folder):
+            continue
+        cut = folder.find(page.delimiter, len(page.prefix)) if page.delimiter else -1
+        folded = folder[: cut + len(page.delimiter)]
+        if cut >= 0 and (page.after.startswith(folded) or page.found[-1:] == [(folded, None)]):
+            continue
+        if len(page.found) == page.n_max:
+            page.rest = page.rest or folder
+            return
+        if cut >= 0:
+            page.found.append((folded, None))
+        else:
+            await _fill(page, bucket, folder, at)
+
+
+async def _fill(page: Page, bucket: OpenBucket, folder: bytes, at: int) -> None:
+    """Add what the bucket has as of `at`, with `folder` before each name, until the page is full."""
+
+    def inside(name: bytes) -> bytes:
+        return name.removeprefix(folder) if name.startswith(folder) else b""
+
+    prefix, after, start = inside(page.prefix), inside(page.after), inside(page.start)
+    while (n_left := page.n_max - len(page.found)) > 0:
+        keys = await bucket.session.fetch_page(
+            ListKeys(prefix, after, page.delimiter, n_left, at, start), None
+        )
+        page.found += [
+            (folder + entry.key, entry if entry.sequence else None)
+            for entry in keys.entries
+            if folder or not entry.key.startswith(_FOLDER)
+        ]
+        if not keys.more:
+            return
+        start = keys.next
+    page.rest = folder + start

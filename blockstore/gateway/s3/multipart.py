@@ -1,0 +1,254 @@
+"""Uploads in parts. All their state is in the bucket (`api/objects/uploads.py`), so any gateway goes on."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import time
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+from typing import Final
+from urllib.parse import quote
+from xml.etree.ElementTree import Element
+
+from blockstore.api.objects.checksums import CRC32, CRC32C, joined_crc
+from blockstore.api.objects.uploads import Part, Upload, Uploads
+from blockstore.errors import NotFound
+from blockstore.gateway.http.messages import Read, Response
+from blockstore.gateway.objects.buckets import Buckets, OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake, Promises
+from blockstore.gateway.objects.marks import UPLOAD, marked, s3_etag
+from blockstore.gateway.objects.reading import WHOLE, parse_range, stat_object
+from blockstore.gateway.s3.body import CHECKSUMS, PUT_BYTES_MAX, Body, read_document
+from blockstore.gateway.s3.call import Call, whole_number
+from blockstore.gateway.s3.conditions import expected_version
+from blockstore.gateway.s3.copying import SOURCE, open_source
+from blockstore.gateway.s3.documents import document, etag_leaf, iso_date, leaf, owner, parse, tag
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.listing import PAGE_NAMES_MAX, spelling
+from blockstore.gateway.s3.object_headers import metadata_from
+from blockstore.ids import MiB
+from blockstore.kinds.bucket import is_of_object
+
+PARTS_MAX: Final = 10_000
+PART_BYTES_MIN: Final = 5 * MiB
+"""Of each part but the last."""
+
+_ELEMENTS: Final = {header: f"Checksum{header.rpartition('-')[2].upper()}" for header in CHECKSUMS}
+"""A part's metadata has the checksums that came with it, under their headers' names."""
+_POLYNOMIALS: Final = {"x-amz-checksum-crc32": CRC32, "x-amz-checksum-crc32c": CRC32C}
+
+
+def uploads_of(bucket: OpenBucket) -> Uploads:
+    return Uploads(bucket.session, time.time)
+
+
+async def begin_upload(call: Call, bucket: OpenBucket) -> Response:
+    upload = await uploads_of(bucket).begin(call.name, metadata_from(call.headers))
+    return document("InitiateMultipartUploadResult", *_names(call), leaf("UploadId", upload.id))
+
+
+async def put_part(call: Call, bucket: OpenBucket, intake: Intake) -> Response:
+    body = Body(call)
+    part = await _store(call, bucket, intake, body.read, body)
+    return Response(200, {"ETag": f'"{_etag(part)}"', **call.answered})
+
+
+async def copy_part(call: Call, bucket: OpenBucket, buckets: Buckets, intake: Intake) -> Response:
+    text = call.headers.get(f"{SOURCE}-range")
+    span = WHOLE if text is None else parse_range(text)
+    if span is None or (text is not None and span.end <= 0):
+        raise S3Error("InvalidArgument", f"{SOURCE}-range must be bytes=FIRST-LAST.")
+    source = await open_source(call, buckets, span)
+    if span.end > source.entry.size:
+        raise S3Error("InvalidRange", f"The source has {source.entry.size} bytes.")
+    if source.end - source.start > PUT_BYTES_MAX:
+        raise S3Error("EntityTooLarge", "A part has at most 5 GiB.")
+    part = await _store(call, bucket, intake, source.read, None)
+    return document("CopyPartResult", etag_leaf(_etag(part)), _date(part))
+
+
+async def complete_upload(call: Call, bucket: OpenBucket) -> Response:
+    wanted = parse(await read_document(call, has_checksums=False), "CompleteMultipartUpload").findall("Part")
+    try:
+        etag = await _complete(call, bucket, wanted)
+    except NotFound as error:
+        if error.kind != "upload" or (before := await _completed_before(call, bucket)) is None:
+            raise
+        etag = before
+    place = leaf("Location", quote(f"/{call.bucket}/{call.name}"))
+    return document("CompleteMultipartUploadResult", place, *_names(call), etag_leaf(etag))
+
+
+async def abort_upload(call: Call, bucket: OpenBucket) -> Response:
+    await uploads_of(bucket).abort((await _find(call, bucket)).id)
+    return Response(204)
+
+
+async def list_parts(call: Call, bucket: OpenBucket) -> Response:
+    after = call.number("part-number-marker", 0)
+    n_max = min(PAGE_NAMES_MAX, call.number("max-parts", PAGE_NAMES_MAX))
+    upload = await _find(call, bucket)
+    parts = [part for part in await uploads_of(bucket).parts(upload.id) if part.number > after]
+    shown = parts[:n_max]
+    return document(
+        "ListPartsResult",
+        *_names(call),
+        leaf("UploadId", upload.id),
+        *_makers(),
+        leaf("PartNumberMarker", after),
+        leaf("NextPartNumberMarker", shown[-1].number if shown else after),
+        leaf("MaxParts", n_max),
+        leaf("IsTruncated", 0 < len(shown) < len(parts)),
+        *map(_told_part, shown),
+    )
+
+
+async def list_uploads(call: Call, bucket: OpenBucket) -> Response:
+    query, spell = call.query, spelling(call)
+    prefix, delimiter = query.get("prefix", ""), query.get("delimiter", "")
+    after, after_id = query.get("key-marker", ""), query.get("upload-id-marker", "")
+    n_max = min(PAGE_NAMES_MAX, call.number("max-uploads", PAGE_NAMES_MAX))
+    found: dict[tuple[str, str], Upload | None] = {}  # by name and id; None: a common prefix
+    for upload in await uploads_of(bucket).list():
+        if upload.name.startswith(prefix):
+            cut = upload.name.find(delimiter, len(prefix)) if delimiter else -1
+            if cut < 0:
+                found[upload.name, upload.id] = upload
+            else:
+                found[upload.name[: cut + len(delimiter)], ""] = None
+    rest = sorted(one for one in found if (one > (after, after_id) if after_id else one[0] > after))
+    shown = rest[:n_max]
+    told = [leaf("Bucket", call.bucket), leaf("Prefix", spell(prefix)), leaf("Delimiter", spell(delimiter))]
+    told += [leaf("KeyMarker", spell(after)), leaf("UploadIdMarker", after_id), leaf("MaxUploads", n_max)]
+    told.append(leaf("IsTruncated", 0 < len(shown) < len(rest)))
+    if shown:
+        told += [leaf("NextKeyMarker", spell(shown[-1][0])), leaf("NextUploadIdMarker", shown[-1][1])]
+    if "encoding-type" in query:
+        told.append(leaf("EncodingType", "url"))
+    for name, upload_id in shown:
+        if (one := found[name, upload_id]) is None:
+            told.append(tag("CommonPrefixes", leaf("Prefix", spell(name))))
+        else:
+            begun = leaf("Initiated", iso_date(int(one.begun)))
+            told.append(
+                tag("Upload", leaf("Key", spell(name)), leaf("UploadId", upload_id), *_makers(), begun)
+            )
+    return document("ListMultipartUploadsResult", *told)
+
+
+async def _find(call: Call, bucket: OpenBucket) -> Upload:
+    """A link is signed for one name, and must not reach the upload of another."""
+    upload = await uploads_of(bucket).find(call.query["uploadId"])
+    if upload.name != call.name:
+        raise S3Error("NoSuchUpload", "That is the upload of another object.")
+    return upload
+
+
+async def _store(
+    call: Call, bucket: OpenBucket, intake: Intake, read: Read, promises: Promises | None
+) -> Part:
+    number = call.number("partNumber", 0)
+    if not 1 <= number <= PARTS_MAX:
+        raise S3Error("InvalidArgument", f"partNumber must be 1 to {PARTS_MAX}.")
+    upload = await _find(call, bucket)
+    async with intake.gather(read, promises) as pieces:
+        return await uploads_of(bucket).put_part(
+            upload.id, number, pieces, lambda crc: marked(call.answered, pieces.md5, crc)
+        )
+
+
+async def _complete(call: Call, bucket: OpenBucket, wanted: Sequence[Element]) -> str:
+    uploads, upload = uploads_of(bucket), await _find(call, bucket)
+    parts = _chosen(wanted, {part.number: part for part in await uploads.parts(upload.id)})
+    _check_whole(call.headers, parts)
+    md5 = hashlib.md5(b"".join(bytes.fromhex(_etag(part)) for part in parts), usedforsecurity=False)
+    etag, metadata = f"{md5.hexdigest()}-{len(parts)}", {**upload.metadata, UPLOAD: upload.id}
+    expected = await expected_version(call, bucket)
+    await uploads.complete(upload, parts, lambda crc: marked(metadata, etag, crc), expected=expected)
+    return etag
+
+
+async def _completed_before(call: Call, bucket: OpenBucket) -> str | None:
+    """The ETag of the object that this upload made: whoever lost the answer asks again."""
+    try:
+        version = await stat_object(bucket, call.name)
+    except NotFound as error:
+        if not is_of_object(error):
+            raise
+        return None
+    return version.etag if version.metadata.get(UPLOAD) == call.query["uploadId"] else None
+
+
+def _chosen(wanted: Sequence[Element], there: Mapping[int, Part]) -> list[Part]:
+    if not wanted:
+        raise S3Error("MalformedXML", "Name one part at least.")
+    numbers = [whole_number((one.findtext("PartNumber") or "").strip(), "PartNumber") for one in wanted]
+    if any(first >= second for first, second in pairwise(numbers)):
+        raise S3Error("InvalidPartOrder", "Name the parts in the order of their numbers, each once.")
+    for number, one in zip(numbers, wanted, strict=True):
+        part = there.get(number)
+        if part is None or _etag(part) != (one.findtext("ETag") or "").strip().strip('"'):
+            raise S3Error("InvalidPart", f"There is no part {number} with that ETag.")
+        for header, element in _ELEMENTS.items():
+            if (promised := one.findtext(element)) and promised != _checksum(part, header):
+                raise S3Error("InvalidPart", f"Part {number} was not uploaded with that {element}.")
+        if part.size < PART_BYTES_MIN and number != numbers[-1]:
+            raise S3Error(
+                "EntityTooSmall", f"Part {number} has {part.size} bytes; all but the last need 5 MiB."
+            )
+    return [there[number] for number in numbers]
+
+
+def _check_whole(headers: Mapping[str, str], parts: Sequence[Part]) -> None:
+    """What the client says of the whole object."""
+    size = sum(part.size for part in parts)
+    if headers.get("x-amz-mp-object-size", str(size)) != str(size):
+        raise S3Error("InvalidRequest", f"The parts have {size} bytes, not what x-amz-mp-object-size says.")
+    for header in CHECKSUMS.keys() & headers.keys():
+        sums = [base64.b64decode(_checksum(part, header)) for part in parts]
+        if not all(sums):
+            raise S3Error("InvalidRequest", f"{header} can be checked only if each part came with one.")
+        of_sums = CHECKSUMS[header]()
+        of_sums.update(b"".join(sums))
+        true = [_spelled(of_sums.digest()), f"{_spelled(of_sums.digest())}-{len(parts)}"]
+        if header in _POLYNOMIALS and headers[header] not in true:
+            crc = 0
+            for part, one in zip(parts, sums, strict=True):
+                crc = joined_crc(crc, int.from_bytes(one), part.size, _POLYNOMIALS[header])
+            true.append(_spelled(crc.to_bytes(4)))
+        if headers[header] not in true:
+            raise S3Error("BadDigest", f"The object would not have the checksum that {header} says.")
+
+
+def _checksum(part: Part, header: str) -> str:
+    """Empty if it is not known. The store itself keeps CRC-32C of everything."""
+    return _spelled(part.crc.to_bytes(4)) if header.endswith("crc32c") else part.metadata.get(header, "")
+
+
+def _spelled(digest: bytes) -> str:
+    return base64.b64encode(digest).decode()
+
+
+def _etag(part: Part) -> str:
+    return s3_etag(part.metadata, part.sequence, part.crc)
+
+
+def _date(part: Part) -> str:
+    return leaf("LastModified", iso_date(int(part.modified)))
+
+
+def _names(call: Call) -> tuple[str, str]:
+    return leaf("Bucket", call.bucket), leaf("Key", call.name)
+
+
+def _makers() -> tuple[str, ...]:
+    return owner("Initiator"), owner(), leaf("StorageClass", "STANDARD")
+
+
+def _told_part(part: Part) -> str:
+    sums = (
+        leaf(element, part.metadata[name]) for name, element in _ELEMENTS.items() if name in part.metadata
+    )
+    size = leaf("Size", part.size)
+    return tag("Part", leaf("PartNumber", part.number), _date(part), etag_leaf(_etag(part)), size, *sums)

@@ -1,0 +1,102 @@
+"""An object's metadata from the headers of its put, and as the headers of its get."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from typing import Final
+
+from blockstore.gateway.http.messages import http_date, is_token
+from blockstore.gateway.objects.marks import KEPT_HEADERS
+from blockstore.gateway.objects.reading import Download
+from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.kinds.bucket import METADATA_BYTES_MAX
+
+OWN: Final = "x-amz-meta-"
+MARKS_BYTES_MAX: Final = 256
+"""Of an object's metadata so much is left for the door's own marks."""
+
+_PROMISES_MORE: Final = {
+    "x-amz-server-side-encryption": "encryption of objects",
+    "x-amz-copy-source-server-side-encryption": "encryption of objects",
+    "x-amz-object-lock-": "object lock; hold a snapshot instead",
+    "x-amz-grant-": "access control lists",
+    "x-amz-write-offset-bytes": "appending",
+    "x-amz-website-redirect-location": "web sites",
+}
+"""Beginnings of headers that ask for what would not be done."""
+_HARMLESS: Final = {
+    "x-amz-acl": (("private", "bucket-owner-full-control"), "access control lists; see `s3 serve --public`"),
+    "x-amz-tagging": ((), "tags"),
+    "x-amz-bucket-object-lock-enabled": (("false",), "object lock; hold a snapshot instead"),
+}
+"""Headers that clients send unasked, with the values that ask for nothing."""
+
+
+def check_nothing_is_promised(headers: Mapping[str, str]) -> None:
+    """A client that asks for encryption must not be told that it got it."""
+    for name, value in headers.items():
+        if name in _HARMLESS:
+            harmless, what = _HARMLESS[name]
+            if value and value.lower() not in harmless:
+                raise not_implemented(what)
+        elif name.startswith("x-amz-"):
+            for beginning, what in _PROMISES_MORE.items():
+                if name.startswith(beginning):
+                    raise not_implemented(what)
+
+
+def metadata_from(headers: Mapping[str, str]) -> dict[str, str]:
+    found = {name[len(OWN) :]: _text(value) for name, value in headers.items() if name.startswith(OWN)}
+    if not all(map(is_token, found)):
+        raise S3Error("InvalidArgument", f"{OWN} needs a name after it, of letters, digits and dashes.")
+    for name in KEPT_HEADERS:
+        value = headers.get(name, "")
+        if name == "content-encoding" and "aws-chunked" in value:  # that is of the request, not of the object
+            value = ",".join(one for one in value.split(",") if one.strip() != "aws-chunked").strip()
+        if value:
+            found[f":{name}"] = _text(value)
+    n_bytes_max = METADATA_BYTES_MAX - MARKS_BYTES_MAX
+    if sum(len(name) + len(value.encode()) for name, value in found.items()) > n_bytes_max:
+        raise S3Error("MetadataTooLarge", f"Metadata has at most {n_bytes_max} bytes.")
+    return found
+
+
+def headers_of(version: Download) -> dict[str, str]:
+    found = {
+        "ETag": f'"{version.etag}"',
+        "Last-Modified": http_date(int(version.modified)),
+        "Accept-Ranges": "bytes",
+        "Content-Type": "binary/octet-stream",
+    }
+    n_missing = 0
+    for name, value in version.metadata.items():
+        if name.startswith(":"):
+            if name[1:] in KEPT_HEADERS:
+                found[name[1:].title()] = header_value(value)
+        elif is_token(name):
+            found[OWN + name] = header_value(value)
+        else:  # a program gave it a name that no header can have
+            n_missing += 1
+    if n_missing:
+        found["x-amz-missing-meta"] = str(n_missing)
+    return found
+
+
+def header_value(text: str) -> str:
+    """Text as UTF-8; what a header cannot hold, as an encoded word (RFC 2047)."""
+    if text.isprintable():
+        return as_bytes(text)
+    return f"=?UTF-8?B?{base64.b64encode(text.encode()).decode()}?="
+
+
+def as_bytes(text: str) -> str:
+    """One character for each byte of its UTF-8."""
+    return text if text.isascii() else text.encode().decode("latin-1")
+
+
+def _text(value: str) -> str:
+    try:
+        return value.encode("latin-1").decode()
+    except UnicodeDecodeError:
+        return value

@@ -1,0 +1,140 @@
+"""Which operation is a request, and may its key ask for it? Pure.
+
+Nodes know the gateway's own credential only, so all that is said here of access keys is enforced here."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from enum import Enum
+from typing import Final
+
+from blockstore.gateway.s3.buckets import ABSENT_SETTINGS, EMPTY_SETTINGS
+from blockstore.gateway.s3.call import Call
+from blockstore.gateway.s3.copying import SOURCE, source_of
+from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.object_headers import check_nothing_is_promised
+from blockstore.gateway.s3.objects import check_version
+from blockstore.gateway.s3.snapshot_folder import FOLDER, check_may_change
+
+ROLES: Final = ("anybody", "read", "edit", "write", "admin")
+"""Each may do what those before it may. "anybody" has no key, and reads a public bucket."""
+
+
+class Operation(Enum):
+    """The name that S3 gives it, and the least role that may ask."""
+
+    LIST_BUCKETS = "ListBuckets", "read"
+    CREATE_BUCKET = "CreateBucket", "edit"
+    HEAD_BUCKET = "HeadBucket", "anybody"
+    DELETE_BUCKET = "DeleteBucket", "write"
+    GET_SETTING = "GetBucket…", "anybody"
+    LIST_OBJECTS = "ListObjects", "anybody"
+    LIST_OBJECTS_2 = "ListObjectsV2", "anybody"
+    LIST_VERSIONS = "ListObjectVersions", "anybody"
+    GET_OBJECT = "GetObject", "anybody"
+    GET_OBJECT_SETTING = "GetObject…", "anybody"
+    PUT_OBJECT = "PutObject", "edit"
+    COPY_OBJECT = "CopyObject", "edit"
+    DELETE_OBJECT = "DeleteObject", "edit"
+    DELETE_OBJECTS = "DeleteObjects", "edit"
+    BEGIN_UPLOAD = "CreateMultipartUpload", "edit"
+    PUT_PART = "UploadPart", "edit"
+    COPY_PART = "UploadPartCopy", "edit"
+    COMPLETE_UPLOAD = "CompleteMultipartUpload", "edit"
+    ABORT_UPLOAD = "AbortMultipartUpload", "edit"
+    LIST_PARTS = "ListParts", "read"
+    LIST_UPLOADS = "ListMultipartUploads", "read"
+
+    def __init__(self, words: str, role: str) -> None:
+        self.words, self.role = words, role
+        self.rank = ROLES.index(role)
+        self.changes = self.rank > ROLES.index("read")
+
+
+_SETTINGS: Final = ("acl", *ABSENT_SETTINGS, *EMPTY_SETTINGS)
+_OPERATIONS: Final = {
+    ("store", "GET", ""): Operation.LIST_BUCKETS,
+    ("bucket", "PUT", ""): Operation.CREATE_BUCKET,
+    ("bucket", "HEAD", ""): Operation.HEAD_BUCKET,
+    ("bucket", "DELETE", ""): Operation.DELETE_BUCKET,
+    ("bucket", "GET", ""): Operation.LIST_OBJECTS,
+    ("bucket", "GET", "list-type"): Operation.LIST_OBJECTS_2,
+    ("bucket", "GET", "versions"): Operation.LIST_VERSIONS,
+    ("bucket", "GET", "uploads"): Operation.LIST_UPLOADS,
+    ("bucket", "POST", "delete"): Operation.DELETE_OBJECTS,
+    **{("bucket", "GET", setting): Operation.GET_SETTING for setting in _SETTINGS},
+    ("object", "GET", ""): Operation.GET_OBJECT,
+    ("object", "HEAD", ""): Operation.GET_OBJECT,
+    ("object", "PUT", ""): Operation.PUT_OBJECT,
+    ("object", "DELETE", ""): Operation.DELETE_OBJECT,
+    ("object", "GET", "acl"): Operation.GET_OBJECT_SETTING,
+    ("object", "GET", "tagging"): Operation.GET_OBJECT_SETTING,
+    ("object", "POST", "uploads"): Operation.BEGIN_UPLOAD,
+    ("object", "PUT", "uploadId"): Operation.PUT_PART,
+    ("object", "POST", "uploadId"): Operation.COMPLETE_UPLOAD,
+    ("object", "DELETE", "uploadId"): Operation.ABORT_UPLOAD,
+    ("object", "GET", "uploadId"): Operation.LIST_PARTS,
+}
+"""By what is addressed, the method, and the parameter that chooses."""
+_COPIES: Final = {Operation.PUT_OBJECT: Operation.COPY_OBJECT, Operation.PUT_PART: Operation.COPY_PART}
+
+_CHOOSING: Final = {
+    *(chooses for _, _, chooses in _OPERATIONS if chooses),
+    "abac", "accelerate", "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
+    "logging", "metadataConfiguration", "metadataInventoryTable", "metadataJournalTable", "metadataTable",
+    "metrics", "notification", "partNumber", "policyStatus", "renameObject", "requestPayment", "restore",
+    "retention", "select", "session", "torrent",
+}  # fmt: skip
+"""Parameters that make a request another operation. Passing over one would store a document as the object."""
+
+
+def chosen_by(call: Call) -> str:
+    """The parameter that says which operation it is; "" if none does."""
+    found = [name for name in call.query if name in _CHOOSING]
+    if "uploadId" in found and "partNumber" in found:
+        found.remove("partNumber")
+    if len(found) > 1:
+        raise S3Error("InvalidRequest", f"?{found[0]} and ?{found[1]} are different operations.")
+    return found[0] if found else ""
+
+
+def operation_of(call: Call) -> Operation:
+    method, chooses = call.request.method, chosen_by(call) if call.query else ""
+    what = "object" if call.name else "bucket" if call.bucket else "store"
+    operation = _OPERATIONS.get((what, method, chooses))
+    if operation is not None:
+        return _COPIES.get(operation, operation) if SOURCE in call.headers else operation
+    if chooses == "versioning":
+        raise not_implemented(f"versions of every overwritten object. Take snapshots, and read {FOLDER}NAME/")
+    if chooses:
+        raise not_implemented(f"{method} ?{chooses}")
+    if (what, method) == ("bucket", "POST"):
+        raise not_implemented("uploads by form; use a link for PUT")
+    raise S3Error("MethodNotAllowed", f"{method} is nothing that the {what} can do.")
+
+
+def check_allowed(operation: Operation, call: Call, public: Collection[str]) -> None:
+    """Raise unless the key may ask for it, and it can be done as asked."""
+    _check_right(call, operation, call.bucket, call.name or call.query.get("prefix", ""), public)
+    if operation in (Operation.COPY_OBJECT, Operation.COPY_PART):
+        _check_right(call, Operation.GET_OBJECT, *source_of(call), public)
+    if operation.changes:
+        check_may_change(call.name)
+        check_nothing_is_promised(call.headers)
+    check_version(call.query.get("versionId"))
+
+
+def _check_right(call: Call, operation: Operation, bucket: str, name: str, public: Collection[str]) -> None:
+    # What was deleted from a public bucket is not public: its snapshots take a key.
+    if operation.role == "anybody" and bucket in public and not name.startswith(FOLDER):
+        return
+    key = call.key
+    if key is None:
+        raise S3Error("AccessDenied", "The request is not signed with an access key.")
+    if key.buckets and bucket and bucket not in key.buckets:
+        raise S3Error("AccessDenied", f"The key {key.name!r} is not for bucket {bucket[:64]!r}.")
+    if key.role not in ROLES[operation.rank :]:
+        raise S3Error(
+            "AccessDenied",
+            f"The key {key.name!r} has the role {key.role}; {operation.words} needs {operation.role}.",
+        )

@@ -1,0 +1,117 @@
+"""Answers one request of an S3 client: who asks, for what, whether it may; then the operation."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from functools import partial
+
+from blockstore.api.store import Store
+from blockstore.errors import BlockStoreError
+from blockstore.gateway.http.messages import Request, Response
+from blockstore.gateway.objects.access_keys_shell import AccessKeys
+from blockstore.gateway.objects.buckets import Buckets, OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.s3 import buckets as of_buckets
+from blockstore.gateway.s3 import copying, listing, multipart, objects
+from blockstore.gateway.s3.call import Call, call_of
+from blockstore.gateway.s3.documents import error_document
+from blockstore.gateway.s3.errors import S3Error, s3_error_of
+from blockstore.gateway.s3.object_headers import OWN, as_bytes
+from blockstore.gateway.s3.operations import Operation, check_allowed, chosen_by, operation_of
+from blockstore.gateway.s3.signature import claim_of
+
+log = logging.getLogger("blockstore.s3")
+
+_WITH_BODY = (Operation.PUT_OBJECT, Operation.PUT_PART, Operation.COMPLETE_UPLOAD, Operation.DELETE_OBJECTS)
+"""A body is read once, so these cannot begin again."""
+
+
+class Service:
+    def __init__(
+        self,
+        store: Store,
+        keys: AccessKeys,
+        buckets: Buckets,
+        intake: Intake,
+        *,
+        public: Collection[str] = (),
+        domains: Sequence[str] = (),
+    ) -> None:
+        """Anybody may read the `public` buckets. A host below one of the `domains` names a bucket."""
+        self._keys, self._buckets = keys, buckets
+        self._public, self._domains = frozenset(public), (*domains, "localhost")
+        self._id, self._numbers = secrets.token_hex(4), itertools.count(1)
+        self._of_store: dict[Operation, Callable[[Call], Awaitable[Response]]] = {
+            Operation.LIST_BUCKETS: partial(of_buckets.list_buckets, store=store),
+            Operation.CREATE_BUCKET: partial(of_buckets.create_bucket, store=store, buckets=buckets),
+            Operation.HEAD_BUCKET: partial(of_buckets.head_bucket, buckets=buckets),
+            Operation.DELETE_BUCKET: partial(of_buckets.delete_bucket, buckets=buckets),
+            Operation.GET_SETTING: lambda call: of_buckets.get_setting(call, buckets, chosen_by(call)),
+        }
+        self._in_bucket: dict[Operation, Callable[[Call, OpenBucket], Awaitable[Response]]] = {
+            Operation.LIST_OBJECTS: listing.list_objects,
+            Operation.LIST_OBJECTS_2: listing.list_objects_2,
+            Operation.LIST_VERSIONS: listing.list_versions,
+            Operation.GET_OBJECT: objects.get_object,
+            Operation.GET_OBJECT_SETTING: of_buckets.get_object_setting,
+            Operation.PUT_OBJECT: partial(objects.put_object, intake=intake),
+            Operation.COPY_OBJECT: partial(copying.copy_object, buckets=buckets, intake=intake),
+            Operation.DELETE_OBJECT: objects.delete_object,
+            Operation.DELETE_OBJECTS: objects.delete_objects,
+            Operation.BEGIN_UPLOAD: multipart.begin_upload,
+            Operation.PUT_PART: partial(multipart.put_part, intake=intake),
+            Operation.COPY_PART: partial(multipart.copy_part, buckets=buckets, intake=intake),
+            Operation.COMPLETE_UPLOAD: multipart.complete_upload,
+            Operation.ABORT_UPLOAD: multipart.abort_upload,
+            Operation.LIST_PARTS: multipart.list_parts,
+            Operation.LIST_UPLOADS: multipart.list_uploads,
+        }
+        assert {*self._of_store, *self._in_bucket} == set(Operation)
+
+    async def respond(self, request: Request) -> Response:
+        request_id = f"{self._id}{next(self._numbers):08x}"
+        try:
+            response = await self._carry_out(request)
+            log.debug("answered status=%d method=%s path=%r", response.status, request.method, request.path)
+        except (S3Error, BlockStoreError) as raised:
+            error = raised if isinstance(raised, S3Error) else s3_error_of(raised)
+            error.fields["RequestId"] = request_id
+            response = error_document(error)
+            log.log(
+                logging.WARNING if error.status >= 500 and error.status != 501 else logging.DEBUG,
+                "refused id=%s code=%s method=%s path=%r why=%r",
+                *(request_id, error.code, request.method, request.path, str(error)),
+            )
+        response.headers["x-amz-request-id"] = request_id
+        response.headers["X-Content-Type-Options"] = "nosniff"
+        return response
+
+    async def _carry_out(self, request: Request) -> Response:
+        call = call_of(request, self._domains)
+        await self._identify(call)
+        operation = operation_of(call)
+        check_allowed(operation, call, self._public)
+        if (in_bucket := self._in_bucket.get(operation)) is None:
+            return await self._of_store[operation](call)
+        work = partial(in_bucket, call)
+        return await self._buckets.use(call.bucket, work, is_repeatable=operation not in _WITH_BODY)
+
+    async def _identify(self, call: Call) -> None:
+        claim = claim_of(call.request, call.query, call.bucket if call.is_hosted else "")
+        if claim is None:
+            return
+        key = await self._keys.find(claim.key)
+        if key is None:
+            raise S3Error(
+                "InvalidAccessKeyId", f"There is no access key {claim.key[:64]!r}, or it was revoked."
+            )
+        call.chain = claim.verify(call.request, key.secret, time.time())
+        call.key = key
+        # A link has in its signed query what other requests have in headers.
+        for name, value in {name.lower(): value for name, value in call.query.items()}.items():
+            if name.startswith(OWN):
+                call.headers.setdefault(name, as_bytes(value))

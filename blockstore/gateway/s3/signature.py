@@ -1,0 +1,255 @@
+"""Who asks? A request claims a key; with that key's secret the claim is found true or not.
+
+Pure. Version 4 in the header or in a link; version 2 in links only, which boto3 makes unless it is told
+otherwise. Every `x-amz-` header must be signed: else whoever got a link to put an object could make it a copy
+of any other.
+
+Source: Amazon S3 API Reference, "Authenticating Requests (AWS Signature Version 4)"; "Signing and
+authenticating REST requests" for version 2."""
+
+from __future__ import annotations
+
+import base64
+import calendar
+import hashlib
+import hmac
+import re
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from email.utils import mktime_tz, parsedate_tz
+from functools import lru_cache
+from typing import Final
+from urllib.parse import quote, unquote_to_bytes
+
+from blockstore.gateway.http.messages import Request
+from blockstore.gateway.s3.documents import iso_date
+from blockstore.gateway.s3.errors import S3Error
+
+ALGORITHM: Final = "AWS4-HMAC-SHA256"
+UNSIGNED: Final = "UNSIGNED-PAYLOAD"
+CONTENT_SHA256: Final = "x-amz-content-sha256"
+SHA256_OF_NOTHING: Final = hashlib.sha256().hexdigest()
+SKEW_SECONDS_MAX: Final = 900
+LINK_SECONDS_MAX: Final = 7 * 86_400
+
+_SIGNED_BY_VERSION_2: Final = {
+    "accelerate", "acl", "analytics", "cors", "delete", "inventory", "lifecycle", "location", "logging",
+    "metrics", "notification", "object-lock", "partNumber", "policy", "replication", "requestPayment",
+    "restore", "select", "select-type", "tagging", "torrent", "uploadId", "uploads", "versionId",
+    "versioning", "versions", "website",
+}  # fmt: skip
+_DATE_FORM: Final = "%Y%m%dT%H%M%SZ"
+_is_plain = re.compile(r"[A-Za-z0-9/_.~-]*").fullmatch
+
+
+class Chain:
+    """Signatures of a body's chunks: each covers the one before, and the first that of the request."""
+
+    def __init__(self, signing_key: bytes, date: str, scope: str, signature: str) -> None:
+        self._key, self._date, self._scope, self._last = signing_key, date, scope, signature
+
+    def check_chunk(self, sha256: str, claimed: str) -> None:
+        self._check("PAYLOAD", f"{SHA256_OF_NOTHING}\n{sha256}", claimed)
+
+    def check_trailer(self, sha256: str, claimed: str) -> None:
+        self._check("TRAILER", sha256, claimed)
+
+    def _check(self, what: str, digests: str, claimed: str) -> None:
+        self._last = _mac(
+            self._key, f"{ALGORITHM}-{what}\n{self._date}\n{self._scope}\n{self._last}\n{digests}"
+        ).hex()
+        if not _is_same(self._last, claimed):
+            raise S3Error("SignatureDoesNotMatch", "The signature of a chunk of the body is wrong.")
+
+
+@dataclass(slots=True)
+class Version4:
+    key: str
+    scope: str  # day/region/service/aws4_request
+    date: str
+    signed: str  # names of headers
+    signature: str
+    lasts: int | None  # seconds, of a link
+
+    def verify(self, request: Request, secret: str, now: float) -> Chain:
+        self._check_time(now)
+        headers, names = request.headers, self.signed.split(";")
+        unsigned = [one for one in headers if one.startswith("x-amz-") and one not in names]
+        if "host" not in names or (unsigned and unsigned != [CONTENT_SHA256]):
+            raise S3Error("AccessDenied", f"The header {(unsigned or ['host'])[0]} must be signed.")
+        lines = [f"{name}:{' '.join(filter(None, headers.get(name, '').split(' ')))}" for name in names]
+        rest = "\n".join((_spelled_query(request.query), *lines, "", self.signed, self._payload(headers)))
+        signing_key = _signing_key(secret, self.scope)
+        path = request.path.decode("latin-1")
+        # Most clients sign the path in one spelling, whichever they send; some sign what they send.
+        for spelling in (path,) if _is_plain(path) else (quote(unquote_to_bytes(request.path)), path):
+            digest = hashlib.sha256(f"{request.method}\n{spelling}\n{rest}".encode("latin-1")).hexdigest()
+            found = _mac(signing_key, f"{ALGORITHM}\n{self.date}\n{self.scope}\n{digest}").hex()
+            if _is_same(found, self.signature):
+                return Chain(signing_key, self.date, self.scope, found)
+        raise _does_not_match()
+
+    def _check_time(self, now: float) -> None:
+        when = _seconds_of(self.date)
+        if when - now > SKEW_SECONDS_MAX or (self.lasts is None and now - when > SKEW_SECONDS_MAX):
+            raise S3Error(
+                "RequestTimeTooSkewed",
+                f"The client's clock is {abs(when - now) / 60:.0f} minutes "
+                f"{'ahead of' if when > now else 'behind'} the gateway's; 15 are allowed.",
+                RequestTime=self.date,
+                ServerTime=iso_date(int(now)),
+            )
+        if self.lasts is not None and now > when + self.lasts:
+            raise _expired()
+
+    def _payload(self, headers: Mapping[str, str]) -> str:
+        if CONTENT_SHA256 in headers:
+            return headers[CONTENT_SHA256]
+        if self.lasts is not None:
+            return UNSIGNED
+        if "transfer-encoding" in headers or headers.get("content-length", "0") != "0":
+            raise S3Error("InvalidRequest", f"A request with a body needs the header {CONTENT_SHA256}.")
+        return SHA256_OF_NOTHING
+
+
+@dataclass(slots=True)
+class Version2:
+    key: str
+    query: Mapping[str, str]
+    hosted: str  # the bucket, if the host names it
+
+    def verify(self, request: Request, secret: str, now: float) -> None:
+        query, expires = self.query, self.query.get("Expires", "")
+        if not (expires.isascii() and expires.isdigit() and len(expires) < 20):
+            raise S3Error("AccessDenied", "A link needs `Expires`, in seconds since 1970.")
+        if now > int(expires):
+            raise _expired()
+        headers = {**{name.lower(): value for name, value in query.items()}, **request.headers}
+        own = "".join(f"{name}:{headers[name]}\n" for name in sorted(headers) if name.startswith("x-amz-"))
+        parameters = "&".join(
+            f"{name}={value}" if value else name
+            for name, value in sorted(query.items())
+            if name in _SIGNED_BY_VERSION_2 or name.startswith("response-")
+        )
+        path = (f"/{self.hosted}" if self.hosted else "") + request.path.decode("latin-1")
+        start = (
+            request.method,
+            headers.get("content-md5", ""),
+            headers.get("content-type", ""),
+            expires,
+            own,
+        )
+        for spelling in (path, f"{path}/") if path.count("/") == 1 else (path,):
+            text = "\n".join(start) + spelling + (f"?{parameters}" if parameters else "")
+            found = base64.b64encode(hmac.digest(secret.encode(), text.encode(), "sha1")).decode()
+            if _is_same(found, query["Signature"]):
+                return
+        raise _does_not_match()
+
+
+def claim_of(request: Request, query: Mapping[str, str], hosted: str) -> Version4 | Version2 | None:
+    """None: the request is not signed at all."""
+    given = request.headers.get("authorization")
+    if given is not None:
+        return _of_header(given, request.headers)
+    if "X-Amz-Signature" in query:
+        return _of_link(query)
+    if "AWSAccessKeyId" in query and "Signature" in query:
+        return Version2(query["AWSAccessKeyId"], query, hosted)
+    return None
+
+
+def _of_header(given: str, headers: Mapping[str, str]) -> Version4:
+    algorithm, _, rest = given.partition(" ")
+    if algorithm != ALGORITHM:
+        # These very words make s3cmd and others change to version 4.
+        raise S3Error(
+            "InvalidRequest",
+            f"The authorization mechanism you have provided is not supported. Please use {ALGORITHM}.",
+        )
+    parts = {name.strip(): value for name, _, value in (part.partition("=") for part in rest.split(","))}
+    date = headers.get("x-amz-date") or _date_of_header(headers.get("date", ""))
+    return _version_4(parts, "", date, None, "AuthorizationHeaderMalformed")
+
+
+def _of_link(query: Mapping[str, str]) -> Version4:
+    code, lasts = "AuthorizationQueryParametersError", query.get("X-Amz-Expires", "")
+    if query.get("X-Amz-Algorithm") != ALGORITHM:
+        raise S3Error(code, f"X-Amz-Algorithm must be {ALGORITHM}.")
+    if not (lasts.isascii() and lasts.isdigit() and len(lasts) < 20 and int(lasts) <= LINK_SECONDS_MAX):
+        raise S3Error(code, f"X-Amz-Expires must be 0 to {LINK_SECONDS_MAX} seconds, a week.")
+    return _version_4(query, "X-Amz-", query.get("X-Amz-Date", ""), int(lasts), code)
+
+
+def _version_4(parts: Mapping[str, str], prefix: str, date: str, lasts: int | None, code: str) -> Version4:
+    try:
+        key, _, scope = parts[f"{prefix}Credential"].partition("/")
+        claim = Version4(
+            key, scope, date, parts[f"{prefix}SignedHeaders"], parts[f"{prefix}Signature"], lasts
+        )
+        day, _, service, end = scope.split("/")
+        _seconds_of(date)
+    except (KeyError, ValueError):
+        raise S3Error(
+            code, "Credential, signed headers, signature or date are missing or malformed."
+        ) from None
+    if (day, service, end) != (date[:8], "s3", "aws4_request") or not (scope + claim.signed).isascii():
+        raise S3Error(code, "The credential must end in DAY/REGION/s3/aws4_request, with the request's day.")
+    return claim
+
+
+def _date_of_header(text: str) -> str:
+    try:
+        parsed = parsedate_tz(text)
+        return "" if parsed is None else time.strftime(_DATE_FORM, time.gmtime(mktime_tz(parsed)))
+    except (ValueError, OverflowError, OSError):
+        return ""
+
+
+@lru_cache(1_024)
+def _seconds_of(date: str) -> int:
+    if not date.isascii():
+        raise ValueError(date)
+    return calendar.timegm(time.strptime(date, _DATE_FORM))
+
+
+@lru_cache(256)
+def _signing_key(secret: str, scope: str) -> bytes:
+    key = f"AWS4{secret}".encode()
+    for part in scope.split("/"):
+        key = _mac(key, part)
+    return key
+
+
+def _spelled_query(query: str) -> str:
+    if not query:
+        return ""
+    parts = (part.partition("=") for part in query.split("&") if part)
+    pairs = sorted((_spelled(name), _spelled(value)) for name, _, value in parts if name != "X-Amz-Signature")
+    return "&".join(f"{name}={value}" for name, value in pairs)
+
+
+def _spelled(part: str) -> str:
+    if "/" not in part and _is_plain(part):
+        return part
+    return quote(unquote_to_bytes(part.replace("+", " ").encode("latin-1")), safe="")
+
+
+def _mac(key: bytes, text: str) -> bytes:
+    return hmac.digest(key, text.encode(), "sha256")
+
+
+def _is_same(found: str, claimed: str) -> bool:
+    return claimed.isascii() and hmac.compare_digest(found, claimed)
+
+
+def _does_not_match() -> S3Error:
+    return S3Error(
+        "SignatureDoesNotMatch",
+        "The secret is not that of this access key, or a proxy has changed the request or its `Host`.",
+    )
+
+
+def _expired() -> S3Error:
+    return S3Error("AccessDenied", "Request has expired")

@@ -1,0 +1,63 @@
+"""One process of `blockstore s3 serve`: objects on one port, pages on another."""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections.abc import AsyncGenerator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+
+from blockstore.api.store import Store
+from blockstore.errors import InvalidRequest, of_path
+from blockstore.gateway.http.serving_shell import serve_http
+from blockstore.gateway.objects.access_keys_shell import AccessKeys
+from blockstore.gateway.objects.buckets import Buckets
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.s3.clearing_shell import clear_for_ever
+from blockstore.gateway.s3.service import Service
+from blockstore.gateway.web.site import Site
+
+
+@dataclass(frozen=True, slots=True)
+class S3Door:
+    """What all processes of one gateway share."""
+
+    objects: socket.socket
+    pages: socket.socket | None = None
+    tls: ssl.SSLContext | None = None
+    public: tuple[str, ...] = ()
+    domains: tuple[str, ...] = ()
+
+
+@asynccontextmanager
+async def serve_s3(store: Store, door: S3Door) -> AsyncGenerator[None]:
+    """Serve until the block ends, and then for as long as requests are under way, 30 s at most."""
+    keys, buckets, intake = AccessKeys(store), Buckets(store), Intake()
+    service = Service(store, keys, buckets, intake, public=door.public, domains=door.domains)
+    async with trio.open_nursery() as nursery, AsyncExitStack() as ports:
+        nursery.start_soon(clear_for_ever, store, buckets)
+        ports.callback(nursery.cancel_scope.cancel)
+        if door.pages is not None:
+            site = Site(store, keys, buckets, intake)
+            await ports.enter_async_context(serve_http(door.pages, site.respond, door.tls))
+        await ports.enter_async_context(serve_http(door.objects, service.respond, door.tls))
+        yield
+
+
+def load_tls(path: Path) -> ssl.SSLContext:
+    """`path` is a PEM file with the private key, the certificate, and the rest of its chain."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    try:
+        context.load_cert_chain(path, password="")
+    except ssl.SSLError:
+        raise InvalidRequest(
+            f"{path} must hold a certificate and its private key, without a passphrase: "
+            "`cat fullchain.pem privkey.pem > door.pem`."
+        ) from None
+    except OSError as error:
+        raise of_path(error, str(path)) from None
+    return context
