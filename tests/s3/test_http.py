@@ -1,0 +1,184 @@
+"""The HTTP layer and the intake by themselves, over real sockets, with a clock that the test moves."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+import trio.testing
+
+from blockstore.errors import Unavailable
+from blockstore.gateway.http.messages import Response
+from blockstore.gateway.http.serving_shell import serve_http
+from blockstore.gateway.objects import intake_shell
+from blockstore.gateway.objects.intake_shell import PIECE_BYTES_MAX, PIECE_BYTES_MIN, SHARED_BYTES_MAX, Intake
+from blockstore.ids import KiB
+
+GET = b"GET / HTTP/1.1\r\n\r\n"
+
+
+async def respond(request):
+    if request.path == b"/refuse":
+        return Response(403)
+    if request.path == b"/mistake":
+        raise RuntimeError("ours")
+    if request.path == b"/cut":
+        return Response(200, {}, cut_short(), 2)
+    body = b""
+    while piece := await request.read():
+        body += piece
+    return Response(200, {"Seen": ",".join(request.headers)}, b"<%s>" % body)
+
+
+async def cut_short():
+    yield b"1"
+    raise Unavailable("gone")
+
+
+@asynccontextmanager
+async def connected():
+    listening = socket.create_server(("127.0.0.1", 0))
+    async with serve_http(listening, respond), await trio.open_tcp_stream(*listening.getsockname()) as stream:
+        yield stream
+
+
+async def until(stream, end=None):
+    """What comes up to that, or until the other side hangs up."""
+    data = b""
+    while not (end and data.endswith(end)) and (piece := await stream.receive_some()):
+        data += piece
+    return data
+
+
+async def test_requests_may_follow_each_other_without_waiting():
+    async with connected() as stream:
+        await stream.send_all(
+            b"PUT /refuse HTTP/1.1\r\nContent-Length: 3\r\n\r\nabc"
+            b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\nLate: 1\r\n\r\n"
+            b"HEAD / HTTP/1.1\r\nConnection: close\r\n\r\n"
+        )
+        refusal, put, head = (await until(stream)).split(b"HTTP/1.1 ")[1:]
+    assert refusal.startswith(b"403")
+    assert put.endswith(b"<x>")
+    assert b"Seen: transfer-encoding\r\n" in put  # a trailer is no header
+    assert head.endswith(b"Content-Length: 2\r\nConnection: close\r\n\r\n")
+
+
+async def test_only_a_body_that_is_wanted_is_asked_for():
+    head = b"PUT %s HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n"
+    async with connected() as stream:
+        await stream.send_all(head % b"/")
+        assert await until(stream, b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+        await stream.send_all(b"x")
+        assert (await until(stream, b"<x>")).startswith(b"HTTP/1.1 200")
+        await stream.send_all(head % b"/refuse")
+        assert (await until(stream)).startswith(b"HTTP/1.1 403")
+
+
+@pytest.mark.parametrize(
+    ("sent", "status"),
+    [
+        (b"\x16\x03\x01 hello", 400),
+        (b"PUT / HTTP/1.1\r\nContent-Length: 1\r\nTransfer-Encoding: chunked\r\n\r\n", 400),
+        (b"PUT / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nxyz\r\n", 400),
+        (b"PUT / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\nContent-Length: 18\r\n\r\n" + GET, 400),
+        (b"GET / HTTP/1.1\r\nA: " + b"a" * 33 * KiB, 431),
+        (b"GET /" + b"a" * 33 * KiB + b" HTTP/1.1\r\n\r\n", 431),
+        (b"GET /mistake HTTP/1.0\r\n\r\n", 500),
+    ],
+    ids=range(7),
+)
+async def test_what_is_no_request_gets_one_answer(sent, status):
+    async with connected() as stream:
+        await stream.send_all(sent)
+        answer = await until(stream)
+    assert answer.startswith(b"HTTP/1.1 %d" % status)
+    assert answer.count(b"\r\nDate: ") == 1
+
+
+async def test_an_offer_of_another_protocol_is_passed_over():
+    async with connected() as stream:
+        for sent in (b"GET / HTTP/1.1\r\nConnection: upgrade\r\nUpgrade: h2c\r\n\r\n", GET):
+            await stream.send_all(sent)
+            assert (await until(stream, b"<>")).startswith(b"HTTP/1.1 200")
+
+
+async def test_a_body_that_fails_ends_the_connection():
+    async with connected() as stream:
+        await stream.send_all(b"GET /cut HTTP/1.1\r\n\r\n" + GET)
+        assert (await until(stream)).endswith(b"Content-Length: 2\r\nConnection: keep-alive\r\n\r\n1")
+
+
+@pytest.mark.parametrize(
+    ("sent", "seconds"), [(b"", 75), (b"GET / HT", 10), (b"PUT / HTTP/1.1\r\nContent-Length: 2\r\n\r\n1", 30)]
+)
+async def test_a_silent_client_is_let_go(sent, seconds, mock_clock):
+    async with connected() as stream:
+        await stream.send_all(GET + sent)
+        await until(stream, b"<>")
+        mock_clock.autojump_threshold = 0
+        with trio.move_on_after(seconds - 1):
+            await until(stream)
+            pytest.fail("it was let go too early")
+        mock_clock.autojump_threshold = 600
+        mock_clock.jump(3)
+        assert await until(stream) == b""
+
+
+async def test_stopping_lets_a_request_end_and_no_other_begin(nursery):
+    listening = socket.create_server(("127.0.0.1", 0))
+    address, stop, stopped = listening.getsockname(), trio.Event(), trio.Event()
+
+    async def serve():
+        async with serve_http(listening, respond):
+            await stop.wait()
+        stopped.set()
+
+    nursery.start_soon(serve)
+    async with await trio.open_tcp_stream(*address) as idle, await trio.open_tcp_stream(*address) as busy:
+        await idle.send_all(GET)
+        await until(idle, b"<>")
+        await busy.send_all(b"PUT / HTTP/1.1\r\nExpect: 100-continue\r\nContent-Length: 1\r\n\r\n")
+        await until(busy, b"\r\n\r\n")
+        stop.set()
+        assert await until(idle) == b""
+        await busy.send_all(b"x")
+        assert (await until(busy)).endswith(b"Connection: close\r\n\r\n<x>")
+    await stopped.wait()
+
+
+async def test_slow_uploads_hold_bounded_memory_and_keep_nobody_waiting(nursery, monkeypatch):
+    monkeypatch.setattr(intake_shell, "THREAD_BYTES_MIN", PIECE_BYTES_MAX)
+    intake, held, block = Intake(), [0] * 40, bytes(128 * KiB)
+
+    async def stall(number):
+        n_sent = 0
+
+        async def read():
+            nonlocal n_sent
+            if n_sent == PIECE_BYTES_MAX - len(block):
+                await trio.sleep_forever()
+            n_sent += len(block)
+            held[number] += len(block)
+            return block
+
+        async with intake.gather(read) as pieces:
+            while True:
+                n_written = len(await pieces.next())
+                held[number] -= n_written
+
+    async def quick():
+        return block
+
+    for number in range(len(held)):
+        nursery.start_soon(stall, number)
+    await trio.testing.wait_all_tasks_blocked()
+    assert SHARED_BYTES_MAX <= sum(held) <= SHARED_BYTES_MAX + len(held) * PIECE_BYTES_MIN
+    async with intake.gather(quick) as pieces:
+        assert len(await pieces.next()) >= PIECE_BYTES_MIN
+    nursery.cancel_scope.cancel()
+    with trio.CancelScope(shield=True):
+        await trio.testing.wait_all_tasks_blocked()
+    assert intake.n_shared_left == SHARED_BYTES_MAX
