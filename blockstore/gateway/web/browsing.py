@@ -1,0 +1,96 @@
+"""Asks a bucket for what the pages show of a folder or a file, and for a file's bytes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from blockstore.client.history import choose_snapshot, fetch_snapshots
+from blockstore.codec.messages import Entry, ListKeys, SnapshotRecord
+from blockstore.gateway.http.messages import Request, Response
+from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.marks import CONTENT_TYPE
+from blockstore.gateway.objects.reading import WHOLE, Span, parse_range, read_object
+from blockstore.gateway.web import media
+from blockstore.gateway.web.file_page import TEXT_BYTES_MAX, File
+from blockstore.gateway.web.folder_page import Folder
+from blockstore.gateway.web.guards import FILE_POLICY
+from blockstore.gateway.web.places import Place
+from blockstore.kinds.bucket import CommonPrefix, ObjectInfo, info_of, name_of, prefix_key
+
+PAGE_NAMES = 200
+"""Names on one page: some 80 KB of HTML."""
+
+ASKINGS_MAX: Final = 20
+"""Requests for one page. An owner answers with few names or none where it passes over many deleted ones."""
+
+
+async def fetch_folder(bucket: OpenBucket, place: Place, find: str = "", start: bytes = b"") -> Folder:
+    """Returns the page of a folder that begins at `start`, with the names that begin with `find`. Every page
+    costs the same, however many names come before it. NotFound."""
+    snapshots = await fetch_snapshots(bucket.session, None)
+    at, prefix = _sequence(place, snapshots), prefix_key(place.name + find)
+    entries, rest = list[Entry](), start
+    for _ in range(ASKINGS_MAX):
+        asked = ListKeys(prefix, delimiter=b"/", limit=PAGE_NAMES - len(entries), at=at, start=rest)
+        page = await bucket.session.fetch_page(asked, None)
+        entries += page.entries
+        rest = page.next if page.more else b""
+        if not rest or len(entries) >= PAGE_NAMES:
+            break
+    # S3 clients mark a folder with an empty object that has the folder's name.
+    own = place.name.encode()
+    listed = [_listed(entry) for entry in entries if entry.key != own or entry.size]
+    return Folder(place, find, not start, listed, rest, snapshots)
+
+
+async def fetch_file(bucket: OpenBucket, place: Place) -> File:
+    """Returns what the page of a file shows. NotFound."""
+    at = await _fetch_sequence(bucket, place)
+    download = await read_object(bucket, place.name, at, Span(0, TEXT_BYTES_MAX))
+    info = _info(download.entry)
+    media_type = media.type_of(place.name, info.metadata.get(CONTENT_TYPE, ""))
+    text = None
+    if media.look_of(media_type) == "other":
+        text = media.as_text(await download.read(), is_whole=info.size <= TEXT_BYTES_MAX)
+    return File(place, info, media_type, text, await bucket.bucket.log(place.name))
+
+
+async def send_file(bucket: OpenBucket, place: Place, request: Request, *, is_opened: bool) -> Response:
+    """Returns a file's bytes, or the range that was asked for: to be saved, or with `is_opened` to be shown.
+    Of the headers that the file was stored with, none is sent. NotFound."""
+    at = await _fetch_sequence(bucket, place)
+    span = parse_range(request.headers.get("range", ""))
+    download = await read_object(bucket, place.name, at, span or WHOLE)
+    if span is not None and request.headers.get("if-range", f'"{download.etag}"') != f'"{download.etag}"':
+        span, download = None, await read_object(bucket, place.name, at)  # it was replaced meanwhile
+    media_type = media.type_of(place.name, download.metadata.get(CONTENT_TYPE, ""))
+    headers = {
+        "Content-Type": media.sent_type(media_type) if is_opened else media.BYTES,
+        "Content-Disposition": media.disposition("inline" if is_opened else "attachment", place.label),
+        "Content-Security-Policy": FILE_POLICY,
+        "Accept-Ranges": "bytes",
+        "ETag": f'"{download.etag}"',
+    }
+    if span is None:
+        return await download.response(200, headers)
+    if download.start >= download.end:
+        return Response(416, {"Content-Range": f"bytes */{download.entry.size}"})
+    headers["Content-Range"] = f"bytes {download.start}-{download.end - 1}/{download.entry.size}"
+    return await download.response(206, headers)
+
+
+async def _fetch_sequence(bucket: OpenBucket, place: Place) -> int:
+    return _sequence(place, await fetch_snapshots(bucket.session, None)) if place.snapshot else 0
+
+
+def _sequence(place: Place, snapshots: Sequence[SnapshotRecord]) -> int:
+    return choose_snapshot(place.bucket, snapshots, place.snapshot).sequence if place.snapshot else 0
+
+
+def _listed(entry: Entry) -> ObjectInfo | CommonPrefix:
+    return _info(entry) if entry.sequence else CommonPrefix(name_of(entry.key))
+
+
+def _info(entry: Entry) -> ObjectInfo:
+    return info_of(entry.key, entry.sequence, entry.meta, entry.size, entry.crc)

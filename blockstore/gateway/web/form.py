@@ -1,0 +1,140 @@
+"""A form with files, read as it arrives (`multipart/form-data`, RFC 7578).
+
+Memory holds what one read of the body brought, whatever the size of the files. A part ends only at its
+boundary: a body that stops earlier is an error, never a shorter file.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import Final
+
+from python_multipart import MultipartParser
+from python_multipart.exceptions import FormParserError
+from python_multipart.multipart import parse_options_header
+
+from blockstore.errors import InvalidRequest
+from blockstore.ids import KiB
+
+FIELD_BYTES_MAX: Final = 4 * KiB
+"""The longest field is a folder's name, and a name has 1 KiB at most."""
+
+BOUNDARY_BYTES_MAX: Final = 70
+"""RFC 2046 allows no more."""
+
+_OPTION: Final = re.compile(rb';\s*([A-Za-z*]+)=(?:"([^"]*)"|([^;\s]*))')
+_ESCAPES: Final = ((b"%22", b'"'), (b"%0D", b"\r"), (b"%0A", b"\n"))
+"""Browsers escape these in a file's name and nothing else, not even a backslash (HTML Standard, "multipart
+form data"). The library's parser of options would take backslashes away."""
+
+
+class BrokenForm(InvalidRequest):
+    """The body is no form, or it ends too early. Fields: a sentence."""
+
+    next_step = "Open the folder again, and send the files with its form."
+
+
+@dataclass(frozen=True, slots=True)
+class Part:
+    """The head of a field or of a file."""
+
+    field: bytes
+    file_name: bytes | None
+    media_type: str
+
+
+class Form:
+    """The parts of one body, in their order. Every method may raise BrokenForm."""
+
+    def __init__(self, content_type: str, read: Callable[[], Awaitable[bytes]]) -> None:
+        kind, options = parse_options_header(content_type)
+        boundary = options.get(b"boundary", b"")
+        if kind.strip() != b"multipart/form-data" or not 0 < len(boundary) <= BOUNDARY_BYTES_MAX:
+            raise BrokenForm("What was sent is not a form with files.")
+        self._read = read
+        self._parsed: deque[Part | bytes] = deque()  # heads and contents; empty bytes end a part
+        self._headers: dict[bytes, bytes] = {}
+        self._header_name = self._header_value = b""
+        self._is_in_part = self._has_ended = False
+        self._parser = MultipartParser(
+            boundary,
+            {
+                "on_header_field": self._on_header_name,
+                "on_header_value": self._on_header_value,
+                "on_header_end": self._on_header_end,
+                "on_headers_finished": self._on_head_end,
+                "on_part_data": self._on_data,
+                "on_part_end": lambda: self._parsed.append(b""),
+                "on_end": self._on_end,
+            },
+        )
+
+    async def next_part(self) -> Part | None:
+        """Passes over the rest of the present part, and returns the next; None after the last."""
+        while await self.read():
+            pass
+        part = await self._next()
+        if isinstance(part, bytes):
+            raise BrokenForm("The form has a part without a head.")
+        self._is_in_part = part is not None
+        return part
+
+    async def read(self) -> bytes:
+        """Returns some bytes of the present part; none at its end."""
+        if not self._is_in_part:
+            return b""
+        data = await self._next()
+        if not isinstance(data, bytes):
+            raise BrokenForm("The form has a part without an end.")
+        self._is_in_part = bool(data)
+        return data
+
+    async def read_field(self) -> bytes:
+        """Returns all of the present part, which is short."""
+        value = b""
+        while data := await self.read():
+            value += data
+            if len(value) > FIELD_BYTES_MAX:
+                raise BrokenForm(f"A field of the form is longer than {FIELD_BYTES_MAX:,} bytes.")
+        return value
+
+    async def _next(self) -> Part | bytes | None:
+        while not self._parsed and not self._has_ended:
+            data = await self._read()
+            if not data:
+                raise BrokenForm("The form ended before all of it was sent.")
+            try:
+                self._parser.write(data)
+            except FormParserError:
+                raise BrokenForm("The form cannot be read.") from None
+        return self._parsed.popleft() if self._parsed else None
+
+    def _on_header_name(self, data: bytes, start: int, end: int) -> None:
+        self._header_name += data[start:end]  # the parser bounds the number of headers and their length
+
+    def _on_header_value(self, data: bytes, start: int, end: int) -> None:
+        self._header_value += data[start:end]
+
+    def _on_header_end(self) -> None:
+        self._headers[self._header_name.lower()] = self._header_value
+        self._header_name = self._header_value = b""
+
+    def _on_head_end(self) -> None:
+        headers, self._headers = self._headers, {}
+        found = _OPTION.findall(headers.get(b"content-disposition", b""))
+        options = {name.lower(): quoted or bare for name, quoted, bare in found}
+        file_name = options.get(b"filename")
+        for escaped, plain in _ESCAPES:
+            file_name = file_name and file_name.replace(escaped, plain)
+        media_type = headers.get(b"content-type", b"").decode("latin-1")
+        self._parsed.append(Part(options.get(b"name", b""), file_name, media_type))
+
+    def _on_data(self, data: bytes, start: int, end: int) -> None:
+        if end > start:
+            self._parsed.append(bytes(data[start:end]))
+
+    def _on_end(self) -> None:
+        self._has_ended = True

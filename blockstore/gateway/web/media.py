@@ -1,0 +1,76 @@
+"""How a file is shown, and under which type its bytes are sent. Pure.
+
+The type that a file was stored with is only a hint. What is sent comes from the tables here, so no upload
+chooses how a browser treats it: HTML, XML and scripts are plain text.
+"""
+
+from __future__ import annotations
+
+import codecs
+import mimetypes
+import re
+from functools import cache
+from typing import Final, Literal
+from urllib.parse import quote
+
+Look = Literal["image", "video", "audio", "pdf", "other"]
+
+BYTES: Final = "application/octet-stream"
+TEXT: Final = "text/plain; charset=utf-8"
+
+_LOOKS: Final[dict[str, Look]] = {
+    "image/avif": "image", "image/bmp": "image", "image/gif": "image", "image/jpeg": "image",
+    "image/png": "image", "image/svg+xml": "image", "image/webp": "image",
+    "video/mp4": "video", "video/quicktime": "video", "video/webm": "video",
+    "audio/flac": "audio", "audio/mp4": "audio", "audio/mpeg": "audio", "audio/ogg": "audio",
+    "audio/wav": "audio", "audio/x-wav": "audio",
+    "application/pdf": "pdf",
+}  # fmt: skip
+
+_NEWER_ENDINGS: Final = {
+    ".avif": "image/avif", ".webp": "image/webp", ".flac": "audio/flac", ".m4a": "audio/mp4",
+    ".ogg": "audio/ogg", ".opus": "audio/ogg",
+}  # fmt: skip
+
+_TYPE: Final = re.compile(r"[a-z0-9][a-z0-9.+_-]{0,126}/[a-z0-9][a-z0-9.+_-]{0,126}")
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+
+
+def type_of(name: str, told: str = "") -> str:
+    """Returns the media type: the one that was told if that says anything, else by the name's ending."""
+    told = told.partition(";")[0].strip().lower()
+    if _TYPE.fullmatch(told) and not told.endswith("/octet-stream"):
+        return told
+    _, dot, ending = name.rpartition(".")
+    return _endings().get(dot + ending.lower(), BYTES)
+
+
+def look_of(media_type: str) -> Look:
+    return _LOOKS.get(media_type, "other")
+
+
+def sent_type(media_type: str) -> str:
+    """Returns the type under which a browser may open such a file."""
+    return media_type if media_type in _LOOKS else TEXT
+
+
+def as_text(beginning: bytes, is_whole: bool) -> str | None:
+    """Returns the beginning of a file as text; None if it is not text in UTF-8."""
+    try:
+        text = codecs.getincrementaldecoder("utf-8-sig")().decode(beginning, final=is_whole)
+    except UnicodeDecodeError:
+        return None
+    return None if _CONTROLS.search(text) else text
+
+
+def disposition(how: Literal["inline", "attachment"], label: str) -> str:
+    """Returns `Content-Disposition` for a file of that name (RFC 6266)."""
+    label = label if label.strip(".") else "file"
+    plain = re.sub(r"[^A-Za-z0-9._ +-]", "_", label)
+    return f"{how}; filename=\"{plain}\"; filename*=UTF-8''{quote(label, safe='')}"
+
+
+@cache
+def _endings() -> dict[str, str]:
+    """Returns Python's own table, which is the same on every machine."""
+    return mimetypes.MimeTypes().types_map[True] | _NEWER_ENDINGS

@@ -1,0 +1,147 @@
+"""The pages for a browser: which request gets which answer. `docs/pages.md` describes them.
+
+The site keeps no state. Every request brings its login, and rights are checked before the store is asked for
+anything but the key.
+"""
+
+from __future__ import annotations
+
+import hmac
+import time
+from functools import cache, partial
+from importlib import resources
+from typing import Final
+
+from blockstore.api.store import Store
+from blockstore.client.history import fetch_snapshots
+from blockstore.errors import BlockStoreError
+from blockstore.gateway.http.messages import Request, Response
+from blockstore.gateway.objects.access_keys_shell import AccessKeys
+from blockstore.gateway.objects.buckets import Buckets, OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.web import failures, guards
+from blockstore.gateway.web.browsing import fetch_file, fetch_folder, send_file
+from blockstore.gateway.web.failures import Failure, failure_of
+from blockstore.gateway.web.file_page import file_page
+from blockstore.gateway.web.folder_page import folder_page, outcomes_page, states_page
+from blockstore.gateway.web.form import Form
+from blockstore.gateway.web.layout import Page, Viewer, document
+from blockstore.gateway.web.overview_page import own_buckets, whole_store
+from blockstore.gateway.web.overview_shell import fetch_overview
+from blockstore.gateway.web.places import BUCKETS, Place, Query, parse_place, parse_query, text_of
+from blockstore.gateway.web.uploading import Upload
+
+_READING: Final = ("GET", "HEAD")
+
+_OWN_FILES: Final = {b"/style.css": "text/css; charset=utf-8", b"/icon.svg": "image/svg+xml"}
+"""The page that asks for the login needs these, so they need none."""
+
+Answer = Response | Page | Failure
+
+
+class Site:
+    """One for a process; many tasks may use it at once."""
+
+    def __init__(self, store: Store, keys: AccessKeys, buckets: Buckets, intake: Intake) -> None:
+        self._store, self._keys, self._buckets, self._intake = store, keys, buckets, intake
+
+    async def respond(self, request: Request) -> Response:
+        """Answers any request. An error of the store becomes a page; HungUp passes."""
+        if request.path in _OWN_FILES and request.method in _READING:
+            headers = {"Content-Type": _OWN_FILES[request.path], "Cache-Control": "max-age=3600"}
+            return Response(200, guards.EVERY_ANSWER | headers, _own_file(request.path))
+        viewer = None
+        try:
+            viewer = await self._identify(request)
+            answer = failures.LOG_IN if viewer is None else await self._route(request, viewer)
+        except BlockStoreError as error:
+            answer = failure_of(error, viewer)
+        response = _response_of(answer, viewer)
+        response.headers |= guards.EVERY_ANSWER
+        return response
+
+    async def _identify(self, request: Request) -> Viewer | None:
+        if (login := guards.login_of(request.headers)) is None:
+            return None
+        name, secret = login
+        key = await self._keys.find(name)
+        if key is None or not hmac.compare_digest(key.secret.encode(), secret.encode()):
+            return None
+        return Viewer(key.name, key.role, tuple(key.buckets))
+
+    async def _route(self, request: Request, viewer: Viewer) -> Answer:
+        query = parse_query(request.query)
+        if request.path.startswith(BUCKETS) and request.path != BUCKETS:
+            return await self._at_place(request, viewer, parse_place(request.path, query), query)
+        if request.method not in _READING:
+            return failures.wrong_method("GET, HEAD")
+        if request.path == b"/":
+            return await self._first_page(viewer)
+        if request.path == b"/login":  # a browser forgets a login only when it is refused
+            is_former = query.get("not") == viewer.name.encode()
+            return failures.LOG_IN if is_former else Response(303, {"Location": "/"})
+        return failures.NO_PAGE
+
+    async def _first_page(self, viewer: Viewer) -> Page:
+        if viewer.sees_everything:
+            return whole_store(await fetch_overview(self._store), time.time())
+        return own_buckets([one.name for one in await self._store.buckets() if viewer.may_see(one.name)])
+
+    async def _at_place(self, request: Request, viewer: Viewer, place: Place, query: Query) -> Answer:
+        if not viewer.may_see(place.bucket):
+            return failures.NOT_THIS_BUCKET
+        takes_files = not place.is_file and not place.snapshot
+        try:
+            if request.method in _READING:
+                show = partial(_show, request, viewer, place, query)
+                return await self._buckets.use(place.bucket, show, is_repeatable=True)
+            if request.method == "POST" and takes_files:
+                return await self._upload(request, viewer, place)
+        except BlockStoreError as error:
+            return failure_of(error, viewer, place)
+        return failures.wrong_method("GET, HEAD, POST" if takes_files else "GET, HEAD")
+
+    async def _upload(self, request: Request, viewer: Viewer, place: Place) -> Answer:
+        if not guards.is_from_here(request.headers):
+            return failures.OTHER_SITE
+        if not viewer.may_upload:
+            return failures.READS_ONLY
+        form = Form(request.headers.get("content-type", ""), request.read)
+        bucket = await self._buckets.find(place.bucket)
+        outcomes = await Upload(bucket, self._intake, place, viewer, form).run()
+        try:
+            page = folder_page(await fetch_folder(bucket, place), viewer, outcomes)
+        except BlockStoreError:  # the viewer must learn what became of the files all the same
+            page = outcomes_page(place, outcomes)
+        return _html(max(outcome.status for outcome in outcomes), page, viewer)
+
+
+async def _show(request: Request, viewer: Viewer, place: Place, query: Query, bucket: OpenBucket) -> Answer:
+    if place.is_file and ("open" in query or "download" in query):
+        return await send_file(bucket, place, request, is_opened="open" in query)
+    if place.is_file:
+        return file_page(await fetch_file(bucket, place))
+    if "states" in query:
+        return states_page(place, await fetch_snapshots(bucket.session, None))
+    find, start = text_of(query.get("find", b"")), query.get("from", b"")
+    return folder_page(await fetch_folder(bucket, place, find, start), viewer)
+
+
+def _response_of(answer: Answer, viewer: Viewer | None) -> Response:
+    if isinstance(answer, Response):
+        return answer
+    if isinstance(answer, Page):
+        return _html(200, answer, viewer)
+    response = _html(answer.status, answer.page(), None if answer is failures.LOG_IN else viewer)
+    response.headers |= answer.headers
+    return response
+
+
+def _html(status: int, page: Page, viewer: Viewer | None) -> Response:
+    headers = {"Content-Type": "text/html; charset=utf-8", "Content-Security-Policy": guards.PAGE_POLICY}
+    return Response(status, headers, document(page, viewer, time.time()))
+
+
+@cache
+def _own_file(path: bytes) -> bytes:
+    return resources.files("blockstore.gateway.web").joinpath(path[1:].decode()).read_bytes()

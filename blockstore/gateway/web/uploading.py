@@ -1,0 +1,110 @@
+"""Stores the files of a form, one after the other, as they arrive.
+
+Each file is stored whole or not at all, and each has an outcome of its own. The form is read to its end
+whatever becomes of them, because a browser shows no answer before it has sent everything.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+from blockstore.codec.messages import ABSENT, ANY
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.objects.marks import CONTENT_TYPE
+from blockstore.gateway.objects.writing import write_object
+from blockstore.gateway.web import media
+from blockstore.gateway.web.failures import failure_of
+from blockstore.gateway.web.folder_page import Outcome
+from blockstore.gateway.web.form import BrokenForm, Form, Part
+from blockstore.gateway.web.layout import Viewer
+from blockstore.gateway.web.places import Place, text_of
+from blockstore.kinds.bucket import ObjectInfo, is_of_object
+
+FILES_MAX = 5_000
+"""Files in one form. Their outcomes are kept for the answer: a few megabytes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Upload:
+    """One form, sent to one folder."""
+
+    bucket: OpenBucket
+    intake: Intake
+    place: Place
+    viewer: Viewer
+    form: Form
+
+    async def run(self) -> list[Outcome]:
+        """Returns what became of each file. InvalidRequest when the form brought none."""
+        outcomes: list[Outcome] = []
+        try:
+            await self._take_all(outcomes)
+        except BrokenForm as error:
+            if not outcomes:
+                raise
+            outcomes.append(Outcome("The rest of the form", 400, trouble=f"{error} {error.next_step}"))
+        if not outcomes:
+            raise BrokenForm("No file was chosen.")
+        return outcomes
+
+    async def _take_all(self, outcomes: list[Outcome]) -> None:
+        folder, may_replace = self.place.name.encode(), False
+        while part := await self.form.next_part():
+            if part.file_name is None and part.field == b"replace":
+                may_replace = True
+            elif part.file_name is None and part.field == b"into":
+                into = (await self.form.read_field()).strip(b" /")
+                folder = self.place.name.encode() + (into + b"/" if into else b"")
+            elif part.file_name:  # a form without files has one part with an empty name
+                if len(outcomes) == FILES_MAX:
+                    while await self.form.next_part():
+                        pass
+                    raise BrokenForm(f"A form takes {FILES_MAX:,} files at most.")
+                key = folder + part.file_name
+                if outcomes and outcomes[-1].status == 503:  # each file would wait as long again
+                    outcomes.append(replace(outcomes[-1], name=key.decode(errors="replace")))
+                else:
+                    outcomes.append(await self._take(key, part, may_replace))
+
+    async def _take(self, key: bytes, part: Part, may_replace: bool) -> Outcome:
+        try:
+            return await self._store(text_of(key), part, may_replace)
+        except BrokenForm:
+            raise
+        except BlockStoreError as error:
+            failure = failure_of(error, self.viewer, self.place)
+            step = (
+                "Rename the file or the folder." if isinstance(error, InvalidRequest) else failure.next_step
+            )
+            return Outcome(key.decode(errors="replace"), failure.status, trouble=f"{failure.what} {step}")
+
+    async def _store(self, name: str, part: Part, may_replace: bool) -> Outcome:
+        former = await self._try_stat(name)
+        if former is not None and not may_replace:
+            return Outcome(name, 409, former=former)
+        n_bytes = 0
+
+        async def read() -> bytes:
+            nonlocal n_bytes
+            data = await self.form.read()
+            n_bytes += len(data)
+            return data
+
+        metadata = {CONTENT_TYPE: media.type_of(name, part.media_type)}
+        try:
+            expected = ANY if may_replace else ABSENT
+            await write_object(self.bucket, self.intake, name, read, metadata, expected=expected)
+        except PreconditionFailed:
+            trouble = "Somebody else made a file of this name meanwhile. Upload it again."
+            return Outcome(name, 409, former=await self._try_stat(name), trouble=trouble)
+        return Outcome(name, 200, n_bytes, former)
+
+    async def _try_stat(self, name: str) -> ObjectInfo | None:
+        try:
+            return await self.bucket.bucket.stat(name)
+        except NotFound as error:
+            if is_of_object(error):
+                return None
+            raise

@@ -1,0 +1,45 @@
+"""The machine's own chromium, headless, which talks to nobody by itself."""
+
+from __future__ import annotations
+
+import importlib.util
+import shutil
+from contextlib import contextmanager
+
+QUIET = [
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-domain-reliability",
+    "--disable-sync",
+    "--no-pings",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+]
+
+
+def what_is_missing() -> str:
+    if importlib.util.find_spec("playwright") is None:
+        return "The package playwright is not installed; `make programs` installs it."
+    if shutil.which("chromium") is None:
+        return "There is no chromium on PATH; on Debian, `apt-get install chromium` installs it."
+    return ""
+
+
+@contextmanager
+def launched():
+    from playwright.sync_api import sync_playwright
+
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=QUIET, timeout=0)
+        try:
+            yield browser
+        finally:
+            browser.close()
+
+
+def window(browser, client, **options):
+    """A context that answers the pages' question for a login as `client` would."""
+    login = {"username": client.name, "password": client.secret, "origin": client.served.origin}
+    context = browser.new_context(http_credentials=login, base_url=client.served.origin, **options)
+    context.set_default_timeout(300_000)  # the machine may be busy with something else
+    return context

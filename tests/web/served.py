@@ -1,0 +1,175 @@
+"""The pages of a real store on a port of loopback, served by a thread, and a client without a browser."""
+
+from __future__ import annotations
+
+import base64
+import http.client
+import socket
+import threading
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from html.parser import HTMLParser
+
+import trio
+
+from blockstore import aio
+from blockstore.gateway.http.serving_shell import serve_http
+from blockstore.gateway.objects.access_keys_shell import AccessKeys
+from blockstore.gateway.objects.buckets import Buckets
+from blockstore.gateway.objects.intake_shell import Intake
+from blockstore.gateway.web.site import Site
+
+BOUNDARY = "----FormBoundary7MA4YWxkTrZu0gW"
+FORM = f"multipart/form-data; boundary={BOUNDARY}"
+
+ODD_NAMES = [
+    "a//b", "/first", "..", ".", "up/../down", "here/./x", "dots/..", "100%", "%2e%2e/x", "%41", "a+b c",
+    "#1", "what?x=1&y", "line\nbreak", "two\r\nlines/x", "../new\nline/x", "Grüße/Übung.txt", "back\\slash",
+    " blank ", "a@b/c", "ends/with/", "<img src=x>/\"quoted\" 'too'",
+]  # fmt: skip
+
+
+class Answer(HTMLParser):
+    """A response, with the elements and the text of its page."""
+
+    def __init__(self, response: http.client.HTTPResponse) -> None:
+        super().__init__()
+        self.status, self.headers, self.body = response.status, response.headers, response.read()
+        self.elements: list[tuple[str, dict]] = []
+        self.text = ""
+        if self.headers.get_content_type() == "text/html":
+            self.feed(self.body.decode())
+
+    def handle_starttag(self, tag, attrs):
+        self.elements.append((tag, dict(attrs)))
+
+    def handle_data(self, data):
+        self.text += data
+
+    def all(self, tag: str, **wanted: str) -> list[dict]:
+        return [found for name, found in self.elements if name == tag and wanted.items() <= found.items()]
+
+    def links(self, kind: str) -> list[str]:
+        return [found["href"] for found in self.all("a") if kind in found.get("class", "").split()]
+
+
+@dataclass
+class Served:
+    store: aio.Store
+    port: int
+    token: trio.lowlevel.TrioToken
+
+    @property
+    def origin(self) -> str:
+        return f"http://127.0.0.1:{self.port}"
+
+    def do(self, function, *arguments, **options):
+        """Await a call in the store's thread."""
+
+        async def call():
+            return await function(*arguments, **options)
+
+        return trio.from_thread.run(call, trio_token=self.token)
+
+    def login(self, name: str, role: str, buckets=()) -> Client:
+        key = self.do(self.store.create_access_key, name, role, buckets=buckets)
+        return Client(self, name, key.secret)
+
+    def bucket(self, name: str, objects: dict[str, bytes] | None = None) -> aio.Bucket:
+        bucket = self.do(self.store.create_bucket, name)
+        batch = bucket.batch()
+        for object_name, data in (objects or {}).items():
+            batch.put(object_name, data)
+        if objects:
+            self.do(batch.commit)
+        return bucket
+
+    def contents(self, bucket: aio.Bucket) -> dict[str, bytes]:
+        async def read():
+            return {one.name: await bucket.get(one.name) async for one in bucket.list()}
+
+        return self.do(read)
+
+
+@dataclass
+class Client:
+    served: Served
+    name: str
+    secret: str
+
+    @property
+    def authorization(self) -> str:
+        return "Basic " + base64.b64encode(f"{self.name}:{self.secret}".encode()).decode()
+
+    def ask(self, method: str, address: str, headers=None, body=None) -> Answer:
+        """A header that is None is left out."""
+        headers = {"Authorization": self.authorization, **(headers or {})}
+        with closing(http.client.HTTPConnection("127.0.0.1", self.served.port)) as connection:
+            sent = {name: value for name, value in headers.items() if value is not None}
+            connection.request(method, address, body, sent)
+            return Answer(connection.getresponse())
+
+    def get(self, address: str, headers=None) -> Answer:
+        return self.ask("GET", address, headers)
+
+    def post(self, address: str, body, headers=None) -> Answer:
+        own = {"Content-Type": FORM, "Origin": self.served.origin, "Sec-Fetch-Site": "same-origin"}
+        return self.ask("POST", address, own | (headers or {}), body)
+
+    def upload(self, address: str, files: dict[str, bytes], headers=None, **fields: str) -> Answer:
+        return self.post(address, form(files, **fields), headers)
+
+
+def head(field: str, file_name: str | None = None) -> bytes:
+    """The beginning of a part, as a browser writes it."""
+    named = ""
+    if file_name is not None:
+        escaped = file_name.replace('"', "%22").replace("\r", "%0D").replace("\n", "%0A")
+        named = f'; filename="{escaped}"\r\nContent-Type: application/octet-stream'
+    text = f'--{BOUNDARY}\r\nContent-Disposition: form-data; name="{field}"{named}\r\n\r\n'
+    return text.encode(errors="surrogateescape")
+
+
+END = f"--{BOUNDARY}--\r\n".encode()
+
+
+def form(files: dict[str, bytes], **fields: str) -> bytes:
+    parts = [head(name) + value.encode() for name, value in fields.items()]
+    parts += [head("files", name) + data for name, data in files.items()]
+    return b"".join(part + b"\r\n" for part in parts) + END
+
+
+@contextmanager
+def serve(location, **options) -> Iterator[Served]:
+    ready: Future[Served] = Future()
+    ended: Future[None] = Future()
+    stop = trio.Event()
+
+    async def run() -> None:
+        async with aio.open(location, **options) as store:
+            listening = socket.create_server(("127.0.0.1", 0))
+            site = Site(store, AccessKeys(store), Buckets(store), Intake())
+            async with serve_http(listening, site.respond):
+                ready.set_result(
+                    Served(store, listening.getsockname()[1], trio.lowlevel.current_trio_token())
+                )
+                await stop.wait()
+
+    def work() -> None:
+        try:
+            ended.set_result(trio.run(run))
+        except BaseException as error:
+            (ended if ready.done() else ready).set_exception(error)
+
+    thread = threading.Thread(target=work, daemon=True)
+    thread.start()
+    served = ready.result()
+    try:
+        yield served
+    finally:
+        if not ended.done():
+            served.token.run_sync_soon(stop.set)
+        thread.join()
+        ended.result()

@@ -1,0 +1,71 @@
+"""What the first page says of a cluster in trouble, of schedules and of backups."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+
+import pytest
+
+from blockstore.codec.messages import BackupScheduleView, BackupView, Fact, NodeStatus, ScheduleView, Status
+from blockstore.gateway.web.overview_page import Figures, Overview, whole_store
+from blockstore.gateway.web.words import moment, shown
+from blockstore.ids import GiB
+
+NOW = datetime(2026, 3, 4, 12, 30, tzinfo=UTC).timestamp()
+HOUR = 3_600
+
+
+def words(*, schedules=(), backups=(), figures=None, nodes=(), facts=(), versions=(), severity=0) -> str:
+    status = Status("c", 1, 1, 1, nodes, (), facts, "All data is readable.", severity, backups=versions)
+    page = whole_store(Overview(status, schedules, backups, figures or {}), NOW)
+    return " ".join(re.sub("<[^>]*>", " ", page.main.text).split())
+
+
+def test_a_silent_node_and_a_suspect_disk_are_named():
+    node = NodeStatus(3, False, True, 1, "tcp://n3:7440", ("<hall>",), ((7, 4 * GiB, GiB, "suspect"),))
+    fact = Fact("node-down", "warning", "Node 3 is out.", 0.0, "A copy is missing.", "", "Start it.")
+    text = words(nodes=(node,), facts=(fact,), severity=1)
+    assert text.startswith(
+        "Degraded All data is readable. warning Node 3 is out. A copy is missing. Start it."
+    )
+    assert "Node 3 silent tcp://n3:7440 · &lt;hall&gt; Disk 7 suspect 1.0 GiB of 4.0 GiB" in text
+
+
+@pytest.mark.parametrize(
+    ("figures", "outcome"),
+    [
+        ({"photos": Figures(1, NOW - HOUR / 2, 0)}, "taken 30 minutes ago"),
+        ({"photos": Figures(1, NOW - 3 * HOUR, 0)}, "overdue, last taken 3 hours ago"),
+        ({"photos": Figures(0, 0, 0)}, "none taken yet"),
+        ({}, "not known"),
+    ],
+)
+def test_a_schedule_shows_its_last_snapshot(figures, outcome):
+    text = words(schedules=[ScheduleView(1, "photos", "bucket", "hourly=24", "UTC", 0, 0.0)], figures=figures)
+    assert f"photos {outcome} Keeps hourly=24; each hour at minute 0 (UTC), next in 30 minutes" in text
+
+
+@pytest.mark.parametrize(
+    ("finished", "error", "outcome"),
+    [
+        (0, "", "none made yet"),
+        (NOW - 600, "", "succeeded 10 minutes"),
+        (NOW, "<No> room.", "failed just now"),
+    ],
+)
+def test_a_backup_shows_its_last_outcome(finished, error, outcome):
+    backup = BackupScheduleView("s3://vault", "daily=7", "No/Where", 0, 0.0, 0, finished, error)
+    text = words(backups=[backup])
+    assert f"s3://vault {outcome}" in text
+    assert ("&lt;No&gt; room." in text) == bool(error)
+
+
+def test_a_backup_without_a_schedule_is_shown_too():
+    text = words(versions=(BackupView("photos", "s3://vault", NOW - 72 * HOUR),))
+    assert "s3://vault succeeded 3 days ago No schedule." in text
+
+
+def test_no_name_or_time_spoils_a_page():
+    assert shown("Grüße\n\u202egpj.exe") == "Grüße\\n\\u202egpj.exe"
+    assert {moment(seconds).text for seconds in (1e300, float("nan"), -1e18)} == {"unknown"}
