@@ -6,6 +6,7 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import select
 import time
 from collections.abc import Sequence
 
@@ -157,5 +158,11 @@ class Connection:
         try:
             os.writev(self._file, parts)
         except OSError as error:
-            if error.errno not in (errno.ENOENT, errno.ENODEV):  # nobody waits for it any more
+            # Nobody waits for it any more. After unmounting, newer kernels call a notice invalid.
+            if error.errno not in (errno.ENOENT, errno.ENODEV) and not self._has_ended():
                 raise
+
+    def _has_ended(self) -> bool:
+        poll = select.poll()
+        poll.register(self._file, select.POLLERR)
+        return bool(poll.poll(0))

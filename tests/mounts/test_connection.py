@@ -1,0 +1,19 @@
+"""What a mount tells the kernel unasked."""
+
+from __future__ import annotations
+
+import os
+
+from blockstore.gateway.fuse.connection_shell import Connection
+from blockstore.gateway.fuse.mount_options import ALWAYS
+from blockstore.gateway.fuse.mounting_shell import mount, unmount
+
+
+def test_a_notice_may_come_too_late(namespace, tmp_path):
+    """A file may be given up just after its directory was unmounted."""
+    file = mount(tmp_path, "late", ALWAYS, allow_other=False)
+    try:
+        unmount(tmp_path, lazily=True)
+        assert Connection(file, None, None).forget_attributes(2) is None
+    finally:
+        os.close(file)
