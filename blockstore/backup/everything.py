@@ -34,7 +34,7 @@ from blockstore.backup.places import place_of, read_key_file
 from blockstore.backup.planning import free_name, is_under_way
 from blockstore.backup.repository import Repository, open_repository, taken_of
 from blockstore.backup.run import Run
-from blockstore.backup.volume import Volume, take_at_once
+from blockstore.backup.volume import Volume, check_may_back_up, take_at_once
 from blockstore.backup.ways import read_secret
 from blockstore.codec.files.backup_file import Credential, Former, Heir, Schedule, VersionSet
 from blockstore.codec.messages import SnapshotRecord
@@ -98,6 +98,8 @@ def back_up(
         for name in wanted:
             if name not in views:
                 raise NotFound(f"bucket or block device {name!r}", "volume", name)
+        if wanted:
+            check_may_back_up(store.bridge, views[wanted[0]])
         volumes = {name: Volume(store.bridge, views[name]) for name in wanted}
         failed: dict[str, BlockStoreError] = {}
         there = set[str]()  # names of snapshots

@@ -25,7 +25,7 @@ from blockstore.codec.messages import (
     WriteMany,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import BlockStoreError, Corrupt, NotFound
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied
 from blockstore.runtime.interfaces import Buffer
 
 T = TypeVar("T")
@@ -154,6 +154,21 @@ class Volume:
 
     def put(self, key: bytes, meta: bytes, value: Source) -> None:
         self._ask(lambda session: session.put(key, meta, value, ANY, OPERATION_SECONDS))
+
+
+def check_may_back_up(bridge: Bridge, view: VolumeView) -> None:
+    """Refuses the role `edit` before anything is taken: each of its runs would leave a snapshot behind."""
+
+    async def fetch_role(store: Store) -> str:
+        cluster = store.session(view.name, view.kind, view.volume).cluster
+        deadline = cluster.caller.now() + OPERATION_SECONDS
+        return (await cluster.repeat(lambda: cluster.fetch_view("", deadline), deadline)).role
+
+    if bridge.run(fetch_role) == "edit":
+        raise PermissionDenied(
+            "This credential has the role edit; a backup deletes its former snapshots, which needs admin or "
+            "write."
+        )
 
 
 def take_at_once(bridge: Bridge, views: Sequence[VolumeView], name: str) -> Sequence[SnapshotRecord]:

@@ -16,7 +16,7 @@ from typing import TypeVar
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit, seconds
 from blockstore.codec.messages import HoldChanges, SnapshotCreate, SnapshotDelete, SnapshotRecord
-from blockstore.errors import BlockStoreError, PreconditionFailed, Unavailable
+from blockstore.errors import BlockStoreError, PermissionDenied, PreconditionFailed, Unavailable
 from blockstore.runtime.interfaces import Caller
 
 T = TypeVar("T")
@@ -86,9 +86,25 @@ async def _attempt(sessions: Sequence[VolumeSession], name: str, until: float) -
                 with suppress(BlockStoreError):
                     await _let_go(session, token, UNDO_SECONDS)
             if not is_one_instant:
-                for session, _ in zip(sessions, records, strict=False):
-                    with suppress(BlockStoreError):
-                        await session.ask(SnapshotDelete(name), UNDO_SECONDS)
+                await take_back(sessions[: len(records)], name)
+
+
+async def take_back(sessions: Sequence[VolumeSession], name: str) -> None:
+    """Deletes the snapshots that these sessions have just taken in vain. PermissionDenied names those that
+    stay: the role `edit` cannot delete one whose volume has got another owner since."""
+    refused: list[str] = []
+    for session in sessions:
+        try:
+            await session.ask(SnapshotDelete(name, is_undo=True), UNDO_SECONDS)
+        except PermissionDenied:
+            refused.append(f"{session.name}@{name}")
+        except BlockStoreError:
+            continue
+    if refused:
+        raise PermissionDenied(
+            "The snapshots were not all taken at one instant, and this credential may not delete those that "
+            f"are left: {', '.join(refused)}. Take them under another name."
+        )
 
 
 async def _let_go(session: VolumeSession, token: bytes, timeout: Limit) -> bool:

@@ -49,6 +49,7 @@ class View(WireStruct, frozen=True, tag=61):
     level: int = 0  # what all nodes understand (`codec/level.py`)
     created: float = 0.0  # when the cluster was made, by the wall clock; 0.0 from nodes of early releases
     own_level: int = 0  # what the node that answers understands; 0 from those below level 4
+    role: str = ""  # of who asked with `FetchView`; "" from nodes below level 4
 
 
 class FetchView(Request[View], frozen=True, tag=60):

@@ -311,10 +311,13 @@ class Calls:
         def is_ready() -> bool:
             return self._replica.revision >= message.at_least
 
+        def answer() -> View:
+            return self._view(message.volume, call.peer.role)
+
         if is_ready():
-            call.answer(self._view(message.volume))
+            call.answer(answer())
         else:
-            self._park(call, VIEW_WAIT_SECONDS_MAX, is_ready, lambda: self._view(message.volume))
+            self._park(call, VIEW_WAIT_SECONDS_MAX, is_ready, answer)
 
     def _fetch_events(self, call: IncomingCall, message: FetchEvents) -> None:
         def is_ready() -> bool:
@@ -394,7 +397,7 @@ class Calls:
             raise Unavailable(f"This node's snapshot is of index {index}, not yet of {message.at_least}.")
         call.answer(ControlSnapshot(index, term), (data,))
 
-    def _view(self, volume_name: str) -> View:
+    def _view(self, volume_name: str, role: str = "") -> View:
         replica = self._replica
         views, live = replica.views, self._surroundings.live_nodes()
         volume = views.volume_by_name(volume_name) if volume_name else None
@@ -409,6 +412,7 @@ class Calls:
             views.common_level(),
             views.cluster().created,
             LEVEL,
+            role,
         )
 
     def _assumptions(self) -> Assumptions:

@@ -16,10 +16,10 @@ from contextlib import suppress
 
 from blockstore.api.devices.block_reading import fetch_size, words
 from blockstore.api.devices.block_writer import fetch_mark, put_mark
-from blockstore.client.one_instant import NotHeld, try_to_hold
+from blockstore.client.one_instant import NotHeld, take_back, try_to_hold
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit, seconds
-from blockstore.codec.messages import SnapshotCreate, SnapshotDelete, SnapshotRecord
+from blockstore.codec.messages import SnapshotCreate, SnapshotRecord
 from blockstore.errors import BlockStoreError, PreconditionFailed, Unavailable
 from blockstore.kinds.block import TOKEN_BYTES, WriterMark
 
@@ -78,9 +78,7 @@ async def _attempt(
                 with suppress(BlockStoreError):
                     await _release(holds, UNDO_SECONDS)
             if not is_one_instant:
-                for session, _ in taken:
-                    with suppress(BlockStoreError):
-                        await session.ask(SnapshotDelete(name), UNDO_SECONDS)
+                await take_back([session for session, _ in taken], name)
 
 
 async def _hold_all(

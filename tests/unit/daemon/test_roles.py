@@ -21,7 +21,7 @@ from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Buffer, Message, Payload, Peer
 from tests.node_harness import Running, running, until
 
-Role = Literal["read", "write", "admin", "node"]
+Role = Literal["read", "edit", "write", "admin", "node"]
 ROLES: tuple[Role, ...] = get_args(Role)
 
 EVERYBODY = """
@@ -29,14 +29,18 @@ EVERYBODY = """
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     Watch
 """
-WHO_WRITES = "CreateVolume DeleteVolume FlattenVolume ChangePolicy SetSchedule"
-WHO_WRITES_AND_NODES = """
-    Put Delete WriteMany Restore Grant SnapshotCreate SnapshotDelete SnapshotHold SnapshotClone AppendFragment
-    NoteBackup HoldChanges ChangeKeys
+CLIENTS = "FetchAccessKey"
+WHO_EDITS = "CreateVolume FlattenVolume"
+WHO_EDITS_AND_NODES = """
+    Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
+    JoinKeys
 """
+WHO_WRITES = "DeleteVolume ChangePolicy SetSchedule"
+WHO_WRITES_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup"
+"""`SnapshotHold` releases here. Who edits may hold."""
 ADMINS = """
     JoinNode ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials MuteFact UnmuteFact
-    SetBackupSchedule
+    SetBackupSchedule CreateAccessKey
 """
 ADMINS_AND_NODES = "Scrub ListFragments FindFragments"
 NODES = """
@@ -47,14 +51,17 @@ ANSWERS = """
     Ok Failed Hello Welcome FragmentSpec Appended FragmentData Fenced FragmentList ScrubProgress Compared
     FragmentPlace Written Found FoundMany KeyPage SnapshotRecord SnapshotRecords Granted VolumeFacts
     ChangePage KeyVersions ChunkReports View Volumes Transacted Joined ControlSnapshot Status Events
-    Credentials Durability Vitals Schedules Changed
+    Credentials Durability Vitals Schedules Changed AccessKeyView
 """
 """Nobody asks with these."""
 
 MAY: dict[str, set[Role]] = {
     name: roles
     for names, roles in (
-        (EVERYBODY, {"read", "write", "admin", "node"}),
+        (EVERYBODY, {"read", "edit", "write", "admin", "node"}),
+        (CLIENTS, {"read", "edit", "write", "admin"}),
+        (WHO_EDITS, {"edit", "write", "admin"}),
+        (WHO_EDITS_AND_NODES, {"edit", "write", "admin", "node"}),
         (WHO_WRITES, {"write", "admin"}),
         (WHO_WRITES_AND_NODES, {"write", "admin", "node"}),
         (ADMINS, {"admin"}),
