@@ -92,7 +92,7 @@ async def _ask_each(cluster: ClusterSession, message: Request[A], deadline: floa
         nonlocal n_open
         n_open += 1
         until = min(deadline, caller.now() + config.ATTEMPT_SECONDS)
-        flight.start((address, question), address, question, (), until)
+        flight.start((address, question is probe), address, question, (), until)
 
     try:
         while waiting or n_open:
@@ -105,14 +105,14 @@ async def _ask_each(cluster: ClusterSession, message: Request[A], deadline: floa
                 start(waiting.pop(0), probe)
                 continue
             n_open -= 1
-            (address, question), outcome = taken
+            (address, is_probe), outcome = taken
             if isinstance(outcome, BlockStoreError):
                 if not may_retry(outcome):
                     raise outcome
                 failure = outcome
                 continue
             outcome.payload.release()
-            if question is message:
+            if not is_probe:
                 return answer_to(message, outcome.message)
             if answer_to(probe, outcome.message).own_level:  # the field came with access keys
                 start(address, message)

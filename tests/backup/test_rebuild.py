@@ -58,6 +58,7 @@ def test_all_of_a_cluster_is_in_another_one(
             for name in ("vm-1", "vm-2"):
                 store.create_block_device(name, 8 * MiB).write(3 * MiB + 5, rng.randbytes(MiB))
             store.create_credential("trainer", "read", tmp_path / "trainer.pem")
+            store.create_access_key("uploader", "edit")
             store.set_schedule("copies", "hourly=24 daily=14", at="00:32", zone="Europe/Berlin")
             schedules = [(one.name, one.keep, one.zone, one.minute) for one in store.schedules()]
             before = digests(store)
@@ -67,6 +68,7 @@ def test_all_of_a_cluster_is_in_another_one(
         where = ["--store", cluster.location, "--credentials", cluster.credentials]
         said = command("backup", "rebuild", repository, *where).out
         assert "blockstore credential create trainer --role read" in said
+        assert "blockstore credential create uploader --role edit --s3" in said
         with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
             assert digests(store) == before
             assert [(one.name, one.keep, one.zone, one.minute) for one in store.schedules()] == schedules

@@ -61,7 +61,8 @@ RECORDS: list[tuple[Record, str]] = [
     ),
     (NameRecord(VolumeId(5)), "01920605"),
     (AuthorityRecord("PEM"), "01920ba350454d"),
-    (CredentialRecord("root", "admin", "ff", revoked=True), "019507a4726f6f74a561646d696ea26666c3"),
+    (CredentialRecord("root", "admin", "ff", revoked=True), "019607a4726f6f74a561646d696ea26666c390"),
+    (CredentialRecord("k", "s3:read", "s3:f", False, ("b",)), "019607a16ba773333a72656164a473333a66c291a162"),
     (CounterRecord(7), "01920807"),
     (
         MuteRecord("node-down", "3", "root", 2.0, 1.0),
@@ -81,6 +82,11 @@ def test_records_of_version_1(record: Record, golden: str) -> None:
 def test_a_cluster_record_from_before_grants_were_signed_is_read() -> None:
     old = bytes.fromhex("019501a26331a36c6162cb3ff8000000000000a3746c73")
     assert decode_record(old, ClusterRecord, "cluster") == ClusterRecord("c1", "lab", 1.5, "tls", b"")
+
+
+def test_a_credential_record_from_before_there_were_access_keys_is_read() -> None:
+    old = bytes.fromhex("019507a4726f6f74a561646d696ea26666c3")
+    assert decode_record(old, CredentialRecord, "key") == CredentialRecord("root", "admin", "ff", True, ())
 
 
 def test_a_node_record_from_before_there_were_levels_is_read() -> None:

@@ -17,6 +17,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
+from blockstore.codec.access_key import is_access_key
 from blockstore.codec.malformed import MALFORMED
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import KiB, MiB
@@ -233,6 +234,10 @@ class Credential(msgspec.Struct, frozen=True, array_like=True):
     name: str
     role: str
     fingerprint: str
+
+    @property
+    def is_access_key(self) -> bool:
+        return is_access_key(self.fingerprint)
 
 
 class Schedule(msgspec.Struct, frozen=True, array_like=True):

@@ -72,10 +72,13 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
         )
     credentials = [one for one in lost.had.credentials if one.name not in there]
     facts = [{"name": one.name, "role": one.role} for one in credentials]
+    options = [" --s3" if one.is_access_key else "" for one in credentials]
     rows = [
-        (one.name, one.role, f"blockstore credential create {one.name} --role {one.role}")
-        for one in credentials
+        (one.name, one.role, f"blockstore credential create {one.name} --role {one.role}{option}")
+        for one, option in zip(credentials, options, strict=True)
     ]
+    if any(options):
+        note("A backup does not say to which buckets an access key was limited: add --bucket as before.")
     text = table(("CREDENTIAL", "ROLE", "MAKE IT ANEW"), rows)
     if missing:
         text = f"{text}\nNot all of this is there: {', '.join(missing)}. The rest is.".strip()

@@ -87,7 +87,10 @@ def list_credentials() -> None:
         )
         for one in found
     ]  # fmt: skip
-    answer({"credentials": facts}, table(("NAME", "ROLE", "STATE", "FINGERPRINT", "KIND", "BUCKETS"), rows))
+    head: tuple[str, ...] = ("NAME", "ROLE", "STATE", "FINGERPRINT")
+    if any(one.is_access_key for one in found):
+        head += ("KIND", "BUCKETS")
+    answer({"credentials": facts}, table(head, [row[: len(head)] for row in rows]))
 
 
 @credential.command("revoke", epilog=example("blockstore credential revoke trainer --yes"))

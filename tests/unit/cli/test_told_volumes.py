@@ -145,8 +145,22 @@ def test_credentials_are_listed_with_role_and_state(say: Speaker) -> None:
         ["bob", "read", "revoked", "b2" * 8],
     ]
     assert say.json("credential list")["credentials"] == [
-        {"name": "ann", "role": "admin", "fingerprint": "a1" * 32, "revoked": False},
-        {"name": "bob", "role": "read", "fingerprint": "b2" * 32, "revoked": True},
+        {
+            "name": "ann",
+            "role": "admin",
+            "fingerprint": "a1" * 32,
+            "revoked": False,
+            "s3": False,
+            "buckets": [],
+        },
+        {
+            "name": "bob",
+            "role": "read",
+            "fingerprint": "b2" * 32,
+            "revoked": True,
+            "s3": False,
+            "buckets": [],
+        },
     ]
 
 

@@ -1,0 +1,209 @@
+"""Control lists access keys, and tells their secrets to nobody who could do more with them."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from blockstore.client.access_keys import create_access_key, fetch_access_key
+from blockstore.client.cluster import ClusterSession
+from blockstore.codec.access_key import derive_secret
+from blockstore.codec.files.control_record import Transaction, encode_record
+from blockstore.codec.messages import CreateAccessKey, FetchAccessKey, RevokeCredential
+from blockstore.control import credentials
+from blockstore.control.admission import admit, listed_fingerprints
+from blockstore.control.state.views import node_key
+from blockstore.errors import (
+    AlreadyExists,
+    BlockStoreError,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    TransactionConflict,
+    Unavailable,
+)
+from blockstore.ids import NodeId
+from blockstore.runtime.interfaces import Peer
+from blockstore.runtime.trio_caller import TrioCaller
+from tests.unit.control.cluster_state import Cluster, fingerprint
+from tests.unit.control.sim_cluster import ADMIN, SimCluster, sim_cluster
+
+GRANT_KEY = bytes(range(32))
+
+
+def creation(cluster: Cluster, name: str, role: str = "write", *buckets: str) -> CreateAccessKey:
+    request = cluster.requests.next()
+    return CreateAccessKey(name, role, buckets, fingerprint(1_000 + request.number), request)
+
+
+def create(cluster: Cluster, name: str, role: str = "write", *buckets: str, spare: bytes = GRANT_KEY) -> None:
+    message = creation(cluster, name, role, *buckets)
+    cluster.apply(credentials.create_access_key(cluster.views, message, spare))
+
+
+def certify(cluster: Cluster, name: str, role: str, print_: str) -> None:
+    request = cluster.requests.next()
+    cluster.apply(
+        credentials.create_credential(
+            cluster.views, name=name, role=role, fingerprint=print_, request=request
+        )
+    )
+
+
+def revoke(cluster: Cluster, name: str) -> None:
+    cluster.apply(credentials.revoke_credential(cluster.views, name=name, request=cluster.requests.next()))
+
+
+def secret(cluster: Cluster, name: str) -> str:
+    return credentials.tell_access_key(cluster.views, name, ADMIN).secret
+
+
+def test_secrets_are_derived_as_every_release_derives_them() -> None:
+    assert derive_secret(GRANT_KEY, "app", "s3:" + "ab" * 32) == "yhlbco5ylp6mwtkugt3tsr2diymjekbfs3c4pe3j"
+
+
+def test_a_secret_depends_on_the_grant_key_and_is_stored_nowhere() -> None:
+    one, other = Cluster(1), Cluster(1)
+    create(one, "app")
+    create(other, "app", spare=bytes(32))
+    assert one.views.credential("app") == other.views.credential("app")
+    assert secret(one, "app") != secret(other, "app")
+    assert not any(secret(one, "app").encode() in item.value for item in one.state.to_snapshot().items)
+
+
+def test_a_missing_grant_key_is_drawn_once_also_by_two_at_one_time() -> None:
+    cluster = Cluster(1)
+    late = credentials.create_access_key(cluster.views, creation(cluster, "late"), bytes(32))
+    create(cluster, "first")
+    before = secret(cluster, "first")
+    with pytest.raises(TransactionConflict):
+        cluster.apply(late)
+    create(cluster, "second", spare=bytes(32))
+    assert (cluster.views.cluster().grant_key, secret(cluster, "first")) == (GRANT_KEY, before)
+
+
+@pytest.mark.parametrize(
+    ("asker", "told"),
+    [
+        ("read", "read"),
+        ("edit", "read edit"),
+        ("write", "read edit write"),
+        ("admin", "read edit write admin"),
+    ],
+)
+def test_a_credential_is_told_keys_up_to_its_own_role(asker, told) -> None:
+    cluster, peer = Cluster(1), Peer("client", "gateway", asker)
+    for role in ("read", "edit", "write", "admin"):
+        create(cluster, role, role)
+        if role in told.split():
+            assert credentials.tell_access_key(cluster.views, role, peer).role == role
+        else:
+            with pytest.raises(PermissionDenied, match=f"has the role {asker}.*has the role {role}"):
+                credentials.tell_access_key(cluster.views, role, peer)
+
+
+def test_a_certificate_has_no_secret_and_an_access_key_is_no_certificate() -> None:
+    cluster = Cluster(1)
+    certify(cluster, "loader", "read", fingerprint(100))
+    before = listed_fingerprints(cluster.views)
+    create(cluster, "app", "admin")
+    listed = cluster.views.credential("app").fingerprint
+    with pytest.raises(NotFound):
+        secret(cluster, "loader")
+    for shown in (listed, listed.removeprefix("s3:")):
+        with pytest.raises(PermissionDenied, match="does not list"):
+            admit(cluster.views, shown, "client", "app")
+    assert listed_fingerprints(cluster.views) == before
+    with pytest.raises(InvalidRequest, match="fingerprint"):
+        certify(cluster, "posing", "read", "s3:" + fingerprint(7))
+    with pytest.raises(AlreadyExists):
+        create(cluster, "loader")
+
+
+def test_an_access_key_does_not_stand_in_for_the_last_administrator() -> None:
+    cluster = Cluster(1)
+    certify(cluster, "root", "admin", fingerprint(100))
+    create(cluster, "app", "admin")
+    with pytest.raises(InvalidRequest, match="last admin"):
+        revoke(cluster, "root")
+    revoke(cluster, "app")
+
+
+def test_a_revoked_key_is_not_told_and_its_name_gets_another_secret() -> None:
+    cluster = Cluster(1)
+    first = creation(cluster, "app")
+    cluster.apply(credentials.create_access_key(cluster.views, first, GRANT_KEY))
+    before = secret(cluster, "app")
+    revoke(cluster, "app")
+    with pytest.raises(NotFound):
+        secret(cluster, "app")
+    create(cluster, "app")
+    assert secret(cluster, "app") != before
+    with pytest.raises(NotFound):
+        credentials.tell_created(cluster.views, first, ADMIN)
+
+
+def test_edit_and_buckets_wait_until_all_nodes_know_them() -> None:
+    cluster = Cluster(3)
+    older = encode_record(replace(cluster.views.node(NodeId(2)), level=3))
+    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
+    create(cluster, "plain")
+    with pytest.raises(InvalidRequest, match=r"node 2, and does not know keys for single buckets; upgrade"):
+        create(cluster, "app", "write", "photos")
+    with pytest.raises(InvalidRequest, match=r"node 2, and does not know the role edit; upgrade"):
+        create(cluster, "app", "edit")
+    with pytest.raises(InvalidRequest, match="role edit"):
+        certify(cluster, "app", "edit", fingerprint(100))
+    cluster.start(2)
+    create(cluster, "app", "edit", "photos", "logs", "photos")
+    assert credentials.tell_access_key(cluster.views, "app", ADMIN).buckets == ("logs", "photos")
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"name": "Capital"}, {"role": "node"}, {"role": "s3:read"}, {"salt": ""}, {"buckets": ("",)},
+        {"buckets": ("a/b",)}, {"buckets": tuple(f"b{n}" for n in range(101))},
+    ],
+)  # fmt: skip
+def test_a_key_that_makes_no_sense_is_refused(wrong) -> None:
+    cluster = Cluster(1)
+    with pytest.raises(InvalidRequest):
+        credentials.create_access_key(cluster.views, replace(creation(cluster, "app"), **wrong), GRANT_KEY)
+
+
+# --- on simulated nodes
+
+
+def session_at(cluster: SimCluster, number: int) -> ClusterSession:
+    caller = TrioCaller(cluster.network.seen_as(ADMIN, "admin"), cluster.clock)
+    return ClusterSession(caller, [cluster.machines[number].address], random.Random(1))
+
+
+async def test_a_node_that_is_cut_off_tells_no_key_and_the_client_asks_others(autojump_clock) -> None:
+    async with sim_cluster(3) as cluster:
+        alone = cluster.leader
+        session = session_at(cluster, alone)
+        kept = await create_access_key(session, "kept", "read", (), 10)
+        await create_access_key(session, "app", "read", (), 10)
+        cluster.cut(alone)
+        await cluster.ask(cluster.other_than(alone).me, RevokeCredential("app", cluster.request()))
+        with pytest.raises(BlockStoreError) as refused:
+            await cluster.ask(alone, FetchAccessKey("app"), 2)
+        assert refused.value.retry
+        assert await fetch_access_key(session, "kept", 1) == kept
+        with pytest.raises(NotFound):
+            await fetch_access_key(session, "app", 1)
+
+
+async def test_without_a_leader_a_fetch_ends_in_time(autojump_clock) -> None:
+    async with sim_cluster(3) as cluster:
+        session = session_at(cluster, 1)
+        await create_access_key(session, "app", "read", (), 10)
+        cluster.kill(2)
+        cluster.kill(3)
+        with trio.fail_after(1.1), pytest.raises(Unavailable):
+            await fetch_access_key(session, "app", 1)

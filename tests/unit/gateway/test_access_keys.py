@@ -1,0 +1,148 @@
+"""A gateway remembers access keys: how long, how many, and what it does while control is silent."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+import trio
+from trio.testing import wait_all_tasks_blocked
+
+from blockstore import AccessKey
+from blockstore.errors import NotFound, PermissionDenied, Unavailable
+from blockstore.gateway.objects import access_keys_shell
+from blockstore.gateway.objects.access_keys_shell import AccessKeys
+
+KEY = AccessKey("app", "edit", (), "secret")
+
+
+class Control:
+    """Stands in for a store. An answer takes 10 ms of the test's clock."""
+
+    def __init__(self) -> None:
+        self.keys = {"app": KEY}
+        self.asked = Counter[str]()
+        self.is_silent = False
+        self.n_open = self.n_open_max = 0
+
+    async def access_key(self, name: str, *, timeout: float) -> AccessKey:
+        self.asked[name] += 1
+        self.n_open += 1
+        self.n_open_max = max(self.n_open, self.n_open_max)
+        try:
+            await trio.sleep(timeout if self.is_silent else 0.01)
+        finally:
+            self.n_open -= 1
+        if self.is_silent:
+            raise Unavailable("Control has no leader.")
+        if name == "boss":
+            raise PermissionDenied("Its role is above the gateway's.")
+        if name not in self.keys:
+            raise NotFound(f"access key {name!r}")
+        return self.keys[name]
+
+
+@pytest.fixture
+def control() -> Control:
+    return Control()
+
+
+@pytest.fixture
+def keys(control: Control) -> AccessKeys:
+    return AccessKeys(control)
+
+
+async def test_a_revoked_key_works_for_a_minute_at_most(autojump_clock, control, keys) -> None:
+    assert await keys.find("app") == KEY
+    del control.keys["app"]
+    await trio.sleep(59)
+    assert await keys.find("app") == KEY
+    assert control.asked["app"] == 1
+    await trio.sleep(1)
+    assert await keys.find("app") is None
+    control.is_silent = True
+    await trio.sleep(2)
+    with pytest.raises(Unavailable):  # silence does not bring it back
+        await keys.find("app")
+
+
+async def test_a_key_that_was_tried_too_early_works_a_second_later(autojump_clock, control, keys) -> None:
+    assert await keys.find("new") is None
+    control.keys["new"] = KEY
+    assert await keys.find("new") is None
+    await trio.sleep(1)
+    assert await keys.find("new") == KEY
+
+
+async def test_malformed_names_are_not_asked_for(autojump_clock, control, keys) -> None:
+    for name in ("", "x" * 64, "a\nb", "\udc80"):
+        assert await keys.find(name) is None
+    assert not control.asked
+
+
+async def test_a_key_above_the_gateway_s_role_is_unknown_and_logged_once(
+    autojump_clock, keys, caplog
+) -> None:
+    for _ in range(2):
+        assert await keys.find("boss") is None
+        await trio.sleep(5)
+    assert caplog.text.count("access_key_withheld") == 1
+    caplog.clear()
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_all_who_want_one_name_share_one_fetch(autojump_clock, control, keys, is_silent) -> None:
+    control.is_silent, outcomes = is_silent, []
+
+    async def find() -> None:
+        try:
+            outcomes.append(await keys.find("app"))
+        except Unavailable as error:
+            outcomes.append(str(error))
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(20):
+            nursery.start_soon(find)
+    assert outcomes == ["Control has no leader." if is_silent else KEY] * 20
+    assert control.asked["app"] == 1
+
+
+async def test_another_asks_when_the_request_that_asked_is_cancelled(autojump_clock, keys) -> None:
+    async def give_up() -> None:
+        with trio.move_on_after(0.005):
+            await keys.find("app")
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(give_up)
+        await wait_all_tasks_blocked()
+        assert await keys.find("app") == KEY
+
+
+async def test_a_known_key_outlasts_a_silent_control_for_a_quarter_of_an_hour(
+    autojump_clock, control, keys
+) -> None:
+    await keys.find("app")
+    control.is_silent = True
+    while trio.current_time() < 890:
+        with trio.fail_after(1.001):
+            assert await keys.find("app") == KEY
+        await trio.sleep(2)
+    assert control.asked["app"] < 890 / 5
+    await trio.sleep_until(901)
+    with pytest.raises(Unavailable):
+        await keys.find("app")
+    control.is_silent = False
+    assert await keys.find("app") == KEY
+
+
+async def test_a_flood_of_unknown_names_is_bounded_and_pushes_no_key_out(
+    autojump_clock, control, monkeypatch
+) -> None:
+    monkeypatch.setattr(access_keys_shell, "KEYS_MAX", 50)
+    keys = AccessKeys(control)
+    await keys.find("app")
+    async with trio.open_nursery() as nursery:
+        for number in range(200):
+            nursery.start_soon(keys.find, f"guess-{number}")
+    assert await keys.find("app") == KEY
+    assert (control.asked["app"], control.n_open_max, len(keys._unknown_until)) == (1, 16, 50)
