@@ -8,6 +8,7 @@ from tests.fuzz.decoder import Decoder
 from tests.fuzz.devices import DEVICES
 from tests.fuzz.disk import DISK_FILES
 from tests.fuzz.raft import RAFT_FILES
+from tests.fuzz.s3 import S3
 from tests.fuzz.text import TEXTS
 from tests.fuzz.volume import VOLUME
 from tests.fuzz.wire import WIRE
@@ -21,4 +22,5 @@ DECODERS: dict[str, Decoder] = {
     **CERTIFICATES,
     **TEXTS,
     **BACKUP,
+    **S3,
 }

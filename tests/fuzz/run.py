@@ -134,7 +134,7 @@ def fuzz(name: str, seed: int, first_block: int, n_blocks: int) -> Report:
                 except BlockStoreError as error:
                     if not number & 7:
                         try:
-                            str(error)
+                            error._sentence()
                         except Exception as unspeakable:
                             what = f"{type(unspeakable).__name__} in the words of {type(error).__name__}"
                             report.findings.append(Finding(name, seed, number, data, what))

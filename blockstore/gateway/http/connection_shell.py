@@ -31,7 +31,7 @@ STALL_SECONDS: Final = 30.0
 """Without a byte of a body."""
 READER_BYTES_PER_SECOND_MIN: Final = 10_000
 DRAIN_BYTES_MAX: Final = 1 * MiB
-"""So much of a body that nobody wanted is read, to keep the connection."""
+"""A body that nobody wanted is read up to this, to keep the connection."""
 JOINED_BYTES_MAX: Final = 128 * KiB
 """Up to this, copying a body behind its head costs less than a second system call."""
 
