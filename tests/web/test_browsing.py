@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+import time
 
 import pytest
 
+from blockstore.api.objects.uploads import Uploads
 from blockstore.errors import Unavailable
 from blockstore.gateway.web import browsing
 from blockstore.gateway.web.file_page import TEXT_BYTES_MAX
@@ -66,6 +68,13 @@ def test_the_mark_of_a_folder_is_no_file(served, editor, name):
     served.bucket(name, {"made/": b""})
     assert editor.get(f"/b/{name}/").links("folder") == [f"/b/{name}/made/"]
     assert "This folder is empty" in editor.get(f"/b/{name}/made/").text
+
+
+def test_an_upload_in_parts_is_not_shown(served, editor, name):
+    served.bucket(name, {"file": b""})
+    served.do(Uploads(served.store.session(name), time.time).begin, "unfinished", {})
+    for query in ("", "?from=%00"):
+        assert editor.get(f"/b/{name}/{query}").links("name") == [f"/b/{name}/file"]
 
 
 def test_former_states_show_what_was(served, editor, name):
