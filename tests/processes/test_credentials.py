@@ -295,8 +295,9 @@ def test_a_reader_changes_nothing(cluster: LocalCluster, bucket: str, reader: Bu
             with RawClient(node, reader) as client:
                 refused = client.refusal(call, b"x" if isinstance(op, Put) else b"")
                 assert isinstance(refused, PermissionDenied)
+                roles = "admin or node" if isinstance(op, SnapshotDelete) else "admin or edit or node"
                 assert str(refused) == (
-                    f"Client reader has the role read; {type(op).__name__} needs admin or node or write."
+                    f"Client reader has the role read; {type(op).__name__} needs {roles} or write."
                 )
                 assert len(log.wait("WARNING", client.name, "client reader")) == 1
         with RawClient(node, reader) as client:  # and still it may read
