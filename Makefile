@@ -53,7 +53,7 @@ soak: $(VENV)/installed-dev
 # Which worker runs what is in tests/turns.py. One process compiles all tests before, as mypy runs: each worker would
 # do that by itself.
 SPREAD := --dist loadfile --no-loadscope-reorder --numprocesses
-NO_CLIENTS := --ignore=tests/s3/clients
+NO_CLIENTS := --ignore=tests/s3/clients --ignore=tests/nbd/clients
 test: lint
 	@$(BIN)/python -m pytest $(NO_CLIENTS) --collect-only >$(VENV)/collected.log 2>&1 & collected=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \

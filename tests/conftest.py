@@ -60,6 +60,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Files that take longest begin first, so that the processors end together."""
     place = order()
     items.sort(key=lambda item: place(item.location[0]))
+    if "long" not in config.option.markexpr:
+        leave_out(config, items, [item for item in items if item.get_closest_marker("long")])
     if is_make_test():
         in_turns: dict[Path, list[pytest.Item]] = {}
         for item in items:

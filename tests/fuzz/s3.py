@@ -17,6 +17,8 @@ from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.object_headers import metadata_from
 from blockstore.gateway.s3.operations import check_allowed, operation_of
 from blockstore.gateway.s3.signature import claim_of
+from blockstore.gateway.web.places import parse_place, parse_query
+from blockstore.kinds.upload import decode_upload, encode_upload, parse_id
 from tests.fuzz.decoder import Decoder
 
 NOW = 1_369_353_600
@@ -86,7 +88,19 @@ def _answered(decode: Callable[[bytes], object]) -> Callable[[bytes], object]:
     return decode_or_refuse
 
 
+def _place(data: bytes) -> object:
+    path, _, query = data.partition(b"?")
+    return parse_place(path, parse_query(query.decode("latin-1")))
+
+
 S3 = {
+    "page-place": Decoder(
+        _place, [b"/b/photos@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS
+    ),
+    "upload": Decoder(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
+    "upload-id": Decoder(
+        lambda data: parse_id(1, data.decode("latin-1")), [b"0123456789abcdef1f"], tokens=TOKENS
+    ),
     "s3-request": Decoder(_answered(_request), REQUESTS, tokens=TOKENS),
     "s3-chunks": Decoder(_answered(_chunks), [b"2\r\nab\r\n0\r\na:b\r\n\r\n"], tokens=TOKENS),
     "s3-document": Decoder(

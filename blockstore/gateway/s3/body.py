@@ -17,7 +17,7 @@ from blockstore.gateway.s3.signature import CONTENT_SHA256, UNSIGNED
 from blockstore.ids import GiB, MiB
 
 PUT_BYTES_MAX: Final = 5 * GiB
-"""Of one put or one part, as Amazon has it."""
+"""One put or one part brings no more, as Amazon has it."""
 DOCUMENT_BYTES_MAX: Final = 2 * MiB
 
 _SIGNED_CHUNKS: Final = ("STREAMING-AWS4-HMAC-SHA256-PAYLOAD", "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER")

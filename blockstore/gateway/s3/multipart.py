@@ -29,10 +29,10 @@ from blockstore.gateway.s3.listing import PAGE_NAMES_MAX, spelling
 from blockstore.gateway.s3.object_headers import metadata_from
 from blockstore.ids import MiB
 from blockstore.kinds.bucket import is_of_object
+from blockstore.kinds.upload import PARTS_MAX
 
-PARTS_MAX: Final = 10_000
 PART_BYTES_MIN: Final = 5 * MiB
-"""Of each part but the last."""
+"""Only the last part may be shorter."""
 
 _ELEMENTS: Final = {header: f"Checksum{header.rpartition('-')[2].upper()}" for header in CHECKSUMS}
 """A part's metadata has the checksums that came with it, under their headers' names."""

@@ -14,7 +14,7 @@ from blockstore.kinds.bucket import METADATA_BYTES_MAX
 
 OWN: Final = "x-amz-meta-"
 MARKS_BYTES_MAX: Final = 256
-"""Of an object's metadata so much is left for the door's own marks."""
+"""The share of an object's metadata that is left for the door's own marks."""
 
 _PROMISES_MORE: Final = {
     "x-amz-server-side-encryption": "encryption of objects",

@@ -26,7 +26,6 @@ def s3() -> None:
 
 @s3.command(
     epilog=example(
-        "blockstore credential create photos-app --role edit --s3",
         "blockstore s3 serve --pages 127.0.0.1:9001",
         "blockstore s3 serve --listen 0.0.0.0:9000 --tls door.pem --processes 4",
     )
