@@ -29,7 +29,7 @@ LAYERS = (
     "api.datasets", "api",
     "backup",
     "gateway.fuse.known", "gateway.fuse", "gateway.fsspec",
-    "gateway.http", "gateway.objects", "gateway.s3", "gateway.web", "gateway",
+    "gateway.http", "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway",
 )  # fmt: skip
 """Folders and single modules, lowest first: a module imports from its own folder and from those before it."""
 

@@ -117,16 +117,20 @@ class ChunkReader:
         [data] = await self._read_here((want,))
         return await self._try_one(want, deadline) if data is None else data
 
+    def read_now(self, extents: Sequence[Extent], start: int, end: int) -> bytes | None:
+        """A range that is on this machine, if reading it takes no waiting."""
+        if self._near is None or len(extents) != 1 or not 0 <= start < end <= extents[0].length:
+            return None
+        return self._near.read(extents[0], start, end)
+
     async def _read_here(self, wants: Sequence[Want]) -> list[bytes | None]:
         """What can be read without asking a node."""
-        near = self._near
-        if near is None:
+        if self._near is None:
             return [None] * len(wants)
         found: list[bytes | None] = []
         n_bytes = 0
         for extents, _, start, end in wants:
-            is_one = len(extents) == 1 and 0 <= start < end <= extents[0].length
-            data = near.read(extents[0], start, end) if is_one else None
+            data = self.read_now(extents, start, end)
             found.append(data)
             n_bytes += 0 if data is None else len(data)
             if n_bytes >= BYTES_PER_TURN:

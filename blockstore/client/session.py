@@ -410,6 +410,10 @@ class VolumeSession(RememberingSession):
         deadline = self._deadline(timeout)
         return await self._reader.try_nearest((extents, placements, start, end), deadline)
 
+    def read_now(self, extents: Sequence[Extent], start: int, end: int) -> bytes | None:
+        """The same, only if they are on this machine and that takes no waiting."""
+        return self._reader.read_now(extents, start, end)
+
     async def read_extents(self, wanted: Sequence[Want], timeout: Limit) -> list[bytes]:
         """What these extents have. Fails when it is not there any more: look up where it is now."""
         return await self._reader.read_many(wanted, self._deadline(timeout))

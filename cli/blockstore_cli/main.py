@@ -32,6 +32,7 @@ COMMANDS = {
     "mount": "trees.mount:mount",
     "umount": "trees.mount:umount",
     "s3": "doors.s3:s3",
+    "nbd": "doors.nbd:nbd",
     "put": "files.objects:put",
     "get": "files.objects:get",
     "cat": "files.objects:cat",

@@ -23,6 +23,19 @@ class RangeCursor:
         self._start: bytes = block.SPAN_PREFIX
         self._more = True
 
+    @classmethod
+    def between(cls, since: int, until: int, size: int, offset: int) -> RangeCursor:
+        """For two sequences, from the span of `offset` on."""
+        cursor = cls("", None)
+        cursor._between, cursor._size = (since, until), size
+        cursor._start = block.span_key(offset // block.SPAN_BYTES)
+        return cursor
+
+    @property
+    def reached(self) -> int:
+        """After a page: the offset before which all was compared."""
+        return block.span_of(self._start) * block.SPAN_BYTES if self._more else block.DEVICE_BYTES_MAX
+
     async def fetch(self, session: VolumeSession, timeout: Limit) -> list[RangeChange]:
         """The next runs, in the device's order; empty at the end."""
         if self._between is None:

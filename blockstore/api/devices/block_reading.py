@@ -84,6 +84,10 @@ class MapKeeper(Protocol):
         """What is known, if it may be believed just now."""
         ...
 
+    def map_at_hand(self, session: VolumeSession) -> BlockMap | None:
+        """The same, if nobody need be asked for that."""
+        ...
+
 
 class SnapshotKeeper:
     """A snapshot never changes: what was ever known of it stays right."""
@@ -93,6 +97,23 @@ class SnapshotKeeper:
 
     async def find_map(self, session: VolumeSession, timeout: Limit) -> BlockMap | None:
         return self._map
+
+    def map_at_hand(self, session: VolumeSession) -> BlockMap | None:
+        return self._map
+
+
+def read_now(session: VolumeSession, keeper: MapKeeper, start: int, end: int) -> bytes | None:
+    """The bytes [start, end) within one span, if it is known where they are, and they are on this machine."""
+    known = keeper.map_at_hand(session)
+    if known is None or start == end or start // block.SPAN_BYTES != (end - 1) // block.SPAN_BYTES:
+        return None
+    runs = known.find(block.part_of(start, end))
+    if runs is None or len(runs) != 1:
+        return None
+    [run] = runs
+    if run.extents:
+        return session.read_now(run.extents, run.start, run.start + run.length)
+    return bytes(run.length) if run.data is None else None
 
 
 async def read_range(
@@ -301,6 +322,33 @@ async def find_data(session: VolumeSession, at: int, start: int, end: int, timeo
             if first + version.size > start and version.size:
                 return min(max(start, first), end)
     return end
+
+
+async def fetch_data_runs(
+    session: VolumeSession, at: int, start: int, end: int, timeout: Limit
+) -> tuple[list[tuple[int, int]], int]:
+    """The ranges that may not be zero, in order, in the spans from that of `start` on; and up to where that
+    is all of them, which is past `start`, and may be before `end`."""
+    first, last = start // block.SPAN_BYTES, -(-end // block.SPAN_BYTES)
+    key, end_key = block.span_key(first), block.span_key(last)
+    versions: dict[int, list[Version]] = {}
+    while key:  # a page may be empty, or end within the first span
+        page, key = await fetch_versions(session, at, key, end_key, timeout)
+        for version in page:
+            versions.setdefault(block.span_of(version.key), []).append(version)
+        if key and block.span_of(key) > first:
+            last = block.span_of(key)
+            break
+    runs: list[tuple[int, int]] = []
+    for span in sorted(span for span in versions if span < last):
+        shown, offset = Shown(versions[span]), span * block.SPAN_BYTES
+        if shown.base is not None and not shown.blocks:
+            runs.append((offset, offset + block.SPAN_BYTES))
+            continue
+        for number in range(block.BLOCKS_PER_SPAN) if shown.base else sorted(shown.blocks):
+            if shown.source(number) is not None:
+                runs.append((offset + number * block.BLOCK_BYTES, offset + (number + 1) * block.BLOCK_BYTES))
+    return runs, last * block.SPAN_BYTES
 
 
 async def fetch_versions(

@@ -5,7 +5,7 @@ A key of the device, `w`, holds the writer's token. See docs/design/block.md."""
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from blockstore.api.devices.block_reading import fetch_header, fetch_size, words
@@ -78,6 +78,10 @@ class Writer:
                 return None
         return self.map
 
+    def map_at_hand(self, session: VolumeSession) -> BlockMap | None:
+        is_fresh = session.cluster.caller.now() - self.confirmed < MAP_SECONDS
+        return self.map if is_fresh and self.turns.is_certain and not session.is_over else None
+
     async def confirm(self, session: VolumeSession, timeout: Limit) -> tuple[int, bytes]:
         """The present sequence of the writer's key, and who holds the writes. TakenOver."""
         asked_at = session.cluster.caller.now()
@@ -122,6 +126,24 @@ async def take_over(session: VolumeSession, new_wake: Callable[[], Wake], timeou
     sequence = await put_mark(session, WriterMark(token), ANY, timeout)
     size = await fetch_size(session, 0, timeout)
     return Writer(token, rng.getrandbits(64), sequence, size, new_wake)
+
+
+async def succeed(
+    session: VolumeSession,
+    token: bytes,
+    agree: Callable[[bytes], Awaitable[None]],
+    new_wake: Callable[[], Wake],
+    timeout: Limit,
+) -> Writer:
+    """As `take_over`, with this token, and only from a writer whose token `agree` was given and did not raise
+    for. The journal compares, so nobody can come in between."""
+    while True:
+        expected, mark = await fetch_mark(session, timeout)
+        await agree(mark.token)
+        with suppress(PreconditionFailed):  # taken over, or held for a snapshot, meanwhile
+            sequence = await put_mark(session, WriterMark(token), expected, timeout)
+            size = await fetch_size(session, 0, timeout)
+            return Writer(token, session.cluster.rng.getrandbits(64), sequence, size, new_wake)
 
 
 async def fetch_mark(session: VolumeSession, timeout: Limit) -> tuple[int, WriterMark]:

@@ -1,0 +1,169 @@
+"""One device or snapshot, as all connections to it share it.
+
+    looks ──first change──> writes ──another writer took over──> refuses all, for good
+      └── at the start, a token in the door's state: writes if the device still has it, else refuses
+
+Whoever only looks disturbs no writer elsewhere. A door that refuses does so for reads too: its guest would
+see a file system that moves."""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from blockstore.api.devices.block_diff import RangeCursor
+from blockstore.api.devices.block_reading import (
+    SnapshotKeeper,
+    fetch_data_runs,
+    fetch_size,
+    read_now,
+    read_range,
+)
+from blockstore.api.devices.block_writer import Writer, succeed
+from blockstore.api.devices.block_writing import BlockWriting
+from blockstore.client.session import VolumeSession
+from blockstore.errors import NoSpace, PermissionDenied, TakenOver
+from blockstore.gateway.nbd.changes_shell import Changes
+from blockstore.gateway.nbd.extents import CHANGED_AND_NOT, DATA_AND_HOLES, extents_of
+from blockstore.gateway.nbd.patience_shell import Patience
+from blockstore.gateway.nbd.tokens import Tokens
+from blockstore.kinds.block import TOKEN_BYTES
+
+log = logging.getLogger("blockstore.nbd")
+
+
+class Export:
+    def __init__(self, session: VolumeSession, at: int, tokens: Tokens) -> None:
+        """`at` is the sequence of a snapshot, or 0."""
+        self.session, self.at, self.size = session, at, 0
+        self.changes = Changes(self._apply)
+        self.patiently = Patience(session.name)
+        self._tokens, self._identity = tokens, f"{session.cluster.cluster_id} {session.volume}"
+        self._keeper: SnapshotKeeper | Writer | None = SnapshotKeeper() if at else None
+        self._writer: Writer | None = None
+        self._becoming = trio.Lock()
+        self._token = session.cluster.rng.randbytes(TOKEN_BYTES)
+        self._is_lost = False
+        self._compared: dict[int, tuple[int, int, list[tuple[int, int]]]] = {}
+
+    async def prepare(self) -> None:
+        """For each new connection: learn the present size, and that nobody has taken over. TakenOver."""
+        async with self._becoming:
+            if self._writer is None and not self.at and not self._is_lost and await self._own_tokens():
+                with suppress(PermissionDenied):  # it only reads now
+                    await self._become_writer()  # at once: what the former process sent comes true no more
+        self._check()
+        if (writer := self._writer) is None:
+            self.size = await self.patiently(partial(fetch_size, self.session, self.at, None))
+            return
+        try:
+            await self.patiently(partial(writer.confirm, self.session, None))
+            await self.patiently(BlockWriting(self.session, writer, None).learn_size)
+        except TakenOver:
+            raise self._lose() from None
+        self.size = writer.size
+
+    async def is_forgotten(self) -> bool:
+        """Whether it refuses, and the operator has said that new connections may begin anew."""
+        return self._is_lost and not await self._own_tokens()
+
+    def read_now(self, start: int, end: int) -> bytes | None:
+        """The bytes, if that takes no waiting."""
+        return None if self._keeper is None else read_now(self.session, self._keeper, start, end)
+
+    async def read(self, start: int, end: int) -> bytes:
+        self._check()
+        data = await self.patiently(lambda: read_range(self.session, self._keeper, self.at, start, end, None))
+        self._check()
+        return data
+
+    async def flush(self) -> None:
+        """What was answered is durable already; this settles what failed."""
+        self._check()
+        if self._writer is not None:
+            try:
+                await self.patiently(BlockWriting(self.session, self._writer, None).flush)
+            except TakenOver:
+                raise self._lose() from None
+
+    async def status(self, since: int, start: int, end: int) -> list[tuple[int, int]]:
+        """Extents from `start` on, up to `end` at most: what changed since the snapshot with that sequence;
+        with 0, data and holes."""
+        self._check()
+        if since:
+            runs, known = await self.patiently(partial(self._fetch_changed, since, start, end))
+        else:
+            runs, known = await self.patiently(
+                partial(fetch_data_runs, self.session, self.at, start, end, None)
+            )
+        return extents_of(runs, start, min(end, known), CHANGED_AND_NOT if since else DATA_AND_HOLES)
+
+    async def _fetch_changed(self, since: int, start: int, end: int) -> tuple[list[tuple[int, int]], int]:
+        """qemu asks for one extent at a time, so the last page between two snapshots is kept."""
+        first, known, runs = self._compared.get(since, (0, 0, []))
+        if not first <= start < known:
+            cursor = RangeCursor.between(since, self.at, self.size, start)
+            runs = [(one.offset, one.offset + one.length) for one in await cursor.fetch(self.session, None)]
+            first, known = start, cursor.reached
+            if self.at:
+                self._compared[since] = first, known, runs
+        return runs, known
+
+    async def _apply(self, start: int, end: int, data: memoryview | None) -> None:
+        if start == end:
+            return
+        if self._writer is None:
+            async with self._becoming:
+                self._check()
+                if self._writer is None:
+                    await self._become_writer()
+        assert self._writer is not None
+        if end > self._writer.size:
+            raise NoSpace(f"block device {self.session.name!r}, which was made smaller")
+        writing = BlockWriting(self.session, self._writer, None)
+        change = partial(writing.zero, start, end) if data is None else partial(writing.write, start, data)
+        try:
+            await self.patiently(change)
+        except TakenOver:
+            raise self._lose() from None
+
+    async def _become_writer(self) -> None:
+        own, name = await self._own_tokens(), self.session.name
+
+        async def agree(former: bytes) -> None:
+            if own and former not in (*own, self._token):
+                raise self._lose()
+            await trio.to_thread.run_sync(self._tokens.write, name, self._identity, self._token, former)
+
+        try:
+            writer = await self.patiently(
+                partial(succeed, self.session, self._token, agree, trio.Event, None)
+            )
+        except PermissionDenied:
+            if not own:  # it never was the writer
+                await trio.to_thread.run_sync(self._tokens.forget, name)
+            raise
+        self._writer = self._keeper = writer
+        self.size = writer.size
+        log.info("writer device=%s", name)
+
+    async def _own_tokens(self) -> tuple[bytes, ...]:
+        return await trio.to_thread.run_sync(self._tokens.read, self.session.name, self._identity)
+
+    def _check(self) -> None:
+        if self._is_lost or (self._writer is not None and self._writer.turns.is_lost):
+            raise self._lose()
+
+    def _lose(self) -> TakenOver:
+        name = self.session.name
+        error = TakenOver(f"Block device {name!r}")
+        state = shlex.quote(str(self._tokens.directory))
+        error.next_step = f"When nobody else uses it any more: blockstore nbd forget {name} --state {state}"
+        if not self._is_lost:
+            self._is_lost = True
+            log.warning("taken_over device=%s next_step=%r", name, error.next_step)
+        return error

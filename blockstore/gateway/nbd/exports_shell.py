@@ -1,0 +1,56 @@
+"""From names to exports: `DEVICE` as it is now, `DEVICE@SNAPSHOT` as it was."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from blockstore.api.devices.block_reading import choose
+from blockstore.api.store import Store
+from blockstore.client.history import fetch_snapshots
+from blockstore.errors import InvalidRequest
+from blockstore.gateway.nbd.export_shell import Export
+from blockstore.gateway.nbd.haggling import ALLOCATION, CHANGED_SINCE
+from blockstore.gateway.nbd.patience_shell import Patience
+from blockstore.gateway.nbd.tokens import Tokens
+from blockstore.kinds.block import KIND
+from blockstore.recent import Latest
+
+SNAPSHOTS_MAX: Final = 8
+"""Snapshots whose maps, of up to 40 MB, are kept for the next connection."""
+
+
+class Exports:
+    def __init__(self, store: Store, tokens: Tokens) -> None:
+        self._store, self._tokens = store, tokens
+        self._patiently = Patience("")
+        self._devices: dict[str, Export] = {}
+        self._snapshots = Latest[tuple[int, int], Export](SNAPSHOTS_MAX)
+
+    async def names(self) -> list[str]:
+        return [view.name for view in await self._patiently(self._store.block_devices)]
+
+    async def open(self, name: str) -> Export:
+        """NotFound, InvalidRequest, TakenOver."""
+        device, is_former, snapshot = name.partition("@")
+        if not device:
+            raise InvalidRequest("Name the export: DEVICE, or DEVICE@SNAPSHOT.")
+        view = (await self._patiently(partial(self._store.block_device, device))).view
+        session = self._store.session(device, KIND, view.volume)
+        if is_former:
+            at = (await self._patiently(partial(choose, session, snapshot, None))).sequence
+            export = self._snapshots.get((view.volume, at)) or Export(session, at, self._tokens)
+            self._snapshots.keep((view.volume, at), export)
+        else:
+            known = self._devices.get(device)
+            is_over = known is None or known.session.volume < view.volume or await known.is_forgotten()
+            if is_over and self._devices.get(device) is known:  # else another connection was first
+                self._devices[device] = Export(session, 0, self._tokens)
+            export = self._devices[device]
+        await export.prepare()
+        return export
+
+    async def contexts(self, export: Export) -> dict[str, int]:
+        """What the status of its blocks may be asked for, each with its `since` for `Export.status`."""
+        records = await export.patiently(partial(fetch_snapshots, export.session, None))
+        return {ALLOCATION: 0, **{CHANGED_SINCE + one.name: one.sequence for one in records}}

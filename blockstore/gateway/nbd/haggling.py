@@ -1,0 +1,64 @@
+"""The data of the options with which a client chooses an export, and of their answers. Pure."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from blockstore.errors import ProtocolViolation
+from blockstore.gateway.nbd.protocol import PAYLOAD_BYTES_MAX, PREFERRED_BYTES, TEXT_BYTES_MAX, Can
+
+ALLOCATION: Final = "base:allocation"
+CHANGED_SINCE: Final = "qemu:dirty-bitmap:"
+"""A snapshot's name follows. qemu and libnbd know contexts of this name."""
+
+_EXPORT, _BLOCK_SIZE = 0, 3
+
+
+def parse_go(data: bytes) -> str:
+    """The name in GO and INFO. Whatever else they ask for, the answer is the same."""
+    name, at = _take_text(data, 0)
+    if len(data) != at + 2 + 2 * int.from_bytes(data[at : at + 2]):
+        raise ProtocolViolation("The option has another length than it says.")
+    return name
+
+
+def parse_contexts(data: bytes) -> tuple[str, list[str]]:
+    """The export's name, and the queries."""
+    name, at = _take_text(data, 0)
+    n_queries, at = int.from_bytes(data[at : at + 4]), at + 4
+    queries = []
+    for _ in range(n_queries):
+        query, at = _take_text(data, at)
+        queries.append(query)
+    if at != len(data):
+        raise ProtocolViolation("The option has another length than it says.")
+    return name, queries
+
+
+def listed_contexts(there: Iterable[str], queries: Sequence[str]) -> list[str]:
+    """A query that ends with a colon asks for all that begin so; no query, for all."""
+    beginnings = tuple(query for query in queries if query.endswith(":"))
+    return [one for one in there if not queries or one in queries or one.startswith(beginnings)]
+
+
+def size_and_flags(size: int, *, may_write: bool, is_structured: bool) -> bytes:
+    """A write is durable when it is answered, so every connection sees what any has flushed."""
+    can = Can.HAS_FLAGS | Can.MULTI_CONN | Can.FLUSH
+    can |= Can.FUA | Can.TRIM | Can.WRITE_ZEROES | Can.FAST_ZERO if may_write else Can.READ_ONLY
+    return struct.pack(">QH", size, can | Can.DF if is_structured else can)
+
+
+def infos(export: bytes) -> tuple[bytes, bytes]:
+    """`export` is what `size_and_flags` made. Any byte may be written; whole blocks cost no read."""
+    return _EXPORT.to_bytes(2) + export, struct.pack(
+        ">HIII", _BLOCK_SIZE, 1, PREFERRED_BYTES, PAYLOAD_BYTES_MAX
+    )
+
+
+def _take_text(data: bytes, at: int) -> tuple[str, int]:
+    n_bytes, start = int.from_bytes(data[at : at + 4]), at + 4
+    if n_bytes > TEXT_BYTES_MAX or start + n_bytes > len(data):
+        raise ProtocolViolation("A name in the option is longer than it may be.")
+    return data[start : start + n_bytes].decode(errors="replace"), start + n_bytes

@@ -1,0 +1,42 @@
+"""A store that is away is a pause, not an error: a guest that sees one error turns its disk read-only."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeVar
+
+import trio
+
+from blockstore.errors import BlockStoreError
+
+T = TypeVar("T")
+
+PAUSE_SECONDS_MIN: Final = 0.05
+PAUSE_SECONDS_MAX: Final = 1.0
+TELL_SECONDS: Final = 10.0
+"""Between two lines of the log about one pause."""
+
+log = logging.getLogger("blockstore.nbd")
+
+
+class Patience:
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._quiet_until = float("-inf")
+
+    async def __call__(self, attempt: Callable[[], Awaitable[T]]) -> T:
+        """Repeat it for as long as that may help. A write may be repeated: its client has no answer yet, and
+        the engine settles what is in doubt before any later write."""
+        pause = PAUSE_SECONDS_MIN
+        while True:
+            try:
+                return await attempt()
+            except BlockStoreError as error:
+                if not error.retry:
+                    raise
+                if trio.current_time() >= self._quiet_until:
+                    self._quiet_until = trio.current_time() + TELL_SECONDS
+                    log.warning("waiting_for_store export=%r why=%r", self._name, str(error))
+            await trio.sleep(pause)
+            pause = min(PAUSE_SECONDS_MAX, pause * 2)

@@ -1,0 +1,121 @@
+"""The numbers and layouts of NBD, for the fixed newstyle handshake without extended headers. Pure.
+
+Source: "The NBD protocol" (`doc/proto.md` of the nbd project). All numbers are big-endian."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable
+from enum import IntEnum, IntFlag
+from typing import Final
+
+from blockstore.ids import KiB, MiB
+
+PAYLOAD_BYTES_MAX: Final = 32 * MiB
+PREFERRED_BYTES: Final = 4 * KiB
+OPTION_BYTES_MAX: Final = 64 * KiB
+TEXT_BYTES_MAX: Final = 4 * KiB
+
+FIXED_NEWSTYLE, NO_ZEROES = 1, 2
+"""Flags of the handshake, on both sides."""
+OPTION_MAGIC: Final = b"IHAVEOPT"
+GREETING: Final = b"NBDMAGIC" + OPTION_MAGIC + (FIXED_NEWSTYLE | NO_ZEROES).to_bytes(2)
+
+OPTION: Final = struct.Struct(">8sII")
+"""Magic, option, length of its data."""
+REQUEST: Final = struct.Struct(">IHHQQI")
+"""Magic, flags, command, cookie, offset, length."""
+REQUEST_MAGIC: Final = 0x25609513
+
+_OPTION_REPLY = struct.Struct(">QIII")
+_SIMPLE, _CHUNK, _DATA = struct.Struct(">IIQ"), struct.Struct(">IHHQI"), struct.Struct(">IHHQIQ")
+_OPTION_REPLY_MAGIC, _SIMPLE_MAGIC, _CHUNK_MAGIC = 0x3E889045565A9, 0x67446698, 0x668E33EF
+_LAST = 1
+_NONE, _OFFSET_DATA, _BLOCK_STATUS, _ERROR = 0, 1, 5, 2**15 + 1
+
+
+class Option(IntEnum):
+    EXPORT_NAME = 1
+    ABORT = 2
+    LIST = 3
+    STARTTLS = 5
+    INFO = 6
+    GO = 7
+    STRUCTURED_REPLY = 8
+    LIST_META_CONTEXT = 9
+    SET_META_CONTEXT = 10
+
+
+class Reply(IntEnum):
+    """To an option."""
+
+    ACK = 1
+    SERVER = 2
+    INFO = 3
+    META_CONTEXT = 4
+    UNSUPPORTED = 2**31 + 1
+    POLICY = 2**31 + 2
+    INVALID = 2**31 + 3
+    TLS_REQUIRED = 2**31 + 5
+    UNKNOWN = 2**31 + 6
+
+
+class Can(IntFlag):
+    """What an export is, and may be asked for."""
+
+    HAS_FLAGS = 1
+    READ_ONLY = 1 << 1
+    FLUSH = 1 << 2
+    FUA = 1 << 3
+    TRIM = 1 << 5
+    WRITE_ZEROES = 1 << 6
+    DF = 1 << 7
+    MULTI_CONN = 1 << 8
+    FAST_ZERO = 1 << 11
+
+
+READ, WRITE, DISCONNECT, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS = range(8)
+"""Commands. They are plain numbers, which every request is compared with."""
+FUA, NO_HOLE, DF, ONLY_ONE, FAST_ZERO = 1, 2, 4, 8, 16
+"""Flags of commands."""
+EPERM, EIO, EINVAL, ENOSPC, ESHUTDOWN = 1, 5, 22, 28, 108
+"""Errors, whatever this system calls so."""
+
+
+def option_reply(option: int, kind: Reply, data: bytes = b"") -> bytes:
+    return _OPTION_REPLY.pack(_OPTION_REPLY_MAGIC, option, kind, len(data)) + data
+
+
+def text(words: str) -> bytes:
+    return words.encode(errors="replace")[:TEXT_BYTES_MAX].decode(errors="ignore").encode()
+
+
+def done(cookie: int) -> bytes:
+    """The answer to a request that has no result."""
+    return _SIMPLE.pack(_SIMPLE_MAGIC, 0, cookie)
+
+
+def failed(cookie: int, number: int, why: str, is_structured: bool) -> bytes:
+    if not is_structured:
+        return _SIMPLE.pack(_SIMPLE_MAGIC, number, cookie)
+    words = text(why)
+    return _chunk(_ERROR, cookie, struct.pack(">IH", number, len(words)) + words)
+
+
+def before_data(cookie: int, offset: int, length: int, is_structured: bool) -> bytes:
+    """What the bytes of a read follow."""
+    if not is_structured:
+        return done(cookie)
+    if not length:  # libnbd hangs up on a chunk of data that has none
+        return _chunk(_NONE, cookie, b"")
+    return _DATA.pack(_CHUNK_MAGIC, _LAST, _OFFSET_DATA, cookie, length + 8, offset)
+
+
+def block_status(cookie: int, context: int, extents: Iterable[tuple[int, int]], is_last: bool) -> bytes:
+    """`extents`: length and state of each."""
+    data = context.to_bytes(4) + b"".join(struct.pack(">II", *extent) for extent in extents)
+    return _chunk(_BLOCK_STATUS, cookie, data, _LAST * is_last)
+
+
+def _chunk(kind: int, cookie: int, data: bytes, flags: int = _LAST) -> bytes:
+    return _CHUNK.pack(_CHUNK_MAGIC, flags, kind, cookie, len(data)) + data

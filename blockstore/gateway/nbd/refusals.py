@@ -1,0 +1,50 @@
+"""Which requests are refused without asking the store, and which of NBD's few errors each failure is."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from blockstore import errors
+from blockstore.gateway.nbd import protocol
+from blockstore.gateway.nbd.protocol import EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, FUA
+
+_FLAGS: Final = {
+    protocol.READ: FUA | protocol.DF,
+    protocol.WRITE: FUA,
+    protocol.FLUSH: FUA,
+    protocol.TRIM: FUA,
+    protocol.WRITE_ZEROES: FUA | protocol.NO_HOLE | protocol.FAST_ZERO,
+    protocol.BLOCK_STATUS: FUA | protocol.ONLY_ONE,
+}
+"""The commands that are served, with the flags that each may have."""
+_CHANGES: Final = (protocol.WRITE, protocol.TRIM, protocol.WRITE_ZEROES)
+
+_NUMBERS: Final = (
+    (errors.NoSpace, ENOSPC),  # qemu then pauses the guest
+    (errors.PermissionDenied, EPERM),
+    (errors.TakenOver, ESHUTDOWN),
+    (errors.NotFound, ESHUTDOWN),
+)
+
+
+def refusal(
+    command: int, flags: int, offset: int, length: int, size: int, *, may_write: bool, has_contexts: bool
+) -> tuple[int, str] | None:
+    """The error, and why."""
+    allowed = _FLAGS.get(command)
+    if allowed is None or flags & ~allowed:
+        return EINVAL, f"Command {command} with flags {flags:#x} is not served."
+    if not may_write and command in _CHANGES:
+        return EPERM, "This export is read-only."
+    if offset + length > size:
+        number = ENOSPC if command in (protocol.WRITE, protocol.WRITE_ZEROES) else EINVAL
+        return number, f"The device has {size:,} bytes; there are no {length:,} at offset {offset:,}."
+    if length > protocol.PAYLOAD_BYTES_MAX and command in (protocol.READ, protocol.WRITE):
+        return EINVAL, "One request moves at most 32 MiB."
+    if command == protocol.BLOCK_STATUS and not (has_contexts and length):
+        return EINVAL, "The status of blocks takes a context that was chosen before, and a length."
+    return None
+
+
+def number_of(error: errors.BlockStoreError) -> int:
+    return next((number for kind, number in _NUMBERS if isinstance(error, kind)), EIO)

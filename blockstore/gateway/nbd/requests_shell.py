@@ -1,0 +1,145 @@
+"""The requests of one connection, from its handshake on.
+
+One task receives. It answers reads whose bytes are at hand by itself, and gives every other request a task.
+When the client has gone, what is under way is finished, for cancelling a write would leave it in doubt."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import trio
+
+from blockstore.errors import BlockStoreError
+from blockstore.gateway.nbd import protocol
+from blockstore.gateway.nbd.changes_shell import Change
+from blockstore.gateway.nbd.handshake_shell import Agreed
+from blockstore.gateway.nbd.protocol import BLOCK_STATUS, DISCONNECT, FLUSH, READ, REQUEST, WRITE
+from blockstore.gateway.nbd.refusals import number_of, refusal
+from blockstore.gateway.nbd.room_shell import Room
+from blockstore.gateway.nbd.wire_shell import RECEIVE_BYTES, HungUp, Wire
+from blockstore.ids import KiB, MiB
+
+REQUESTS_MAX: Final = 128
+"""Under way on one connection; Linux and qemu send no more."""
+TURN_REQUESTS: Final = 32
+"""After so many, other connections have their turn."""
+QUEUED_BYTES_MAX: Final = 32 * KiB
+"""Then answers are sent, so that the client has work while more are made."""
+AT_HAND_BYTES_MAX: Final = 1 * MiB
+FINISH_SECONDS: Final = 30.0
+
+Work = Callable[[], Awaitable[Sequence[bytes]]]
+
+log = logging.getLogger("blockstore.nbd")
+
+
+class Requests:
+    def __init__(self, wire: Wire, room: Room, agreed: Agreed) -> None:
+        self._wire, self._room, self._agreed, self._export = wire, room, agreed, agreed.export
+        self._slots = trio.Semaphore(REQUESTS_MAX)
+
+    async def answer_all(self, receiving: trio.CancelScope) -> None:
+        """Until the client leaves, or `receiving` is cancelled; then until what is under way is done."""
+        async with trio.open_nursery() as nursery:
+            with receiving, suppress(HungUp):
+                await self._receive_all(nursery)
+                await self._wire.flush()
+            nursery.cancel_scope.relative_deadline = FINISH_SECONDS
+
+    async def _receive_all(self, nursery: trio.Nursery) -> None:
+        wire, export, agreed = self._wire, self._export, self._agreed
+        may_write, has_contexts, is_structured = agreed.may_write, bool(agreed.contexts), agreed.is_structured
+        n_received = 0
+        while True:
+            n_received += 1
+            if wire.n_queued and (wire.n_there < REQUEST.size or wire.n_queued >= QUEUED_BYTES_MAX):
+                await wire.flush()
+            if not n_received % TURN_REQUESTS:
+                await trio.lowlevel.checkpoint()
+            magic, flags, command, cookie, offset, length = REQUEST.unpack(await wire.take(REQUEST.size))
+            if magic != protocol.REQUEST_MAGIC or command == DISCONNECT:
+                return
+            refused = refusal(
+                command, flags, offset, length, export.size, may_write=may_write, has_contexts=has_contexts
+            )
+            if refused is not None:
+                await self._skip(length if command == WRITE else 0)
+                wire.queue(protocol.failed(cookie, *refused, is_structured))
+                continue
+            if command == READ and length <= AT_HAND_BYTES_MAX:
+                data = export.read_now(offset, offset + length)
+                if data is not None:
+                    wire.queue(protocol.before_data(cookie, offset, length, is_structured), data)
+                    continue
+            if wire.n_queued:  # what follows may wait
+                await wire.flush()
+            await self._begin(nursery, command, flags, cookie, offset, length)
+
+    async def _skip(self, n_bytes: int) -> None:
+        while n_bytes:
+            n_bytes -= len(await self._wire.take(min(n_bytes, RECEIVE_BYTES)))
+            await trio.lowlevel.checkpoint()
+
+    async def _begin(
+        self, nursery: trio.Nursery, command: int, flags: int, cookie: int, offset: int, length: int
+    ) -> None:
+        try:
+            self._slots.acquire_nowait()
+        except trio.WouldBlock:
+            await self._slots.acquire()
+        n_bytes = length if command in (READ, WRITE) else 0
+        give_room = partial(self._room.give, n_bytes, await self._room.take(n_bytes))
+        try:
+            data = await self._wire.take(length, is_due=True) if command == WRITE else None
+        except BaseException:
+            give_room()
+            raise
+        work: Work
+        if command == READ:
+            work = partial(self._read, cookie, offset, length)
+        elif command == BLOCK_STATUS:
+            work = partial(self._status, cookie, offset, length, bool(flags & protocol.ONLY_ONE))
+        elif command == FLUSH:
+            work = partial(self._flush, cookie)
+        else:
+            work = partial(self._change, cookie, self._export.changes.enter(offset, offset + length, data))
+        nursery.start_soon(self._answer, cookie, work, give_room)
+
+    async def _answer(self, cookie: int, work: Work, give_room: Callable[[], None]) -> None:
+        try:
+            try:
+                pieces = await work()
+            except BlockStoreError as error:
+                number = number_of(error)
+                if number != protocol.ESHUTDOWN:
+                    log.warning("request_failed device=%s why=%r", self._export.session.name, str(error))
+                pieces = [protocol.failed(cookie, number, str(error), self._agreed.is_structured)]
+            with suppress(HungUp):
+                await self._wire.send(*pieces)
+        finally:
+            give_room()
+            self._slots.release()
+
+    async def _read(self, cookie: int, offset: int, length: int) -> Sequence[bytes]:
+        data = await self._export.read(offset, offset + length)
+        return protocol.before_data(cookie, offset, length, self._agreed.is_structured), data
+
+    async def _change(self, cookie: int, change: Change) -> Sequence[bytes]:
+        await self._export.changes.carry_out(change)
+        return (protocol.done(cookie),)
+
+    async def _flush(self, cookie: int) -> Sequence[bytes]:
+        await self._export.flush()
+        return (protocol.done(cookie),)
+
+    async def _status(self, cookie: int, offset: int, length: int, is_one: bool) -> Sequence[bytes]:
+        contexts, chunks = self._agreed.contexts, []
+        for number, since in enumerate(contexts, 1):
+            extents = await self._export.status(since, offset, offset + length)
+            is_last = number == len(contexts)
+            chunks.append(protocol.block_status(cookie, number, extents[:1] if is_one else extents, is_last))
+        return chunks

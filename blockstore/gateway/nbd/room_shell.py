@@ -1,0 +1,79 @@
+"""One bound on the memory that requests take, over all connections of a door.
+
+Each connection has a little room of its own, so that small requests go on while large ones, or a device
+whose nodes are away, have taken all that is shared. Whoever waits for room reads nothing."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final
+
+import trio
+
+from blockstore.gateway.nbd.protocol import PAYLOAD_BYTES_MAX
+from blockstore.ids import KiB
+
+SHARED_BYTES_MAX: Final = 4 * PAYLOAD_BYTES_MAX
+OWN_BYTES_MAX: Final = 256 * KiB
+"""64 requests of a block each."""
+
+
+class SharedRoom:
+    """First come, first served: else large requests would wait for ever."""
+
+    def __init__(self) -> None:
+        self._n_left = SHARED_BYTES_MAX
+        self._waiting: deque[tuple[int, trio.Event]] = deque()
+
+    @property
+    def is_wanted(self) -> bool:
+        return bool(self._waiting)
+
+    async def take(self, n_bytes: int) -> None:
+        if not self._waiting and n_bytes <= self._n_left:
+            self._n_left -= n_bytes
+            return
+        mine = n_bytes, trio.Event()
+        self._waiting.append(mine)
+        try:
+            await mine[1].wait()
+        except BaseException:
+            if not mine[1].is_set():
+                self._waiting.remove(mine)
+            self.give(n_bytes if mine[1].is_set() else 0)
+            raise
+
+    def give(self, n_bytes: int) -> None:
+        self._n_left += n_bytes
+        while self._waiting and self._waiting[0][0] <= self._n_left:
+            n_wanted, granted = self._waiting.popleft()
+            self._n_left -= n_wanted
+            granted.set()
+
+
+class Room:
+    """One connection's."""
+
+    def __init__(self, shared: SharedRoom) -> None:
+        self._shared = shared
+        self._n_own = self._n_shared = 0
+
+    @property
+    def keeps_others_waiting(self) -> bool:
+        return self._n_shared > 0 and self._shared.is_wanted
+
+    async def take(self, n_bytes: int) -> bool:
+        """Whether it is of the shared room; `give` must be told."""
+        if self._n_own + n_bytes <= OWN_BYTES_MAX:
+            self._n_own += n_bytes
+            return False
+        await self._shared.take(n_bytes)
+        self._n_shared += n_bytes
+        return True
+
+    def give(self, n_bytes: int, is_shared: bool) -> None:
+        if is_shared:
+            self._n_shared -= n_bytes
+            self._shared.give(n_bytes)
+        else:
+            self._n_own -= n_bytes

@@ -1,0 +1,164 @@
+"""The sockets of an NBD door, and its connections from accepting to closing.
+
+Stopping takes no more requests, and finishes those under way. Clients get no error for it, so those that
+reconnect go on with the next door."""
+
+from __future__ import annotations
+
+import grp
+import logging
+import os
+import socket
+from collections.abc import AsyncGenerator, Generator, Sequence
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from blockstore.api.store import Store
+from blockstore.errors import BlockStoreError, InvalidRequest, of_path
+from blockstore.gateway.nbd.exports_shell import Exports
+from blockstore.gateway.nbd.handshake_shell import Gate, Handshake
+from blockstore.gateway.nbd.requests_shell import Requests
+from blockstore.gateway.nbd.room_shell import Room, SharedRoom
+from blockstore.gateway.nbd.tokens import Tokens
+from blockstore.gateway.nbd.wire_shell import HungUp, Wire
+from blockstore.runtime.accepting import accept
+from blockstore.runtime.net.sockets import listen_unix, tune_unix
+
+CONNECTIONS_MAX: Final = 256
+"""At each socket; others wait in the system's queue."""
+STOP_SECONDS: Final = 10.0
+STALL_SECONDS: Final = 10.0
+"""A client that stands still in the middle of a request or an answer is let go after so long, if others wait
+for the memory that it holds."""
+LOOK_SECONDS: Final = 1.0
+
+log = logging.getLogger("blockstore.nbd")
+
+
+@dataclass(frozen=True, slots=True)
+class Entrance:
+    listening: socket.socket
+    gate: Gate | None = None  # None: whoever reaches the socket is let in
+
+
+@contextmanager
+def unix_socket(path: Path, group: str | None) -> Generator[socket.socket]:
+    """For this user alone, or the members of a group too. Its file goes with it."""
+    try:
+        gid = None if group is None else int(group) if group.isdecimal() else grp.getgrnam(group).gr_gid
+    except KeyError:
+        raise InvalidRequest(f"This machine has no group {group!r}.") from None
+    try:
+        listening = listen_unix(str(path))
+    except BlockStoreError:
+        raise
+    except OSError as error:
+        raise of_path(OSError(error.errno, error.strerror), str(path)) from None
+    with listening:
+        try:
+            if gid is not None:
+                _share(path, gid)
+            yield listening
+        finally:
+            path.unlink(missing_ok=True)
+
+
+def _share(path: Path, gid: int) -> None:
+    try:
+        os.chown(path, -1, gid, follow_symlinks=False)
+        path.chmod(0o660)
+    except OSError as error:
+        raise of_path(error, str(path)) from None
+
+
+@asynccontextmanager
+async def serve_nbd(
+    store: Store, tokens: Tokens, entrances: Sequence[Entrance], *, read_only: bool = False
+) -> AsyncGenerator[None]:
+    """Serve until the block ends. The caller holds the lock of `tokens`."""
+    door = _Door(Exports(store, tokens), may_write=not read_only)
+    async with trio.open_nursery() as connections:
+        async with trio.open_nursery() as accepting:
+            accepting.start_soon(door.let_stalled_ones_go)
+            for entrance in entrances:
+                accepting.start_soon(door.accept_all, entrance, connections)
+            yield
+            accepting.cancel_scope.cancel()
+        door.stop()
+        connections.cancel_scope.relative_deadline = STOP_SECONDS
+
+
+class _Connection:
+    def __init__(self, sock: socket.socket, shared: SharedRoom) -> None:
+        self.wire, self.room = Wire(sock), Room(shared)
+        self.haggling, self.receiving = trio.CancelScope(), trio.CancelScope()
+
+    def take_no_more(self) -> None:
+        self.haggling.cancel()
+        self.receiving.cancel()
+
+
+class _Door:
+    def __init__(self, exports: Exports, *, may_write: bool) -> None:
+        self._exports, self._may_write = exports, may_write
+        self._shared = SharedRoom()
+        self._open: set[_Connection] = set()
+
+    async def accept_all(self, entrance: Entrance, nursery: trio.Nursery) -> None:
+        entrance.listening.setblocking(False)
+        places = trio.Semaphore(CONNECTIONS_MAX)
+        while True:
+            await places.acquire()
+            sock = await accept(entrance.listening)
+            if sock.family == socket.AF_UNIX:
+                tune_unix(sock)
+            self._open.add(connection := _Connection(sock, self._shared))
+            nursery.start_soon(self._serve, connection, entrance.gate, places)
+
+    async def let_stalled_ones_go(self) -> None:
+        while True:
+            await trio.sleep(LOOK_SECONDS)
+            for one in self._open:
+                if (
+                    one.room.keeps_others_waiting
+                    and trio.current_time() > one.wire.stalled_since + STALL_SECONDS
+                ):
+                    log.warning("client_let_go why='it stands still, and others wait for its memory'")
+                    one.wire.hang_up()
+
+    def stop(self) -> None:
+        for connection in self._open:
+            connection.take_no_more()
+
+    async def _serve(self, connection: _Connection, gate: Gate | None, places: trio.Semaphore) -> None:
+        try:
+            async with trio.open_nursery() as watching:
+                with suppress(HungUp, trio.TooSlowError, OSError):
+                    await self._talk(connection, gate, watching)
+                watching.cancel_scope.cancel()
+        except Exception:  # a mistake of ours costs this connection, not all
+            log.exception("connection_failed")
+        finally:
+            self._open.remove(connection)
+            connection.wire.socket.close()
+            places.release()
+
+    async def _talk(self, connection: _Connection, gate: Gate | None, watching: trio.Nursery) -> None:
+        handshake = Handshake(connection.wire, self._exports, may_write=self._may_write)
+        with connection.haggling:
+            await handshake.greet()
+            if gate is not None and (certificate := await handshake.secure(gate)) is not None:
+                watching.start_soon(_end_when_revoked, connection, gate, certificate)
+            agreed = await handshake.agree()
+        if not connection.haggling.cancel_called:
+            await Requests(connection.wire, connection.room, agreed).answer_all(connection.receiving)
+
+
+async def _end_when_revoked(connection: _Connection, gate: Gate, certificate: bytes) -> None:
+    await gate.wait_until_revoked(certificate)
+    connection.take_no_more()
+    connection.wire.hang_up()

@@ -1,0 +1,99 @@
+"""`blockstore nbd …`: block devices for virtual machines, file systems and copy tools."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import ExitStack, asynccontextmanager
+from pathlib import Path
+from urllib.parse import quote
+
+import click
+
+import blockstore
+from blockstore.errors import NotFound
+from blockstore.gateway.nbd.serving_shell import Entrance, serve_nbd, unix_socket
+from blockstore.gateway.nbd.tokens import Tokens, state_directory
+from blockstore.gateway.processes_shell import address_of, listen, run_door
+from blockstore_cli.files.copying import opened
+from blockstore_cli.output import answer, confirm
+from blockstore_cli.settings import LocalCommand, Noun, example, settings
+
+SOCKET = Path("nbd.sock")
+NOT_PLAIN = "That takes --tls PEM."
+
+
+@click.group(cls=Noun)
+def nbd() -> None:
+    """Serve block devices to virtual machines and other NBD clients."""
+
+
+@nbd.command(
+    epilog=example(
+        "blockstore nbd serve --socket nbd.sock",
+        "blockstore nbd serve --listen 0.0.0.0:10809 --tls door.pem --state /var/lib/blockstore-nbd",
+    )
+)
+@click.option("--socket", "path", type=click.Path(path_type=Path), help="nbd.sock, unless --listen is said.")
+@click.option("--group", metavar="NAME", help="Let this group open the socket too.")
+@click.option("--listen", "address", metavar="HOST:PORT", help="Serve over TCP; NBD's port is 10809.")
+@click.option("--tls", type=click.Path(path_type=Path), metavar="PEM", help="A credential with host names.")
+@click.option(
+    "--state", type=click.Path(path_type=Path), metavar="DIR", help="Where it notes what it writes to."
+)
+def serve(
+    path: Path | None, group: str | None, address: str | None, tls: Path | None, state: Path | None
+) -> None:
+    """Serve all block devices until Ctrl-C or SIGTERM: DEVICE as it is, DEVICE@SNAPSHOT read-only.
+
+    The door becomes a device's writer at the first change. After a restart it goes on, unless another writer
+    has taken the device over: for that it keeps a state, below ~/.local/state unless told otherwise.
+    """
+    if tls and not address:
+        raise click.UsageError("--tls is for --listen.")
+    if path is None and address is None:
+        path = SOCKET
+    if group and path is None:
+        raise click.UsageError("--group is for --socket.")
+    path, chosen = path and path.absolute(), settings()
+    with ExitStack() as stack:
+        local = stack.enter_context(unix_socket(path, group)) if path else None
+        remote = stack.enter_context(listen(address, "" if tls else NOT_PLAIN)) if address else None
+        reached = None if remote is None else address_of(remote)
+        tokens = Tokens(state.absolute() if state else state_directory(str(path or reached)))
+        stack.enter_context(tokens.lock())
+
+        @asynccontextmanager
+        async def serving() -> AsyncGenerator[None]:
+            async with opened(chosen) as store:
+                entrances = [Entrance(one) for one in (local, remote) if one is not None]
+                async with serve_nbd(store, tokens, entrances, read_only=chosen.read_only):
+                    yield
+
+        def tell() -> None:
+            uris = [f"nbd+unix:///DEVICE?socket={quote(bytes(path))}"] if path else []
+            uris += [f"{'nbds' if tls else 'nbd'}://{reached}/DEVICE"] if reached else []
+            facts = {"socket": path and str(path), "address": reached, "state": str(tokens.directory)}
+            answer(facts, f"Block devices are served at {' and '.join(uris)}. Ctrl-C ends it.", chosen)
+
+        blockstore.keep_freed_memory(32 << 20)
+        run_door(serving, tell)
+
+
+@nbd.command(cls=LocalCommand, epilog=example("blockstore nbd forget vm1 --state /var/lib/blockstore-nbd"))
+@click.argument("device")
+@click.option(
+    "--state", type=click.Path(path_type=Path), metavar="DIR", help="The door's; its refusal names it."
+)
+@click.option("--yes", is_flag=True, help="Do not ask.")
+def forget(device: str, state: Path | None, yes: bool) -> None:
+    """Let a door serve a device again that another writer has taken over.
+
+    New connections are accepted, and their first change takes the device from that writer. Connections from
+    before stay refused."""
+    tokens = Tokens(state or state_directory(str(SOCKET.absolute())))
+    confirm(f"Let the door take {device!r} from whoever writes to it now", yes)
+    if not tokens.forget(device):
+        error = NotFound(f"note of {device!r} in {tokens.directory}", "block device", device)
+        error.next_step = "Name the door's state with --state: its log and its refusal say which."
+        raise error
+    answer({"forgotten": device}, f"The door serves {device} to new connections.")
