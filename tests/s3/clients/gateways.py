@@ -8,6 +8,7 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
@@ -129,7 +130,7 @@ def facts_of(pid: int) -> list[str]:
 
 def processor_seconds(pid: int) -> float:
     """Of all its threads, in the kernel too."""
-    return sum(map(int, facts_of(pid)[11:13])) / os.sysconf("SC_CLK_TCK")
+    return time.clock_gettime(~pid << 3 | 2)  # the clock that clock_getcpuclockid(3) names on Linux
 
 
 def peak_memory_mb(pid: int) -> float:

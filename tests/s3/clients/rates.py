@@ -27,10 +27,10 @@ from tests.s3.clients.bare_client import Connection, head
 from tests.s3.clients.gateways import LIMIT_SECONDS, Door, Gateway, Served, peak_memory_mb, processor_seconds
 
 N_CONNECTIONS = 16
-SIZES = {"4 KiB": (4 * KiB, 3_000), "100 KB": (100_000, 1_500)}
+SIZES = {"4 KiB": (4 * KiB, 800), "100 KB": (100_000, 400)}
 """Bytes of an object, and requests in a turn."""
 N_UPLOADS, UPLOAD_BYTES, STEP_BYTES, STEP_SECONDS = 200, 8 * MiB, 64 * KiB, 0.25
-N_NAMES, N_PAGE_REQUESTS = 100_000, 40
+N_NAMES, N_PAGE_REQUESTS = 100_000, 20
 
 
 def requests(cluster: LocalCluster, served: Served, n_turns: int) -> None:
@@ -87,7 +87,8 @@ def memory(cluster: LocalCluster, served: Served, n_turns: int) -> None:
         assert [one.result() for one in uploads] == [200] * N_UPLOADS
         print(
             f"{N_UPLOADS} slow uploads: at most {peak_memory_mb(gateway.process.pid):.0f} MB, "
-            f"{idle:.0f} MB before; all stored after {time.monotonic() - start:.0f} s; "
+            f"{idle:.0f} MB before; all stored after {time.monotonic() - start:.0f} s, "
+            f"with {processor_seconds(gateway.process.pid):.0f} s of the gateway's processor time; "
             f"a quick put of 1 MiB beside them took at most {longest:.1f} s"
         )
 

@@ -86,12 +86,13 @@ def test_aws_cli_works_from_making_a_bucket_to_removing_it(door, store, name, ho
     aws, file = Aws(door, home), fill(tmp_path, {"file": 9 * MiB}) / "file"
     aws("s3", "mb", f"s3://{name}")
     aws("s3", "cp", "--content-type", "image/png", "--metadata", "by=me", file, f"s3://{name}/a//ü +%")
-    aws("s3", "mv", f"s3://{name}/a//ü +%", f"s3://{name}/b//ü +%")  # the server copies it in parts
-    assert [line[31:] for line in aws("s3", "ls", "--recursive", name).splitlines()] == ["b//ü +%"]
-    link = aws("s3", "presign", f"s3://{name}/b//ü +%").strip()
+    link = aws("s3", "presign", f"s3://{name}/a//ü +%").strip()
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(link, None, LIMIT_SECONDS) as got:
         assert (got.headers["content-type"], got.headers["x-amz-meta-by"]) == ("image/png", "me")
         assert got.read() == file.read_bytes()
+    aws("s3", "mv", f"s3://{name}/a//ü +%", f"s3://{name}/b//ü +%")  # the server copies it in parts
+    assert [line[31:] for line in aws("s3", "ls", "--recursive", name).splitlines()] == ["b//ü +%"]
+    assert store.bucket(name).get("b//ü +%") == file.read_bytes()
     assert "BucketNotEmpty" in aws("s3", "rb", f"s3://{name}", fails=True)
     aws("s3", "rb", "--force", f"s3://{name}")
     assert name not in [one.name for one in store.buckets()]

@@ -25,7 +25,7 @@ def upload(file, place):
 def work(bucket):
     fs.mkdir(bucket)
     fs.pipe(f"{bucket}/a//b", b"two slashes")
-    assert fs.cat_file(f"{bucket}/a//b", 4, 9) == b"slash"
+    assert fs.cat_file(f"{bucket}/a//b", start=4, end=9) == b"slash"
     assert not fs.exists(f"{bucket}/a/b")
     fs.rm_file(f"{bucket}/a//b")
 
