@@ -7,6 +7,7 @@ from tests.fuzz.certificates import CERTIFICATES
 from tests.fuzz.decoder import Decoder
 from tests.fuzz.devices import DEVICES
 from tests.fuzz.disk import DISK_FILES
+from tests.fuzz.nbd import NBD
 from tests.fuzz.raft import RAFT_FILES
 from tests.fuzz.s3 import S3
 from tests.fuzz.text import TEXTS
@@ -23,4 +24,5 @@ DECODERS: dict[str, Decoder] = {
     **TEXTS,
     **BACKUP,
     **S3,
+    **NBD,
 }

@@ -8,7 +8,7 @@ from typing import Final
 from blockstore.api.devices.block_reading import choose
 from blockstore.api.store import Store
 from blockstore.client.history import fetch_snapshots
-from blockstore.errors import InvalidRequest
+from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.gateway.nbd.export_shell import Export
 from blockstore.gateway.nbd.haggling import ALLOCATION, CHANGED_SINCE
 from blockstore.gateway.nbd.patience_shell import Patience
@@ -41,14 +41,20 @@ class Exports:
             at = (await self._patiently(partial(choose, session, snapshot, None))).sequence
             export = self._snapshots.get((view.volume, at)) or Export(session, at, self._tokens)
             self._snapshots.keep((view.volume, at), export)
-        else:
+            await export.prepare()
+            return export
+        while True:
             known = self._devices.get(device)
-            is_over = known is None or known.session.volume < view.volume or await known.is_forgotten()
-            if is_over and self._devices.get(device) is known:  # else another connection was first
-                self._devices[device] = Export(session, 0, self._tokens)
-            export = self._devices[device]
-        await export.prepare()
-        return export
+            if known is None or known.session.volume < view.volume:
+                known = self._devices[device] = Export(session, 0, self._tokens)
+            try:
+                await known.prepare()
+                return known
+            except TakenOver:
+                if not await known.is_forgotten():
+                    raise
+                if self._devices.get(device) is known:  # else another connection was first
+                    del self._devices[device]
 
     async def contexts(self, export: Export) -> dict[str, int]:
         """What the status of its blocks may be asked for, each with its `since` for `Export.status`."""

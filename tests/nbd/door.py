@@ -1,0 +1,146 @@
+"""A door in the test's own loop, and a client that shares no code with it."""
+
+from __future__ import annotations
+
+import itertools
+import struct
+from contextlib import AsyncExitStack, asynccontextmanager
+
+import trio
+
+from blockstore.gateway.nbd.serving_shell import Entrance, serve_nbd, unix_socket
+from blockstore.gateway.nbd.tokens import Tokens
+from blockstore.runtime.net.sockets import connect_unix
+
+READ, WRITE, DISCONNECT, FLUSH, TRIM, CACHE, ZERO, STATUS = range(8)
+EPERM, EIO, EINVAL, ENOSPC, ESHUTDOWN = 1, 5, 22, 28, 108
+ACK, UNSUPPORTED, POLICY, INVALID, UNKNOWN = 1, 2**31 + 1, 2**31 + 2, 2**31 + 3, 2**31 + 6
+
+
+class Refused(Exception):
+    """An option or a request, with its number."""
+
+
+def counted(text):
+    return len(text.encode()).to_bytes(4) + text.encode()
+
+
+class Client:
+    def __init__(self, stream):
+        self.stream, self._cookies = stream, itertools.count(1)
+        self.size = self.flags = 0
+
+    async def take(self, n_bytes):
+        data = b""
+        while len(data) < n_bytes:
+            more = await self.stream.receive_some(n_bytes - len(data))
+            if not more:
+                raise EOFError
+            data += more
+        return data
+
+    async def option(self, number, data=b""):
+        """The data of each reply before the last."""
+        await self.stream.send_all(b"IHAVEOPT" + struct.pack(">II", number, len(data)) + data)
+        found = []
+        while True:
+            _, option, kind, length = struct.unpack(">QIII", await self.take(20))
+            assert option == number
+            told = await self.take(length)
+            if kind >= 2**31:
+                raise Refused(kind, told.decode())
+            if kind == ACK:
+                return found
+            found.append(told)
+
+    async def contexts(self, option, name, *queries):
+        told = await self.option(
+            option, counted(name) + len(queries).to_bytes(4) + b"".join(map(counted, queries))
+        )
+        return [one[4:].decode() for one in told]
+
+    async def go(self, name, *contexts, is_structured=True):
+        if is_structured:
+            await self.option(8)
+        if contexts:
+            assert await self.contexts(10, name, *contexts) == list(contexts)
+        _, self.size, self.flags = struct.unpack(">HQH", (await self.option(7, counted(name) + b"\0\0"))[0])
+        return self
+
+    def request(self, command, offset=0, length=0, data=b"", flags=0):
+        return (
+            struct.pack(
+                ">IHHQQI", 0x25609513, flags, command, next(self._cookies), offset, length or len(data)
+            )
+            + data
+        )
+
+    async def answer(self, n_bytes=0):
+        """The data of each chunk of the next answer."""
+        chunks = []
+        while True:
+            if await self.take(4) == b"\x67\x44\x66\x98":
+                error, _ = struct.unpack(">IQ", await self.take(12))
+                if error:
+                    raise Refused(error)
+                return [bytes(8) + await self.take(n_bytes)]
+            is_last, kind, _, length = struct.unpack(">HHQI", await self.take(16))
+            chunks.append(await self.take(length))
+            if kind >= 2**15:
+                raise Refused(int.from_bytes(chunks[-1][:4]))
+            if is_last:
+                return chunks
+
+    async def ask(self, command, offset=0, length=0, data=b"", flags=0):
+        await self.stream.send_all(self.request(command, offset, length, data, flags))
+        return await self.answer(length if command == READ else 0)
+
+    async def read(self, offset, length):
+        return (await self.ask(READ, offset, length))[0][8:]
+
+    async def write(self, offset, data):
+        await self.ask(WRITE, offset, data=data)
+
+    async def write_together(self, *writes):
+        await self.stream.send_all(
+            b"".join(self.request(WRITE, offset, data=data) for offset, data in writes)
+        )
+        for _ in writes:
+            await self.answer()
+
+    async def runs(self, state, start=0, flags=0):
+        """Ranges from `start` on that have this state in the one context."""
+        found = []
+        while start < self.size:
+            [chunk] = await self.ask(STATUS, start, self.size - start, flags=flags)
+            extents = list(struct.iter_unpack(">II", chunk[4:]))
+            assert len(extents) == 1 or not flags
+            for length, told in extents:
+                assert length
+                if told == state:
+                    found.append(
+                        (found.pop()[0] if found and found[-1][1] == start else start, start + length)
+                    )
+                start += length
+        assert start == self.size
+        return found
+
+
+@asynccontextmanager
+async def door(store, directory, **options):
+    """Gives a function that connects: to an export, or without a name up to the options."""
+    directory.mkdir(exist_ok=True)
+    tokens, path = Tokens(directory), directory / "nbd.sock"
+    with tokens.lock(), unix_socket(path, None) as listening:
+        async with serve_nbd(store, tokens, [Entrance(listening)], **options), AsyncExitStack() as clients:
+
+            async def connect(name=None, *contexts, is_structured=True):
+                stream = trio.SocketStream(trio.socket.from_stdlib_socket(await connect_unix(str(path))))
+                client = Client(await clients.enter_async_context(stream))
+                assert (await client.take(18)).startswith(b"NBDMAGICIHAVEOPT")
+                await stream.send_all((3).to_bytes(4))
+                return (
+                    client if name is None else await client.go(name, *contexts, is_structured=is_structured)
+                )
+
+            yield connect

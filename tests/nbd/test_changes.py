@@ -1,0 +1,72 @@
+"""Which writes the door joins, on a simulated clock."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from blockstore.errors import NoSpace
+from blockstore.gateway.nbd.changes_shell import Changes
+from blockstore.ids import KiB, MiB
+
+QUARTER = 256 * KiB
+
+
+async def carried_out(ranges, *, every=0.0, fails=()):
+    """What the device is given, and when; and which writes are refused."""
+    applied, refused = [], []
+
+    async def apply(start, end, data):
+        applied.append((start, end, trio.current_time()))
+        assert data == b"".join(
+            bytes([at // QUARTER]) * min(QUARTER, end - at) for at in range(start, end, QUARTER)
+        )
+        await trio.sleep(0.1)
+        if start in fails:
+            raise NoSpace("it")
+
+    async def carry_out(change):
+        try:
+            await changes.carry_out(change)
+        except NoSpace:
+            refused.append(change.start)
+
+    changes = Changes(apply)
+    async with trio.open_nursery() as nursery:
+        for start, length in ranges:
+            data = memoryview(bytes([start // QUARTER]) * length)
+            nursery.start_soon(carry_out, changes.enter(start, start + length, data))
+            if every:
+                await trio.sleep(every)
+    return sorted(applied), refused
+
+
+def quarters(*numbers):
+    return [(number * QUARTER, QUARTER) for number in numbers]
+
+
+@pytest.mark.parametrize("every", [0, 0.005])
+async def test_a_sequential_writer_writes_whole_spans(autojump_clock, every):
+    applied, _ = await carried_out(quarters(*range(9)), every=every)
+    assert [one[:2] for one in applied] == [(0, MiB), (MiB, 2 * MiB), (2 * MiB, 2 * MiB + QUARTER)]
+
+
+async def test_a_random_writer_does_not_wait(autojump_clock):
+    applied, _ = await carried_out([*quarters(8, 2, 21), (0, 4 * KiB)])
+    assert [when for _, _, when in applied] == [0] * 4
+
+
+async def test_a_writer_that_waits_for_each_answer_loses_milliseconds(autojump_clock):
+    [(_, _, when)], _ = await carried_out(quarters(0))
+    assert when < 0.01
+
+
+async def test_a_piece_that_is_written_again_is_written_later(autojump_clock):
+    applied, _ = await carried_out(quarters(0, 1, 1, 2, 3))
+    assert applied == [(0, MiB, 0), (QUARTER, 2 * QUARTER, pytest.approx(0.1))]
+
+
+async def test_no_piece_of_a_span_that_failed_is_taken_for_written(autojump_clock):
+    applied, refused = await carried_out(quarters(0, 1, 2, 3), fails=(0, QUARTER))
+    assert sorted(refused) == [0, QUARTER]
+    assert [start for start, _, _ in applied] == [0, QUARTER, 2 * QUARTER, 3 * QUARTER]
