@@ -9,11 +9,18 @@ import pytest
 import trio
 import trio.testing
 
+from blockstore.chunk.write_shell import BYTES_IN_FLIGHT_MAX
 from blockstore.errors import Unavailable
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.http.serving_shell import serve_http
 from blockstore.gateway.objects import intake_shell
-from blockstore.gateway.objects.intake_shell import PIECE_BYTES_MAX, PIECE_BYTES_MIN, SHARED_BYTES_MAX, Intake
+from blockstore.gateway.objects.intake_shell import (
+    PIECE_BYTES_MAX,
+    PIECE_BYTES_MIN,
+    SHARED_BYTES_MAX,
+    Intake,
+    Window,
+)
 from blockstore.ids import KiB
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
@@ -151,7 +158,7 @@ async def test_stopping_lets_a_request_end_and_no_other_begin(nursery):
 
 async def test_slow_uploads_hold_bounded_memory_and_keep_nobody_waiting(nursery, monkeypatch):
     monkeypatch.setattr(intake_shell, "THREAD_BYTES_MIN", PIECE_BYTES_MAX)
-    intake, held, block = Intake(), [0] * 40, bytes(128 * KiB)
+    intake, window, held, block = Intake(), Window(), [0] * 40, bytes(128 * KiB)
 
     async def stall(number):
         n_sent = 0
@@ -164,7 +171,7 @@ async def test_slow_uploads_hold_bounded_memory_and_keep_nobody_waiting(nursery,
             held[number] += len(block)
             return block
 
-        async with intake.gather(read) as pieces:
+        async with intake.gather(read, window) as pieces:
             while True:
                 n_written = len(await pieces.next())
                 held[number] -= n_written
@@ -176,9 +183,41 @@ async def test_slow_uploads_hold_bounded_memory_and_keep_nobody_waiting(nursery,
         nursery.start_soon(stall, number)
     await trio.testing.wait_all_tasks_blocked()
     assert SHARED_BYTES_MAX <= sum(held) <= SHARED_BYTES_MAX + len(held) * PIECE_BYTES_MIN
-    async with intake.gather(quick) as pieces:
+    async with intake.gather(quick, window) as pieces:
         assert len(await pieces.next()) >= PIECE_BYTES_MIN
     nursery.cancel_scope.cancel()
     with trio.CancelScope(shield=True):
         await trio.testing.wait_all_tasks_blocked()
     assert intake.n_shared_left == SHARED_BYTES_MAX
+
+
+async def test_pieces_wait_in_line_when_the_store_is_slower_than_its_clients(nursery, monkeypatch):
+    monkeypatch.setattr(intake_shell, "THREAD_BYTES_MIN", PIECE_BYTES_MAX)
+    intake, window, block = Intake(), Window(), bytes(PIECE_BYTES_MAX)
+    n_at_once, given, disk, scopes = BYTES_IN_FLIGHT_MAX // len(block), [], trio.Semaphore(0), []
+
+    async def endless():
+        return block
+
+    async def upload(number):
+        with trio.CancelScope() as scope:
+            scopes.append(scope)
+            async with intake.gather(endless, window) as pieces:
+                while await pieces.next():
+                    given.append(number)
+                    await disk.acquire()
+
+    n_uploads = n_at_once + 3
+    for number in range(n_uploads):
+        nursery.start_soon(upload, number)
+        await trio.testing.wait_all_tasks_blocked()
+    assert given == list(range(n_at_once))
+    for _ in range(n_uploads):  # who has just written goes to the end of the line
+        disk.release()
+        await trio.testing.wait_all_tasks_blocked()
+    assert given == [*range(n_uploads), *range(n_at_once)]
+
+    scopes[n_at_once].cancel()  # the first in line
+    scopes[0].cancel()  # one that is being written
+    await trio.testing.wait_all_tasks_blocked()
+    assert given[-2:] == [n_at_once - 1, n_at_once + 1]

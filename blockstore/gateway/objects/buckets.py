@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from blockstore.api.bucket import Bucket
@@ -15,6 +15,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import HoldChanges, ListKeys
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed, Unavailable
+from blockstore.gateway.objects.intake_shell import Window
 from blockstore.recent import Latest
 
 T = TypeVar("T")
@@ -28,6 +29,7 @@ HOLD_SECONDS: Final = 5.0
 class OpenBucket:
     bucket: Bucket
     session: VolumeSession
+    window: Window = field(default_factory=Window)
 
 
 class Buckets:

@@ -14,6 +14,7 @@ from typing import Final, Protocol
 
 import trio
 
+from blockstore.chunk.write_shell import BYTES_IN_FLIGHT_MAX
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.gateway.http.messages import Read
 from blockstore.ids import KiB, MiB
@@ -21,10 +22,13 @@ from blockstore.ids import KiB, MiB
 PIECE_BYTES_MIN: Final = 512 * KiB
 PIECE_BYTES_MAX: Final = 4 * MiB
 """One append: an object has at most 24,000 of them."""
-SHARED_BYTES_MAX: Final = 64 * MiB
+SHARED_BYTES_MAX: Final = 40 * MiB
+"""Enough for whole pieces of the ten parts that aws-cli sends at once."""
 UPLOADS_MAX: Final = 256
 THREAD_BYTES_MIN: Final = 256 * KiB
 """MD5 of so much takes 0.4 ms: for more, others should not wait."""
+THREADS_MAX: Final = 4
+"""For digests. With trio's 40, the thread that serves all connections gets a twentieth of two cores."""
 
 
 class Promises(Protocol):
@@ -39,16 +43,39 @@ class Promises(Protocol):
         ...
 
 
+class Window:
+    """Lets pieces go to one bucket's writer in the order in which they came, as many as it sends at once.
+
+    Beyond that the writer makes each look for room every 2 ms, and whoever looks at the right moment wins."""
+
+    def __init__(self) -> None:
+        self._n_bytes = 0
+        self._line, self._first = trio.StrictFIFOLock(), trio.lowlevel.ParkingLot()
+
+    async def enter(self, n_bytes: int) -> None:
+        async with self._line:
+            while self._n_bytes + n_bytes > BYTES_IN_FLIGHT_MAX:
+                await self._first.park()
+            self._n_bytes += n_bytes
+
+    def leave(self, n_bytes: int) -> None:
+        self._n_bytes -= n_bytes
+        self._first.unpark()
+
+
 class Intake:
     """One for a process."""
 
     def __init__(self) -> None:
         self.n_shared_left = SHARED_BYTES_MAX
         self.turns = trio.Semaphore(UPLOADS_MAX)
+        self.threads = trio.CapacityLimiter(THREADS_MAX)
 
     @asynccontextmanager
-    async def gather(self, read: Read, promises: Promises | None = None) -> AsyncGenerator[Gathered]:
-        gathered = Gathered(self, read, promises)
+    async def gather(
+        self, read: Read, window: Window, promises: Promises | None = None
+    ) -> AsyncGenerator[Gathered]:
+        gathered = Gathered(self, read, window, promises)
         try:
             yield gathered
         finally:
@@ -58,8 +85,9 @@ class Intake:
 class Gathered:
     """One upload's pieces. The last is given only when the promises were found true."""
 
-    def __init__(self, intake: Intake, read: Read, promises: Promises | None) -> None:
+    def __init__(self, intake: Intake, read: Read, window: Window, promises: Promises | None) -> None:
         self._intake, self._read, self._promises = intake, read, promises
+        self._window, self._n_in_window = window, 0
         self._md5 = hashlib.md5(usedforsecurity=False)
         self._rest = b""
         self._n_shared = 0
@@ -70,12 +98,16 @@ class Gathered:
         return self._md5.hexdigest()
 
     async def next(self) -> bytes:
+        self._leave_window()
         if self._is_at_end:
             return b""
         self._hold(0)
         piece = await self._gather()
+        if len(piece) > INLINE_BYTES_MAX:
+            await self._window.enter(len(piece))
+            self._n_in_window = len(piece)
         if len(piece) > THREAD_BYTES_MIN:
-            await trio.to_thread.run_sync(self._digest, piece)
+            await trio.to_thread.run_sync(self._digest, piece, limiter=self._intake.threads)
         else:
             self._digest(piece)
         if self._is_at_end and self._promises is not None:
@@ -83,6 +115,7 @@ class Gathered:
         return piece
 
     def end(self) -> None:
+        self._leave_window()
         self._hold(0)
         if self._has_turn:
             self._has_turn = False
@@ -105,6 +138,11 @@ class Gathered:
                 parts = [b"".join(parts)]
             self._hold(n_bytes)
         return b"".join(parts)
+
+    def _leave_window(self) -> None:
+        if self._n_in_window:
+            self._window.leave(self._n_in_window)
+            self._n_in_window = 0
 
     def _hold(self, n_bytes: int) -> None:
         n_shared = max(0, n_bytes - PIECE_BYTES_MIN)

@@ -28,7 +28,7 @@ async def write_object(
     the `promises` raise leaves the bucket as it was. `expected` is ANY, ABSENT or the sequence of the present
     version; PreconditionFailed otherwise."""
     key = key_of(name)
-    async with intake.gather(read, promises) as pieces:
+    async with intake.gather(read, bucket.window, promises) as pieces:
 
         def meta(crc: int) -> bytes:
             return encode_meta(marked(metadata, pieces.md5, crc), time.time())

@@ -152,7 +152,7 @@ async def _store(
     if not 1 <= number <= PARTS_MAX:
         raise S3Error("InvalidArgument", f"partNumber must be 1 to {PARTS_MAX}.")
     upload = await _find(call, bucket)
-    async with intake.gather(read, promises) as pieces:
+    async with intake.gather(read, bucket.window, promises) as pieces:
         return await uploads_of(bucket).put_part(
             upload.id, number, pieces, lambda crc: marked(call.answered, pieces.md5, crc)
         )
