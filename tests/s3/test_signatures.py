@@ -74,6 +74,26 @@ def test_a_link_does_what_it_was_made_for_until_it_expires(port, key, bucket, ve
     assert bucket.get(place["Key"]) == b"1"
 
 
+def test_a_link_keeps_the_headers_that_were_signed_in_its_query(port, key, bucket):
+    place = {"Bucket": bucket.name, "Key": "x"}
+    bucket.put("source ü", b"source")
+    with closing(client(port, key, signature_version="s3")) as s3:
+
+        def put(body, what="put_object", **more):
+            return send(port, "PUT", s3.generate_presigned_url(what, {**place, **more}, 60), body)
+
+        assert put(b"", "copy_object", CopySource=f"{bucket.name}/source ü").status == 200
+        assert bucket.get("x") == b"source"
+        md5, sha256 = (base64.b64encode(one(b"1").digest()).decode() for one in (hashlib.md5, hashlib.sha256))
+        assert put(b"2", ContentMD5=md5).code == "BadDigest"
+        assert put(b"2", ChecksumSHA256=sha256).code == "BadDigest"
+        assert put(b"2", ServerSideEncryption="AES256").code == "NotImplemented"
+        assert bucket.get("x") == b"source"
+        assert put(b"2", ChecksumCRC32="AAAAAA==").status == 200  # of no bytes: made before the body is known
+        assert put(b"1", ContentMD5=md5, ChecksumSHA256=sha256, ContentType="image/png").status == 200
+        assert bucket.stat("x").metadata[":content-type"] == "image/png"
+
+
 def test_a_host_may_name_the_bucket(ask, bucket):
     assert ask("PUT", "/a/b", b"1", {"Host": f"{bucket.name}.{DOMAIN}:9000"}).status == 200
     assert bucket.get("a/b") == b"1"

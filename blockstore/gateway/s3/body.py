@@ -50,6 +50,10 @@ CHECKSUMS: Final[dict[str, Callable[[], Digest]]] = {
     "x-amz-checksum-sha512": hashlib.sha512,
 }
 """By header. CRC64NVME is passed over."""
+CHECKSUMS_OF_NOTHING: Final = {
+    (name, base64.b64encode(new().digest()).decode()) for name, new in CHECKSUMS.items()
+}
+"""In a link these promise nothing: a client that signs before it knows the body may put them there."""
 
 
 class Body:

@@ -17,10 +17,11 @@ from blockstore.gateway.objects.buckets import Buckets, OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
 from blockstore.gateway.s3 import buckets as of_buckets
 from blockstore.gateway.s3 import copying, listing, multipart, objects
+from blockstore.gateway.s3.body import CHECKSUMS_OF_NOTHING
 from blockstore.gateway.s3.call import Call, call_of
 from blockstore.gateway.s3.documents import error_document
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
-from blockstore.gateway.s3.object_headers import OWN, as_bytes
+from blockstore.gateway.s3.object_headers import as_bytes
 from blockstore.gateway.s3.operations import Operation, check_allowed, chosen_by, operation_of
 from blockstore.gateway.s3.signature import claim_of
 
@@ -113,5 +114,6 @@ class Service:
         call.key = key
         # A link has in its signed query what other requests have in headers.
         for name, value in {name.lower(): value for name, value in call.query.items()}.items():
-            if name.startswith(OWN):
+            is_header = name.startswith("x-amz-") or name in ("content-md5", "content-type")
+            if is_header and (name, value) not in CHECKSUMS_OF_NOTHING:
                 call.headers.setdefault(name, as_bytes(value))
