@@ -1,0 +1,119 @@
+"""Other people's programs: whether they are there, and running them within a time limit."""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+LIMIT_SECONDS = 240
+"""For each thing that a test waits for. The machine may be very busy."""
+SCRIPTS = Path(__file__).parent / "scripts"
+PACKAGES = {
+    "nbdinfo": "libnbd-bin",
+    "nbdcopy": "libnbd-bin",
+    "nbdfuse": "libnbd-bin",
+    "nbdkit": "nbdkit",
+    "qemu-img": "qemu-utils",
+    "qemu-io": "qemu-utils",
+    "qemu-nbd": "qemu-utils",
+    "qemu-storage-daemon": "qemu-system-common",
+    "qemu-system-x86_64": "qemu-system-x86",
+    "fio": "fio",
+    "mkfs.ext4": "e2fsprogs",
+    "e2fsck": "e2fsprogs",
+}
+
+
+def need(*programs: str) -> None:
+    for program in programs:
+        if not shutil.which(program):
+            pytest.skip(f"{program} is missing: apt-get install {PACKAGES[program]}")
+    if "fio" in programs and "nbd" not in run("fio", "--enghelp").split():
+        pytest.skip("this fio was built without its engine nbd")
+
+
+def script(name: str) -> list[str]:
+    """The command for one of `scripts/`. They use libnbd, which belongs to the system's Python."""
+    python = _find_python_with_libnbd()
+    if python is None:
+        pytest.skip("libnbd for Python is missing: apt-get install python3-libnbd")
+    return [python, "-I", "-B", str(SCRIPTS / name)]
+
+
+@cache
+def _find_python_with_libnbd() -> str | None:
+    for python in filter(None, (shutil.which("python3", path=os.defpath), sys.executable)):
+        if not attempt(python, "-I", "-c", "import nbd").returncode:
+            return python
+    return None
+
+
+def attempt(*words: object, **options: Any) -> subprocess.CompletedProcess[str]:
+    with running(*words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True, **options) as process:
+        out, err = process.communicate(timeout=LIMIT_SECONDS)
+    return subprocess.CompletedProcess(process.args, process.returncode, out, err)
+
+
+def run(*words: object, **options: Any) -> str:
+    """What it printed. It must succeed."""
+    done = attempt(*words, **options)
+    assert not done.returncode, f"{done.args} ended with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+@contextmanager
+def running(*words: object, **options: Any) -> Iterator[subprocess.Popen]:
+    """The process is killed at the end of the block, unless it has ended."""
+    process = subprocess.Popen([str(word) for word in words], **{"stdin": subprocess.DEVNULL, **options})
+    try:
+        yield process
+    finally:
+        process.kill()
+        for pipe in filter(None, (process.stdin, process.stdout, process.stderr)):
+            pipe.close()
+        process.wait(LIMIT_SECONDS)
+
+
+def next_line(process: subprocess.Popen) -> bytes:
+    """The process was started with `bufsize=0`, and prints whole lines."""
+    assert select.select([process.stdout], [], [], LIMIT_SECONDS)[0], f"{process.args} says nothing"
+    line = process.stdout.readline()
+    assert line, f"{process.args} has ended"
+    return line
+
+
+def wait_for(holds: Callable[[], object], process: subprocess.Popen) -> None:
+    """Wait for something that this process brings about."""
+    until = time.monotonic() + LIMIT_SECONDS
+    while True:
+        has_ended = process.poll() is not None
+        if holds():
+            return
+        assert not has_ended, f"{process.args} ended with {process.returncode}"
+        assert time.monotonic() < until, f"{process.args} did not get there in time"
+        time.sleep(0.02)
+
+
+def fio_words(uri: str, *options: str) -> list[str]:
+    """One process, which leaves no file and reports in JSON."""
+    common = ["--thread", "--verify_state_save=0", "--output-format=json", "--ioengine=nbd"]
+    return ["fio", "--name=job", *common, f"--uri={uri}", *options]
+
+
+def fio_report(printed: str) -> dict[str, Any]:
+    """The figures of fio's one job, which must have met no error."""
+    [job] = json.JSONDecoder().raw_decode(printed, printed.index("{"))[0]["jobs"]
+    assert not job["error"], printed
+    return job
