@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # Hundreds of processes begin here, most of them daemons: compiling the source takes half of their start.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test lint types unit lowest newcomer programs pythons bench chaos mutants soak reference wheel clean
+.PHONY: help demo test lint types unit lowest newcomer programs pythons bench chaos mutants soak reference wheel deb clean
 
 help:
 	@echo "make demo    a local cluster of six daemons, real files, a snapshot, a kill -9, everything verified"
@@ -23,7 +23,7 @@ help:
 	@echo "make unit    the quick tests only (no daemon processes)"
 	@echo "make lowest  some tests with the oldest dependencies that pyproject.toml allows"
 	@echo "make newcomer  type README and quickstart on a bare Debian (as root on a Debian)"
-	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, all rules of fsspec, examples, S3 clients, a browser (1 GB)"
+	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, all rules of fsspec, examples, S3 and NBD clients, a browser (1 GB)"
 	@echo "make pythons  set up the other Pythons that are installed, for the tests that fork"
 	@echo "make bench   put, get and read_many beside the raw disk and the raw loopback"
 	@echo "make chaos   kill and freeze daemons under load, then check every acknowledged write"
@@ -31,6 +31,7 @@ help:
 	@echo "make soak    fresh seeds of everything for MINUTES=60: simulations, crash states, decoders, chaos"
 	@echo "make reference  the Python API, from its docstrings, into build/reference/"
 	@echo "make wheel   build the wheel into dist/"
+	@echo "make deb     build the package blockstore-node into dist/ (on a Debian; COMMIT=... builds that commit)"
 	@echo "make clean   remove what the other targets made, .venv included"
 
 demo: $(VENV)/installed
@@ -93,8 +94,8 @@ lowest: $(VENV)-lowest/installed
 
 # What `make test` runs a part of, or skips because these libraries are large.
 programs: $(VENV)/installed-programs $(VENV)-clients/installed
-	@echo "== pytest with programs that read through fsspec, clients of S3 and a browser"
-	@$(BIN)/python -m pytest -rfEs tests/programs tests/s3/clients tests/web
+	@echo "== pytest with programs that read through fsspec, clients of S3 and NBD, and a browser"
+	@$(BIN)/python -m pytest -rfEs tests/programs tests/s3/clients tests/nbd/clients tests/web
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.newcomer
@@ -105,6 +106,9 @@ reference: $(VENV)/installed-dev
 
 wheel: | $(BIN)/python
 	@$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir dist .
+
+deb: | $(BIN)/python
+	@PIP="$(BIN)/python -m pip" packaging/build-deb dist $(COMMIT)
 
 # --- setting up: the stamps are older than pyproject.toml only when something in it changed
 
