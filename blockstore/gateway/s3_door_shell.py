@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -13,6 +13,7 @@ import trio
 
 from blockstore.api.store import Store
 from blockstore.errors import InvalidRequest, of_path
+from blockstore.gateway.http.messages import Respond
 from blockstore.gateway.http.serving_shell import serve_http
 from blockstore.gateway.objects.access_keys_shell import AccessKeys
 from blockstore.gateway.objects.buckets import Buckets
@@ -38,14 +39,21 @@ async def serve_s3(store: Store, door: S3Door) -> AsyncGenerator[None]:
     """Serve until the block ends, and then for as long as requests are under way, 30 s at most."""
     keys, buckets, intake = AccessKeys(store), Buckets(store), Intake()
     service = Service(store, keys, buckets, intake, public=door.public, domains=door.domains)
-    async with trio.open_nursery() as nursery, AsyncExitStack() as ports:
-        nursery.start_soon(clear_for_ever, store, buckets)
-        ports.callback(nursery.cancel_scope.cancel)
-        if door.pages is not None:
-            site = Site(store, keys, buckets, intake)
-            await ports.enter_async_context(serve_http(door.pages, site.respond, door.tls))
-        await ports.enter_async_context(serve_http(door.objects, service.respond, door.tls))
-        yield
+    is_stopping = trio.Event()
+
+    async def serve_port(listening: socket.socket, respond: Respond) -> None:
+        async with serve_http(listening, respond, door.tls):
+            await is_stopping.wait()
+
+    async with trio.open_nursery() as clearing:
+        clearing.start_soon(clear_for_ever, store, buckets)
+        async with trio.open_nursery() as ports:
+            ports.start_soon(serve_port, door.objects, service.respond)
+            if door.pages is not None:
+                ports.start_soon(serve_port, door.pages, Site(store, keys, buckets, intake).respond)
+            yield
+            is_stopping.set()
+        clearing.cancel_scope.cancel()
 
 
 def load_tls(path: Path) -> ssl.SSLContext:

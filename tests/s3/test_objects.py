@@ -7,7 +7,10 @@ import random
 from datetime import UTC, datetime, timedelta
 
 import pytest
+import trio
 
+from blockstore.errors import Unavailable
+from blockstore.gateway.objects import buckets
 from blockstore.ids import KiB, MiB
 from tests.s3.door import refused, send, signed
 
@@ -291,3 +294,18 @@ def test_nonsense_gets_the_protocols_error(ask, store, method, target, body, hea
     bucket = store.create_bucket("nonsense", exist_ok=True)
     assert ask(method, target.replace("/B", "/nonsense"), body, headers).code == code
     assert not list(bucket.list())
+
+
+def test_a_put_that_races_with_deleting_its_bucket_is_not_acknowledged(s3, bucket, monkeypatch):
+    check_empty, n_looks = buckets._check_empty, []
+
+    async def put_after_the_last_look(session):
+        await check_empty(session)
+        n_looks.append(1)
+        if len(n_looks) == 2:
+            with pytest.raises(Unavailable):
+                await trio.to_thread.run_sync(lambda: bucket.put("x", b"1", timeout=0.2))
+
+    monkeypatch.setattr(buckets, "_check_empty", put_after_the_last_look)
+    s3.delete_bucket(Bucket=bucket.name)
+    assert len(n_looks) == 2

@@ -4,15 +4,18 @@ A name is looked up once. When its bucket turns out to be gone, it is looked up 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from blockstore.api.bucket import Bucket
+from blockstore.api.objects.copying import knows_deeds
 from blockstore.api.store import KIND, Store
 from blockstore.client.history import fetch_snapshots
+from blockstore.client.one_instant import TOKEN_BYTES
 from blockstore.client.session import VolumeSession
+from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import HoldChanges, ListKeys
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.intake_shell import Window
@@ -73,16 +76,26 @@ class Buckets:
         so that none is acknowledged and lost."""
         session = (await self.find(name)).session
         await _check_empty(session)  # writers of a bucket that is in use need not wait
-        token = session.cluster.rng.randbytes(16)
-        await session.ask(HoldChanges(token, HOLD_SECONDS), None)
-        try:
+        async with _held(session):
             await _check_empty(session)
-            await self._store.delete_bucket(name)
-        except BlockStoreError:
-            with suppress(BlockStoreError):
-                await session.ask(HoldChanges(token, 0.0), HOLD_SECONDS)
-            raise
+            await VolumeSessions(session.cluster).delete(session, None)  # by its id, whoever has the name
         self._known.pop(name, None)
+
+
+@asynccontextmanager
+async def _held(session: VolumeSession) -> AsyncGenerator[None]:
+    """Changes wait, and go on if the block fails. Owners of release 0.1.0 cannot hold them."""
+    if not await knows_deeds(session, None):
+        yield
+        return
+    token = session.cluster.rng.randbytes(TOKEN_BYTES)
+    await session.ask(HoldChanges(token, HOLD_SECONDS), None)
+    try:
+        yield
+    except BlockStoreError:
+        with suppress(BlockStoreError):
+            await session.ask(HoldChanges(token, 0.0), HOLD_SECONDS)
+        raise
 
 
 async def _check_empty(session: VolumeSession) -> None:
