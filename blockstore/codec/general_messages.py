@@ -95,5 +95,20 @@ class Vitals(WireStruct, frozen=True, tag=133):
     """What data takes on each disk; the rest that is in use is room kept ready."""
 
 
+class DiskAdded(WireStruct, frozen=True, tag=171):
+    """A disk that a node has taken."""
+
+    node: NodeId
+    disk: DiskId
+    capacity_bytes: int
+
+
+class AddDisk(Request[DiskAdded], frozen=True, tag=170):
+    """The node that is asked takes this directory of its machine as one more disk; it may be repeated. Only
+    a node that names its `View.own_level` knows this."""
+
+    directory: str
+
+
 class FetchVitals(Request[Vitals], frozen=True, tag=132):
     """How is the node that is asked? It speaks of itself."""

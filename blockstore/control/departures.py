@@ -21,7 +21,8 @@ from msgspec.structs import replace
 
 from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord, NodeRecord, Transaction
-from blockstore.control.commands import check_zone
+from blockstore.control.capacities import CAPACITY_MIN
+from blockstore.control.commands import DISKS_PER_NODE_MAX, check_zone
 from blockstore.control.state.draft import Draft
 from blockstore.control.state.views import Views, disk_key, node_key
 from blockstore.errors import InvalidRequest, NotFound
@@ -111,6 +112,30 @@ def add_disk(views: Views, *, node: NodeId, capacity: int, request: RequestId) -
     new = DiskId(draft.take_ids("disk", 1)[0])
     draft.put(disk_key(new), DiskRecord(new, node, capacity))
     return draft.finish(request), new
+
+
+def reserve_disk(views: Views, *, node: NodeId, request: RequestId) -> tuple[Transaction, DiskId]:
+    """An id for a disk that a running node is about to format. No group has it before `list_disk`."""
+    _check_takes_disks(views, node)
+    draft = Draft(views)
+    new = DiskId(draft.take_ids("disk", 1)[0])
+    return draft.finish(request), new
+
+
+def list_disk(views: Views, *, node: NodeId, disk: DiskId, capacity: int, request: RequestId) -> Transaction:
+    _check_takes_disks(views, node)
+    draft = Draft(views)
+    draft.rely_on(node_key(node))
+    draft.put(disk_key(disk), DiskRecord(disk, node, max(capacity, CAPACITY_MIN)))
+    return draft.finish(request)
+
+
+def _check_takes_disks(views: Views, node: NodeId) -> None:
+    record = views.node(node)
+    if record is None or record.state != "active":
+        raise InvalidRequest(f"Node {node} is leaving, and takes no disk; `blockstore node keep` ends that.")
+    if len(views.disks_of(node)) >= DISKS_PER_NODE_MAX:
+        raise InvalidRequest(f"A node has at most {DISKS_PER_NODE_MAX} disks.")
 
 
 @dataclass(frozen=True, slots=True)

@@ -85,6 +85,12 @@ class Ages:
             if age.is_copy:
                 self._forget(one)
 
+    async def add(self, number: DiskId, disk: Disk, shell: DiskShell) -> None:
+        """A disk that was just formatted is as old as the node."""
+        one = _OwnDisk(number, disk, shell, Age())
+        self._disks.append(one)
+        await self._write(one, number=self.age)
+
     async def doubt_disks(self, below: int) -> None:
         for one in self._disks:
             is_older = one.age.number < below and (one.age.number > 0 or below == EVERY_AGE)

@@ -14,8 +14,10 @@ from pathlib import Path
 
 import trio
 
+from blockstore.codec.erasure import fastest_kernel
 from blockstore.daemon.backup_shell import Backups
 from blockstore.daemon.empty_disks_shell import replace_empty_disks
+from blockstore.daemon.new_disks_shell import NewDisks
 from blockstore.daemon.node_shell import Arrival, Node, open_node
 from blockstore.daemon.real_doors_shell import DaemonDoors
 from blockstore.daemon.setup.addresses import EVERYWHERE, relocate
@@ -26,7 +28,12 @@ from blockstore.runtime.loop.ending_signals import ending_signals
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.machine.freed_memory import keep_freed_memory
 from blockstore.runtime.machine.own_address import own_address
-from blockstore.runtime.machine.service import begin_logging, raise_descriptor_limit
+from blockstore.runtime.machine.service import (
+    begin_logging,
+    raise_descriptor_limit,
+    tell_service_manager,
+    watchdog_seconds,
+)
 
 OBJECTS_BEFORE_COLLECTION = 10_000
 """New ones among which Python looks for unreachable cycles. At its usual 700, an owner of a million keys
@@ -77,6 +84,7 @@ async def _run(
     with trio.open_signal_receiver(*ending_signals()) as signals:
         raise_descriptor_limit()
         keep_freed_memory()
+        fastest_kernel()  # it is loaded now: later an upgrade may have replaced the files
         gc.set_threshold(OBJECTS_BEFORE_COLLECTION)
         place = NodeDirectory(directory)
         stored = place.read()
@@ -103,12 +111,17 @@ async def _run(
                 node.tell_strange_disk(path)
             bundle = str(place.bundle.resolve()) if facts.security == "tls" else ""
             backups = Backups(node.control, node.doors.clock, f"tcp://{facts.reached.address}", bundle)
+            new_disks = NewDisks(node, place)
+            node.on_add_disk = new_disks.take
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(backups.run)
                 nursery.start_soon(node.standing.run)
+                nursery.start_soon(new_disks.run)
+                nursery.start_soon(_show_life)
                 nursery.start_soon(_tell_when_ready, node, ready_json)
                 asked = await _next_signal(facts.node, signals)
                 nursery.cancel_scope.cancel()
+            tell_service_manager("STOPPING=1", f"STATUS=Node {facts.node} hands over.")
             node.control.save_members()  # `cluster readdress` goes by them
             if asked is not signal.SIGINT:
                 async with trio.open_nursery() as nursery:
@@ -122,6 +135,7 @@ async def _tell_when_ready(node: Node, ready_json: bool) -> None:
     nobody refuses this one, though no majority may be up yet. The log says when it takes part."""
     facts = node.facts
     await node.standing.is_let_in()
+    tell_service_manager("READY=1", f"STATUS=Node {facts.node} waits for the leader of control.")
     if ready_json:
         ready = {
             "node": facts.node,
@@ -134,6 +148,14 @@ async def _tell_when_ready(node: Node, ready_json: bool) -> None:
         log.info("node_waits node=%d why='it has not reached the control leader yet'", facts.node)
     await node.control.started()
     log.info("node_ready node=%d address=%s:%d pid=%d", facts.node, facts.host, facts.port, os.getpid())
+    tell_service_manager(f"STATUS=Node {facts.node} serves at {facts.reached.address}.")
+
+
+async def _show_life() -> None:
+    """A loop that stands still does not get here, and systemd starts the daemon anew."""
+    while period := watchdog_seconds():
+        tell_service_manager("WATCHDOG=1")
+        await trio.sleep(period)
 
 
 def _find_own(everywhere: str) -> str:

@@ -12,7 +12,7 @@ import logging
 import platform
 import random
 import resource
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -25,6 +25,7 @@ from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
+    AddDisk,
     Fence,
     FetchVitals,
     FindFragments,
@@ -44,7 +45,7 @@ from blockstore.daemon.doors import Admission, Doors, NodeBus
 from blockstore.daemon.reclaim_shell import reclaim
 from blockstore.daemon.scraping_shell import Scraped
 from blockstore.daemon.setup.copies_shell import keep_copies, take_copy_if_lost
-from blockstore.daemon.setup.node_directory import CONTROL, NodeFile
+from blockstore.daemon.setup.node_directory import CONTROL, DiskPlace, NodeFile
 from blockstore.daemon.standing_shell import Standing
 from blockstore.errors import (
     BlockStoreError,
@@ -64,6 +65,7 @@ from blockstore.node.server_shell import FragmentServer
 from blockstore.runtime.interfaces import Address, BusPeer, Disk, IncomingCall, Message, Peer
 from blockstore.runtime.net.right_node import check_meant
 from blockstore.runtime.net.tls import fingerprint_of
+from blockstore.runtime.roles import may_ask
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.version import RELEASE
 from blockstore.volume.chunks.world import OwnerWorld
@@ -134,6 +136,7 @@ class Node:
     def __init__(self, facts: NodeFile, doors: Doors) -> None:
         self.facts, self.doors = facts, doors
         self.disks: dict[DiskId, DiskShell] = {}
+        self.on_add_disk: Callable[[IncomingCall], None] | None = None
         self._early_events: list[tuple[str, str]] | None = []
         self._admission = Admission(self._authorize, self._check_server, self._node_of_key)
 
@@ -204,7 +207,10 @@ class Node:
             self.control, self.disks, self.host, (self._repairer, self._scrubber), doors.metrics
         )
         self.metrics_address = await enter(doors.listen_http(scraped.respond))
-        nursery = await enter(trio.open_nursery())
+        self._data_disks, self._ages = data_disks, ages
+        self._later_disks = await enter(trio.open_nursery())  # they outlast all that uses them
+        stack.callback(self._later_disks.cancel_scope.cancel)
+        nursery = self._nursery = await enter(trio.open_nursery())
         stack.callback(nursery.cancel_scope.cancel)
         await nursery.start(partial(self.control.run, self._listening(), self._capacities))
         if not serves:
@@ -233,6 +239,25 @@ class Node:
             # Until its one voter leads again, its copy of control lacks what was committed before it was
             # closed, and the program would be told that its buckets do not exist.
             await self.control.started()
+
+    async def attach_disk(self, place: DiskPlace) -> None:
+        """Put a disk to work that was formatted since this node began to serve."""
+        disk, shell = await self._later_disks.start(self._keep_open, place)
+        self._data_disks[place.disk], self.disks[place.disk] = disk, shell
+        shell.make_spares()
+        self._nursery.start_soon(self._scrubber.run_for, shell, disk)
+        if self._ages is not None:
+            await self._ages.add(place.disk, disk, shell)
+
+    async def _keep_open(
+        self, place: DiskPlace, task_status: trio.TaskStatus[tuple[Disk, DiskShell]]
+    ) -> None:
+        async with (
+            self.doors.open_disk(place.directory) as disk,
+            open_disk_shell(disk, place.disk, self.facts.cluster, self._on_disk_event) as shell,
+        ):
+            task_status.started((disk, shell))
+            await trio.sleep_forever()
 
     async def hand_over(self) -> None:
         """Before leaving: let others own the volumes and lead control, within HAND_OVER_SECONDS_MAX.
@@ -331,9 +356,27 @@ class Node:
         if isinstance(call.message, Ping):
             call.answer(Ok())
         elif isinstance(call.message, FetchVitals):
-            call.answer(self._vitals())
+            is_joining = call.peer.role == "join"  # it only needs to know who answers
+            call.answer(Vitals(self.facts.node, "", 0.0, "", "", "", 0, ()) if is_joining else self._vitals())
+        elif isinstance(call.message, AddDisk):
+            self._add_disk(call)
         else:
             call.fail(ProtocolViolation(f"A node does not answer {type(call.message).__name__}."))
+
+    def _add_disk(self, call: IncomingCall) -> None:
+        if not may_ask(call, ("admin",)):
+            return
+        call.payload.release()
+        if self.on_add_disk is not None:
+            self.on_add_disk(call)
+        elif self.facts.security == "embedded":
+            call.fail(
+                InvalidRequest(
+                    "An embedded store gets a disk when `blockstore.open` names one more directory."
+                )
+            )
+        else:
+            call.fail(Busy("the start of this node"))
 
     def _vitals(self) -> Vitals:
         return Vitals(

@@ -1,4 +1,4 @@
-"""What a node answers to scrapers: `/metrics`, and `/healthz` for whoever starts it.
+"""What a node answers to scrapers: `/metrics`; `/healthz` and `/may-stop` for whoever starts and stops it.
 
 Everything that has something to tell is named in `sources`, once; what it tells is said beside what it counts
 (`metrics.py`). Volumes take their turn one by one, so that a scrape of many delays nobody."""
@@ -47,7 +47,7 @@ class Scraped:
         yield (gauge("info", "1; the release is a label.", 1, release=RELEASE),)
         yield self._surroundings()
         yield self._control.metrics(health)
-        for disk, shell in self._disks.items():
+        for disk, shell in list(self._disks.items()):  # one may be added meanwhile
             yield labelled(shell.metrics(), disk=disk)
         for other in self._others:
             yield other.metrics()
@@ -72,7 +72,10 @@ class Scraped:
             if self._control.has_started:
                 return encode_response(200, b"ok\n")
             return encode_response(503, b"It has not found the control leader yet.\n")
-        return encode_response(404, b"There are /metrics and /healthz.\n")
+        if path == "/may-stop":
+            why_not = await self._control.fetch_why_not_stop()
+            return encode_response(503 if why_not else 200, f"{why_not or 'ok'}\n".encode())
+        return encode_response(404, b"There are /metrics, /healthz and /may-stop.\n")
 
     async def _collect(self) -> list[Metric]:
         found: list[Metric] = []

@@ -22,7 +22,7 @@ from blockstore.daemon.setup.node_directory import parse_listen
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
 from blockstore.runtime.accepting import is_on_loopback, listen_at, spelled
 from blockstore.runtime.loop.ending_signals import ending_signals
-from blockstore.runtime.machine.service import begin_logging, raise_descriptor_limit
+from blockstore.runtime.machine.service import begin_logging, raise_descriptor_limit, tell_service_manager
 
 REPLACE_SECONDS: Final = 1.0
 """Before a process that has ended is replaced."""
@@ -48,14 +48,22 @@ def address_of(listening: socket.socket) -> str:
     return spelled(*listening.getsockname()[:2])
 
 
-def run_door(serving: Serving, on_ready: Callable[[], None], n_processes: int = 1) -> None:
-    """Serve until a signal asks to end. Raises what opening the store raises."""
+def run_door(
+    serving: Serving, on_ready: Callable[[], None], n_processes: int = 1, *, is_watched: bool = False
+) -> None:
+    """Serve until a signal asks to end. Raises what opening the store raises. `is_watched`: even a single
+    process is replaced when it dies."""
     begin_logging("WARNING")
     raise_descriptor_limit()
-    if n_processes == 1:
-        trio.run(_serve, serving, on_ready, None)
+
+    def tell() -> None:
+        on_ready()
+        tell_service_manager("READY=1")
+
+    if n_processes == 1 and not is_watched:
+        trio.run(_serve, serving, tell, None)
     else:
-        _Watcher(serving).run(n_processes, on_ready)
+        _Watcher(serving).run(n_processes, tell)
 
 
 async def _serve(serving: Serving, on_ready: Callable[[], None], parents_end: int | None) -> None:

@@ -43,6 +43,12 @@ class Scrubber:
         self, shells: Mapping[DiskId, DiskShell], disks: Mapping[DiskId, Disk], clock: Clock, pace: Pace
     ) -> None:
         self._disks = {disk: _DiskScrubber(shell, disks[disk], clock, pace) for disk, shell in shells.items()}
+        self._clock, self._pace = clock, pace
+
+    async def run_for(self, shell: DiskShell, disk: Disk) -> None:
+        """For a disk that came after `run` began."""
+        scrubber = self._disks[shell.disk_id] = _DiskScrubber(shell, disk, self._clock, self._pace)
+        await scrubber.run()
 
     def metrics(self) -> Iterator[Metric]:
         for disk, scrubber in self._disks.items():

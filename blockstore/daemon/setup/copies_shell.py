@@ -49,7 +49,7 @@ async def keep_copies(control: Control, disks: Mapping[DiskId, Disk], clock: Clo
         if now_prompt != prompt or (is_old and revision != state.revision):
             prompt, revision, written_at = now_prompt, state.revision, clock.now()
             copy = control.copy()
-            for disk_id, disk in disks.items():
+            for disk_id, disk in list(disks.items()):  # one may be added meanwhile
                 await _write(disk_id, disk, copy, failed)
             pause = max(pause, len(copy) / config.CONTROL_COPY_BYTES_PER_SECOND)
         await clock.sleep_until(clock.now() + pause)

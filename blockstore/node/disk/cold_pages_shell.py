@@ -40,7 +40,7 @@ async def leave_cache(
     """For all disks of a node, for ever."""
     while True:
         await trio.sleep(LOOK_SECONDS)
-        for disk, shell in shells.items():
+        for disk, shell in list(shells.items()):  # one may be added meanwhile
             for fragment in choose_cold(shell.held.unread(), is_owned) if is_memory_short() else ():
                 try:
                     await disks[disk].offload(partial(_drop, disks[disk], file_name(fragment.slot)))

@@ -1,15 +1,19 @@
-"""What every process does first that runs as a service: nodes and doors."""
+"""What nodes and doors do as services: their logs, their limits, and what systemd is told of them."""
 
 from __future__ import annotations
 
 import logging
 import os
 import resource
+import socket
 import sys
+from contextlib import suppress
 
 from blockstore.errors import InvalidRequest
 
 DESCRIPTORS_WANTED = 16_384
+NOTIFY_SECONDS = 1.0
+_PRIORITIES = ((logging.ERROR, 3), (logging.WARNING, 4), (logging.INFO, 6))
 
 
 def begin_logging(level: str = "INFO") -> None:
@@ -17,8 +21,11 @@ def begin_logging(level: str = "INFO") -> None:
     level = os.environ.get("BLOCKSTORE_LOG", level)
     if level not in logging.getLevelNamesMapping():
         raise InvalidRequest(f"BLOCKSTORE_LOG is {level!r}; it may be DEBUG, INFO, WARNING or ERROR.")
+    handler = logging.StreamHandler(sys.stderr)
+    if _is_journal():
+        handler.setFormatter(_ForJournal("%(name)s %(message)s"))
     logging.basicConfig(
-        level=level, stream=sys.stderr, format="%(asctime)s %(levelname)s %(name)s %(message)s"
+        level=level, handlers=[handler], format="%(asctime)s %(levelname)s %(name)s %(message)s"
     )
 
 
@@ -28,3 +35,36 @@ def raise_descriptor_limit() -> None:
     wanted = DESCRIPTORS_WANTED if hard == resource.RLIM_INFINITY else min(DESCRIPTORS_WANTED, hard)
     if soft < wanted:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def tell_service_manager(*facts: str) -> None:
+    """`READY=1`, `STOPPING=1`, `STATUS=…`, `WATCHDOG=1`, as of sd_notify(3). Nobody is told unless systemd
+    asked for it, and a manager that does not listen stops nothing."""
+    where = os.environ.get("NOTIFY_SOCKET", "")
+    if not where:
+        return
+    with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
+        manager.settimeout(NOTIFY_SECONDS)
+        manager.sendto("\n".join(facts).encode(), f"\0{where[1:]}" if where.startswith("@") else where)
+
+
+def watchdog_seconds() -> float:
+    """How often `WATCHDOG=1` is to be told: three times within the unit's `WatchdogSec`; 0 if never."""
+    limit, pid = os.environ.get("WATCHDOG_USEC", ""), str(os.getpid())
+    return int(limit) / 3e6 if limit.isdecimal() and os.environ.get("WATCHDOG_PID", pid) == pid else 0.0
+
+
+def _is_journal() -> bool:
+    """Children inherit the variable, also when their output goes elsewhere."""
+    with suppress(OSError, ValueError):
+        found = os.fstat(sys.stderr.fileno())
+        return os.environ.get("JOURNAL_STREAM") == f"{found.st_dev}:{found.st_ino}"
+    return False
+
+
+class _ForJournal(logging.Formatter):
+    """The journal has the time, and takes each line's priority from its beginning (sd-daemon(3))."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        priority = next((number for level, number in _PRIORITIES if record.levelno >= level), 7)
+        return "\n".join(f"<{priority}>{line}" for line in super().format(record).splitlines())

@@ -11,8 +11,8 @@ import blockstore
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import age_files
-from blockstore.daemon.setup.node_directory import NodeDirectory
-from blockstore.errors import NotFound
+from blockstore.daemon.setup.node_directory import NodeDirectory, host_id
+from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import NodeId
 from blockstore_cli.cluster import leaving
 from blockstore_cli.cluster.health import node_facts, node_table, vital_facts
@@ -86,6 +86,26 @@ def rejoin(directory: Path) -> None:
         {"node": facts.node},
         f"Node {facts.node} will ask the others for all that it may have forgotten:\n"
         f"  blockstore node start {directory}",
+    )
+
+
+@node.command("add-disk", epilog=example("blockstore node add-disk /mnt/disk3 --node 2"))
+@click.argument("directory", type=click.Path(path_type=Path))
+@click.option("--node", "number", type=int, metavar="NUMBER", help="The one on this machine if left out.")
+def add_disk(directory: Path, number: int | None) -> None:
+    """Let a running node take DIRECTORY, on its own machine, as one more disk.
+
+    It must be empty, and the daemon's user must own it. Data moves there in the background."""
+    with settings().open() as store:
+        if number is None:
+            here = [one.node for one in store.nodes() if one.host_id in ("", host_id())]
+            if len(here) != 1:
+                raise InvalidRequest(f"{len(here)} nodes run on this machine: name one with --node.")
+            number = here[0]
+        added = store.add_disk(number, directory.absolute())
+    answer(
+        {"node": added.node, "disk": added.disk, "capacity_bytes": added.capacity_bytes},
+        f"Node {added.node} has {directory} as disk {added.disk}, with {size(added.capacity_bytes)}.",
     )
 
 

@@ -1,0 +1,31 @@
+"""Asks a daemon to take one more disk."""
+
+from __future__ import annotations
+
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.time_limit import Limit, seconds
+from blockstore.codec.general_messages import answer_to, check_fields
+from blockstore.codec.messages import AddDisk, DiskAdded, FetchView
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.ids import NodeId
+
+
+async def add_disk(cluster: ClusterSession, node: int, directory: str, timeout: Limit) -> DiskAdded:
+    message, deadline = AddDisk(directory), cluster.caller.now() + seconds(timeout)
+    check_fields(message)
+
+    async def ask() -> DiskAdded:
+        await cluster.fetch_view("", deadline)
+        address = cluster.find_address(NodeId(node))
+        if address is None:
+            raise NotFound(f"node {node}", "node", str(node))
+        probe = FetchView()
+        answer = await cluster.caller.call(address, probe, (), deadline)
+        answer.payload.release()
+        if not answer_to(probe, answer.message).own_level:
+            raise InvalidRequest(f"Node {node} runs a release that takes no further disks: upgrade it first.")
+        answer = await cluster.caller.call(address, message, (), deadline)
+        answer.payload.release()
+        return answer_to(message, answer.message)
+
+    return await cluster.repeat(ask, deadline)

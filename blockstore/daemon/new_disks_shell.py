@@ -1,0 +1,144 @@
+"""A daemon takes one more disk while it serves.
+
+Control lists the disk last, when it is at work: so nobody is sent to a disk that is not there, and a death at
+any step leaves no disk in the groups that nobody has. Asking again goes on from where that was:
+
+| after | is left |
+| --- | --- |
+| control gave out an id | an id that is never used |
+| the disk was formatted | a disk without fragments that control does not list; it is formatted anew |
+| node.json names it | a disk at work that gets nothing; it is listed |
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from blockstore.codec.files.control_record import Transaction
+from blockstore.codec.files.fence_file import NAMES as FENCE_NAMES
+from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
+from blockstore.codec.messages import AddDisk, DiskAdded
+from blockstore.config import HEARTBEAT_SECONDS, OPERATION_SECONDS
+from blockstore.control.departures import list_disk, reserve_disk
+from blockstore.daemon.node_shell import Node
+from blockstore.daemon.setup.node_directory import DiskPlace, NodeDirectory, contents
+from blockstore.errors import BlockStoreError, Busy, InvalidRequest, TransactionConflict, of_path
+from blockstore.ids import DiskId, RequestId
+from blockstore.node.disk.disk_format import format_disk, read_superblock
+from blockstore.runtime.interfaces import Disk, IncomingCall
+from blockstore.runtime.machine.file_systems import warn_if_unreliable
+
+log = logging.getLogger("blockstore.daemon")
+
+CALLS_MAX = 4
+"""Waiting: disks are added one at a time, by hand."""
+
+_OF_FORMATTING = {"lock", SUPERBLOCK_NAME, *FENCE_NAMES}
+
+
+class NewDisks:
+    def __init__(self, node: Node, directory: NodeDirectory) -> None:
+        self._node, self._directory = node, directory
+        self._send, self._calls = trio.open_memory_channel[IncomingCall](CALLS_MAX)
+
+    def take(self, call: IncomingCall) -> None:
+        try:
+            self._send.send_nowait(call)
+        except trio.WouldBlock:
+            call.fail(Busy("the adding of disks"))
+
+    async def run(self) -> None:
+        await self._node.control.started()
+        async for call in self._calls:
+            assert isinstance(call.message, AddDisk)
+            try:
+                call.answer(await self._add(Path(call.message.directory)))
+            except BlockStoreError as error:
+                call.fail(error)
+            except OSError as error:
+                call.fail(of_path(error, call.message.directory))
+
+    async def _add(self, path: Path) -> DiskAdded:
+        node = self._node
+        place = await trio.to_thread.run_sync(self._find, path) or await self._put_to_work(path)
+        if place.disk not in node.disks:
+            await node.attach_disk(place)
+        capacity = node.disks[place.disk].facts().capacity_bytes
+        if node.control.views.disk(place.disk) is None:
+            me = node.facts.node
+            await self._commit(
+                lambda request: list_disk(
+                    node.control.views, node=me, disk=place.disk, capacity=capacity, request=request
+                )
+            )
+            node.control.event("disk-added", f"Node {me} has {path} as disk {place.disk}.")
+        return DiskAdded(node.facts.node, place.disk, capacity)
+
+    def _find(self, path: Path) -> DiskPlace | None:
+        """Blocking. The node's disk that is there; None if a new one may be."""
+        if "\0" in str(path) or not path.is_absolute() or not path.is_dir():
+            raise InvalidRequest(
+                f"Node {self._node.facts.node} has no directory {path}: mount the disk there."
+            )
+        real = path.resolve()
+        for place in self._node.facts.disks:
+            own = (self._directory.path / place.directory).resolve()
+            if own == real:
+                return place
+            if real.is_relative_to(own):
+                raise InvalidRequest(f"{path} lies in disk {place.disk}.")
+        if others := contents(path) - _OF_FORMATTING:
+            raise InvalidRequest(f"{path} is not empty: it has {min(others)!r}. A new disk must be.")
+        return None
+
+    async def _put_to_work(self, path: Path) -> DiskPlace:
+        node, ids = self._node, list[DiskId]()
+
+        def reserve(request: RequestId) -> Transaction:
+            planned, new = reserve_disk(node.control.views, node=node.facts.node, request=request)
+            ids.append(new)
+            return planned
+
+        async with node.doors.open_disk(str(path)) as disk:
+            block = await disk.offload(partial(read_superblock, disk))
+            if block is not None and (
+                block.cluster != node.facts.cluster or node.control.views.disk(block.disk)
+            ):
+                raise InvalidRequest(f"{path} is disk {block.disk} of another node or store.")
+            await self._commit(reserve)
+            await disk.offload(partial(_format, disk, ids[-1], node.facts.cluster))
+        place = DiskPlace(ids[-1], str(path))
+        facts = replace(node.facts, disks=(*node.facts.disks, place))
+        await trio.to_thread.run_sync(self._directory.write, facts)
+        node.facts = facts
+        warn_if_unreliable([path])
+        log.warning("disk_added directory=%s disk=%d", path, place.disk)
+        return place
+
+    async def _commit(self, plan: Callable[[RequestId], Transaction]) -> None:
+        control = self._node.control
+        deadline = self._node.doors.clock.now() + OPERATION_SECONDS
+        while True:
+            request, revision = control.next_request(), control.revision
+            planned = plan(request)
+            try:
+                await control.transact(
+                    planned.compares, planned.puts, planned.deletes, request=request, deadline=deadline
+                )
+                return
+            except TransactionConflict:
+                with trio.move_on_after(HEARTBEAT_SECONDS):
+                    await control.changed(revision)
+
+
+def _format(disk: Disk, disk_id: DiskId, cluster: str) -> None:
+    for name in (SUPERBLOCK_NAME, *FENCE_NAMES):
+        if name in disk.names():
+            disk.remove(name)
+    format_disk(disk, disk_id, cluster)

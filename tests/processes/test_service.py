@@ -1,0 +1,136 @@
+"""A daemon as systemd and orchestrators see it, and a disk that it gets while it serves."""
+
+from __future__ import annotations
+
+import os
+import socket
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from http.client import HTTPConnection
+
+import pytest
+import trio
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from blockstore.daemon.setup import setup
+from blockstore.daemon.setup.node_directory import DiskPlace, NodeDirectory
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.node.disk.disk_format import format_disk
+from blockstore.runtime.disk.real_disk import open_real_disk
+from blockstore_cli import main
+from blockstore_cli.dev import wait_until_settled
+
+SECONDS_MAX = 180.0
+
+
+def wait_until(holds):
+    until = time.monotonic() + SECONDS_MAX
+    while not holds():
+        assert time.monotonic() < until, "it did not happen in time"
+        time.sleep(0.05)
+
+
+def test_systemd_is_told_and_its_journal_gets_priorities(tmp_path):
+    setup.init_cluster(tmp_path / "node", name="lab", listen=f"127.0.0.1:{free_ports(1)}", security="plain")
+    name = f"blockstore-test-{os.getpid()}"
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager, (tmp_path / "log").open("w") as log:
+        manager.bind(f"\0{name}")
+        manager.settimeout(SECONDS_MAX)
+        journal = os.fstat(log.fileno())
+        told = {"NOTIFY_SOCKET": f"@{name}", "WATCHDOG_USEC": "300000", "BLOCKSTORE_LOG": "INFO"}
+        told["JOURNAL_STREAM"] = f"{journal.st_dev}:{journal.st_ino}"
+        command = [sys.executable, "-m", "blockstore_cli.main", "node", "start", str(tmp_path / "node")]
+        with subprocess.Popen(command, env=os.environ | told, stderr=log) as daemon:
+            try:
+                heard = []
+                while heard.count("WATCHDOG=1") < 3 or not any("serves" in one for one in heard):
+                    heard += manager.recv(4_096).decode().split("\n")
+                assert "READY=1" in heard
+                daemon.terminate()
+                while "STOPPING=1" not in manager.recv(4_096).decode():
+                    pass
+                assert daemon.wait(SECONDS_MAX) == 0
+            finally:
+                daemon.kill()
+    lines = (tmp_path / "log").read_text().splitlines()
+    assert all(line[:3] in ("<3>", "<4>", "<6>") for line in lines)
+    assert any(line.startswith("<6>blockstore.daemon node_ready") for line in lines)
+
+
+def may_stop(address):
+    connection = HTTPConnection(address, timeout=SECONDS_MAX)
+    try:
+        connection.request("GET", "/may-stop")
+        return connection.getresponse().status
+    finally:
+        connection.close()
+
+
+def test_a_node_says_whether_it_may_stop(tmp_path):
+    with LocalCluster.create(tmp_path / "c", 3, security="plain") as cluster:
+        wait_until_settled(cluster)
+        with blockstore.connect(cluster.location) as store:
+            wait_until(lambda: len(store.vitals()) == 3)
+            wait_until(lambda: [may_stop(one.told.metrics) for one in store.vitals()] == [200] * 3)
+            cluster.nodes[2].kill()
+            wait_until(lambda: [may_stop(one.told.metrics) for one in store.vitals()] == [503] * 2)
+
+
+def test_a_running_node_takes_a_disk(tmp_path, capsys):
+    new, value = tmp_path / "new", os.urandom(1_000_000)
+    (new / "lost+found").mkdir(parents=True)
+    (tmp_path / "used").mkdir()
+    (tmp_path / "used" / "letter.txt").write_text("Dear")
+    with LocalCluster.create(tmp_path / "c", 1, security="plain") as cluster:
+        [node] = cluster.nodes
+        with blockstore.connect(cluster.location) as store:
+            for wrong in (
+                tmp_path / "none",
+                tmp_path / "used",
+                node.directory / "disk-1" / "fragments",
+                "new",
+            ):
+                with pytest.raises(InvalidRequest):
+                    store.add_disk(1, wrong)
+            with pytest.raises(NotFound):
+                store.add_disk(9, new)
+            assert os.listdir(tmp_path / "used") == ["letter.txt"]
+            assert main.run(["node", "add-disk", str(new), "--store", cluster.location]) == 0
+            assert "as disk 2" in capsys.readouterr().out
+            assert store.add_disk(1, new).disk == 2
+            bucket = store.create_bucket("photos", policy="replicated(2,domain=disk)")
+            bucket.put("x", value)
+            assert [one.disk for one in store.scrub()] == [1, 2]
+            assert store.status().nodes[0].incarnation == 1  # it never stopped
+            node.kill()
+            node.start()
+            assert bucket.get("x") == value
+    assert any(value[:100] in path.read_bytes() for path in (new / "fragments").iterdir())
+
+
+async def format_as(path, number, cluster):
+    async with open_real_disk(path) as disk:
+        await disk.offload(lambda: format_disk(disk, number, cluster))
+
+
+@pytest.mark.parametrize("is_in_node_file", [False, True])
+def test_adding_a_disk_goes_on_where_a_death_left_it(tmp_path, is_in_node_file):
+    new = tmp_path / "new"
+    new.mkdir()
+    with LocalCluster.create(tmp_path / "c", 1, security="plain") as cluster:
+        [node] = cluster.nodes
+        node.stop()
+        directory = NodeDirectory(node.directory)
+        facts = directory.read()
+        trio.run(format_as, new, 7, facts.cluster)
+        if is_in_node_file:
+            directory.write(replace(facts, disks=(*facts.disks, DiskPlace(7, str(new)))))
+        node.start()
+        with blockstore.connect(cluster.location) as store:
+            assert store.nodes()[0].disks == (1,)
+            added = store.add_disk(1, new).disk
+            assert added == (7 if is_in_node_file else 2)
+            assert [disk[0] for disk in store.status().nodes[0].disks] == [1, added]
