@@ -28,6 +28,7 @@ from blockstore.api.trees.file_tree import make_root
 from blockstore.api.trees.tree_names import TreeNames
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
+from blockstore.client.adding_disks import add_disk
 from blockstore.client.cluster import ClusterSession, told_volume
 from blockstore.client.history import fetch_snapshots, taken_before
 from blockstore.client.one_instant import snapshot_at_once
@@ -45,6 +46,7 @@ from blockstore.codec.messages import (
     CreateCredential,
     CreateVolume,
     CredentialView,
+    DiskAdded,
     DiskScrub,
     Durability,
     Event,
@@ -485,6 +487,14 @@ class Store:
         """Let them count again; without `of`, all of the code. NotFound."""
         await self._control(UnmuteFact(code, of, self._cluster.next_request()), timeout)
 
+    async def add_disk(
+        self, node: int, directory: str | os.PathLike[str], *, timeout: Limit = OPERATION_SECONDS
+    ) -> DiskAdded:
+        """Let a running node take an empty directory of its machine as one more disk. Data moves there in the
+        background, until all disks are about equally full. May be repeated. NotFound; InvalidRequest says
+        what is wrong with the directory."""
+        return await add_disk(self._cluster, node, os.fspath(directory), timeout)
+
     async def drain_node(self, node: int, *, timeout: Limit = OPERATION_SECONDS) -> None:
         """Let a node leave: what it has moves to others, in the background, and it gets nothing new. It stays
         a member. `keep_node` takes it back."""
@@ -553,13 +563,23 @@ class Store:
     # --- credentials
 
     async def create_credential(
-        self, name: str, role: str, path: str | os.PathLike[str], *, timeout: Limit = OPERATION_SECONDS
+        self,
+        name: str,
+        role: str,
+        path: str | os.PathLike[str],
+        *,
+        hosts: Sequence[str] = (),
+        timeout: Limit = OPERATION_SECONDS,
     ) -> CredentialView:
         """Make a key for a client, list it with `role` (read, edit, write or admin), and write its bundle to
         `path`, for this user's eyes only. The store's own credential must hold the authority's key: the
-        administrator's does."""
+        administrator's does. `hosts` are the names and addresses of an NBD door that is to show it.
+
+        The role `join` lets one machine join the cluster within an hour, and nothing else."""
         from blockstore.client import credentials  # slow to import, and rarely needed
 
+        if isinstance(hosts, str):
+            raise InvalidRequest(f"Name hosts in a list: [{hosts!r}].")
         ready = self._ready
         own, file_path = ready.credentials, os.fspath(path)
         if own is None:
@@ -567,10 +587,18 @@ class Store:
                 "This store runs without credentials, so there are none to make; it can have access keys "
                 "(`--s3`)."
             )
-        fingerprint = await ready.offload(lambda: credentials.make(own, name, role, file_path))
-        message = CreateCredential(name, role, fingerprint, self._cluster.next_request())
+        of_node = ""
+        if role != "join":
+            fingerprint = await ready.offload(lambda: credentials.make(own, name, role, file_path, hosts))
+        elif hosts:
+            raise InvalidRequest("A credential with the role join is for no door, and names no hosts.")
+        else:
+            fingerprint, of_node = await ready.offload(
+                lambda: credentials.make_for_joining(own, name, file_path)
+            )
+        message = CreateCredential(name, role, fingerprint, self._cluster.next_request(), of_node)
         try:
-            if role == "edit":  # an older node would say that there is no such role
+            if role in ("edit", "join"):  # an older node would say that there is no such role
                 await access_keys.ask_upgraded(self._cluster, message, timeout)
             else:
                 await self._control(message, timeout)
@@ -622,6 +650,10 @@ class Store:
     def session(self, name: str, kind: str = KIND, volume: VolumeId = BY_NAME) -> VolumeSession:
         """The one session with a volume; without its id, with the last that was known to have the name."""
         return self._ready.volumes.of(name, kind, volume)
+
+    def cluster_session(self) -> ClusterSession:
+        """For a door, which asks control about its own clients."""
+        return self._cluster
 
     def bucket_of(self, view: VolumeView) -> Bucket:
         """The bucket that control described so."""

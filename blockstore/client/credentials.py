@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from blockstore.codec.credential import identity_of, issue, read_bundle, write_bundle
+from blockstore.codec.join_credential import issue_join_credential, write_join_credential
 from blockstore.errors import AlreadyExists, PermissionDenied
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.net.tls import client_context
@@ -29,11 +30,20 @@ def check_server(address: Address, der: bytes) -> None:
         raise PermissionDenied(f"what answers there shows the certificate of {kind} {name}, not of a node")
 
 
-def make(own: str, name: str, role: str, path: str) -> str:
+def make(own: str, name: str, role: str, path: str, hosts: Sequence[str] = ()) -> str:
     """Sign a new client credential with the authority's key in the bundle at `own`, write it to `path`, and
     return its fingerprint. It opens nothing before control lists that."""
     if os.path.lexists(path):
         raise AlreadyExists(f"file {path}")
-    bundle = issue(read_bundle(own).authority, "client", name, with_authority=role == "admin")
+    bundle = issue(read_bundle(own).authority, "client", name, with_authority=role == "admin", hosts=hosts)
     write_bundle(path, bundle)
     return bundle.fingerprint
+
+
+def make_for_joining(own: str, name: str, path: str) -> tuple[str, str]:
+    """As `make`, for the role join. Returns its fingerprint, and that of the node's certificate in it."""
+    if os.path.lexists(path):
+        raise AlreadyExists(f"file {path}")
+    made = issue_join_credential(read_bundle(own).authority, name)
+    write_join_credential(path, made)
+    return made.client.fingerprint, made.node.fingerprint

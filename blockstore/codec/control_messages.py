@@ -117,7 +117,7 @@ class Joined(WireStruct, frozen=True, tag=69):
 
 
 class JoinNode(Request[Joined], frozen=True, tag=68):
-    """An administrator brings a machine in."""
+    """An administrator, or a credential with the role join, brings a machine in."""
 
     certificate: bytes  # DER, signed by the cluster's CA
     host: str
@@ -301,6 +301,7 @@ class CreateCredential(Request[Ok], frozen=True, tag=76):
     role: str
     fingerprint: str
     request: RequestId
+    node_fingerprint: str = ""  # with the role join: of the certificate that comes with it
 
 
 class RevokeCredential(Request[Ok], frozen=True, tag=77):
@@ -316,6 +317,14 @@ class CredentialView(WireStruct, frozen=True):
     fingerprint: str
     revoked: bool
     buckets: tuple[str, ...] = ()  # an access key opens only these; none: all
+    ends: float = 0.0  # role join: when its hour ends, by the wall clock
+    node: NodeId = NodeId(0)  # role join: the node that joined with it; 0: none
+    is_over: bool = False  # role join: its hour ended before a node joined
+
+    @property
+    def state(self) -> str:
+        """ "valid" or "revoked"; with the role join also "used" or "over"."""
+        return "revoked" if self.revoked else "used" if self.node else "over" if self.is_over else "valid"
 
     @property
     def is_access_key(self) -> bool:
@@ -357,6 +366,19 @@ class FetchAccessKey(Request[AccessKeyView], frozen=True, tag=151):
     PermissionDenied for a key whose role is above the asker's."""
 
     name: str
+
+
+class Admission(WireStruct, frozen=True, tag=154):
+    role: str  # "" if the certificate opens nothing
+    refusal: str  # why not
+
+
+class FetchAdmission(Request[Admission], frozen=True, tag=153):
+    """What a client's certificate may do, for a door that was shown it. The node catches up with the leader
+    first. Only a node that names its `View.own_level` knows this."""
+
+    fingerprint: str
+    name: str  # whom the certificate names
 
 
 class FlattenVolume(Request[View], frozen=True, tag=80):

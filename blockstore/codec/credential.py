@@ -14,7 +14,9 @@ Keys are ECDSA P-256: every TLS library has it, and a signature costs some 30 us
 from __future__ import annotations
 
 import datetime
+import ipaddress
 import re
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Literal, NoReturn
@@ -48,6 +50,9 @@ BACKDATING = datetime.timedelta(days=1)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")  # X.509 allows 64 characters of common name
 _IDENTITY = re.compile(rf"(node|client) ({_NAME.pattern})")
+_LABEL = r"(?!-)[a-z0-9_-]{1,63}(?<!-)"
+_HOST = re.compile(rf"(\*\.)?({_LABEL}\.)*(?![0-9]+$){_LABEL}")
+_HOST_CHARS_MAX = 253
 _MARK = re.compile(r"-----(BEGIN|END) ([A-Z0-9 ]+)-----\n?")
 
 _UNREADABLE = (
@@ -91,6 +96,16 @@ class Bundle:
         return identity_of(self.der)
 
     @property
+    def hosts(self) -> tuple[str, ...]:
+        """The names and addresses under which its holder may be a door."""
+        extensions = x509.load_der_x509_certificate(self.der).extensions
+        try:
+            names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+        except x509.ExtensionNotFound:
+            return ()
+        return tuple(str(one.value) for one in names)
+
+    @property
     def authority(self) -> Authority:
         """PermissionDenied when this bundle cannot sign."""
         if not self.ca_key:
@@ -120,8 +135,11 @@ def create_authority(cluster: str) -> Authority:
     return Authority(_certificate_pem(builder.sign(key, hashes.SHA256())), _key_pem(key))
 
 
-def issue(authority: Authority, kind: Kind, name: str, *, with_authority: bool = False) -> Bundle:
-    """A new key and a certificate that says it is `kind` `name`. `with_authority`: for an administrator."""
+def issue(
+    authority: Authority, kind: Kind, name: str, *, with_authority: bool = False, hosts: Sequence[str] = ()
+) -> Bundle:
+    """A new key and a certificate that says it is `kind` `name`. `with_authority`: for an administrator.
+    `hosts`: for a door, whose clients compare them with the name or address that they were given."""
     ca = x509.load_pem_x509_certificate(authority.certificate.encode())
     ca_key = load_pem_private_key(authority.key.encode(), None)
     if not isinstance(ca_key, ec.EllipticCurvePrivateKey):
@@ -138,6 +156,9 @@ def issue(authority: Authority, kind: Kind, name: str, *, with_authority: bool =
             x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()), critical=False
         )
     )
+    if hosts:
+        names = x509.SubjectAlternativeName(dict.fromkeys(map(_host_name, hosts)))
+        builder = builder.add_extension(names, critical=False)
     return Bundle(
         ca_certificate=authority.certificate,
         certificate=_certificate_pem(builder.sign(ca_key, hashes.SHA256())),
@@ -251,6 +272,16 @@ def _checked(name: str) -> str:
             f"{name!r} cannot be a name: 1 to 48 letters, digits, '.', '_' or '-', a letter or digit first."
         )
     return name
+
+
+def _host_name(host: str) -> x509.GeneralName:
+    try:
+        return x509.IPAddress(ipaddress.ip_address(host.removeprefix("[").removesuffix("]")))
+    except ValueError:
+        name = host.lower().removesuffix(".")
+    if len(name) > _HOST_CHARS_MAX or not _HOST.fullmatch(name):
+        raise InvalidRequest(f"{host!r} is no host: write a name in ASCII or an address, without a port.")
+    return x509.DNSName(name)
 
 
 def _common_name(text: str) -> x509.Name:

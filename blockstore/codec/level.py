@@ -17,7 +17,8 @@ LEVELS: Final = {
     1: "Nodes name their level. Nothing else is new.",
     2: "A new authority in place of one whose key was lost; schedules; keys that take what others have.",
     3: "Owners say which keys change.",
-    4: "Uploads in parts; access keys for single buckets; the role edit.",
+    4: "Uploads in parts; access keys for single buckets; the roles edit and join; "
+    "doors ask about certificates.",
 }
 
 LEVEL: Final = max(LEVELS)

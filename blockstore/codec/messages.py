@@ -107,10 +107,10 @@ WireMessage = (
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | Transacted
     | JoinNode | Joined | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status | FetchEvents | Events
     | CreateCredential | RevokeCredential | ListCredentials | Credentials | FlattenVolume | ChangePolicy
-    | CreateAccessKey | FetchAccessKey | AccessKeyView
+    | CreateAccessKey | FetchAccessKey | AccessKeyView | FetchAdmission | Admission
     | FetchDurability | Durability
     | ChangeNode | ChangeZone
-    | MuteFact | UnmuteFact | FetchVitals | Vitals
+    | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded
     | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup
 )  # fmt: skip
 """What a lane carries."""

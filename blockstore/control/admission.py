@@ -11,6 +11,7 @@ from typing import Literal, cast
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import NodeRecord
 from blockstore.codec.messages import (
+    Admission,
     ChangeNode,
     ChangePolicy,
     ChangeZone,
@@ -19,6 +20,7 @@ from blockstore.codec.messages import (
     CreateVolume,
     DeleteVolume,
     FetchAccessKey,
+    FetchAdmission,
     FetchControlSnapshot,
     FetchDurability,
     FetchEvents,
@@ -42,7 +44,7 @@ from blockstore.errors import PermissionDenied
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 
-Role = Literal["node", "admin", "write", "edit", "read"]
+Role = Literal["node", "admin", "write", "edit", "read", "join"]
 
 _EVERYBODY = frozenset({"read", "edit", "write", "admin", "node"})
 _CLIENTS = frozenset({"read", "edit", "write", "admin"})
@@ -50,21 +52,23 @@ _EDITORS = frozenset({"edit", "write", "admin"})
 _WRITERS = frozenset({"write", "admin"})
 _ADMINS = frozenset({"admin"})
 _NODES = frozenset({"node"})
+_JOINERS = frozenset({"join"})
 
 ALLOWED: dict[type, frozenset[str]] = {
-    FetchView: _EVERYBODY,
+    FetchView: _EVERYBODY | _JOINERS,
     ListVolumes: _EVERYBODY,
     ListSchedules: _EVERYBODY,
     FetchStatus: _EVERYBODY,
     FetchDurability: _EVERYBODY,
     FetchEvents: _EVERYBODY,
     FetchAccessKey: _CLIENTS,
+    FetchAdmission: _CLIENTS,
     CreateVolume: _EDITORS,
     DeleteVolume: _WRITERS,
     FlattenVolume: _EDITORS,
     ChangePolicy: _WRITERS,
     SetSchedule: _WRITERS,
-    JoinNode: _ADMINS,
+    JoinNode: _ADMINS | _JOINERS,
     ChangeNode: _ADMINS,
     ChangeZone: _ADMINS,
     CreateCredential: _ADMINS,
@@ -103,6 +107,16 @@ def admit(views: Views, fingerprint: str, kind: str, name: str) -> Peer:
             f"A certificate listed as {record.name!r} says that it is {name!r}; it is not accepted."
         )
     return Peer("client", record.name, cast(Role, record.role), fingerprint)
+
+
+def tell_admission(views: Views, question: FetchAdmission) -> Admission:
+    """A door lets in the clients that a daemon would, and no node."""
+    try:
+        peer = admit(views, question.fingerprint, "client", question.name)
+        check_role(peer, "a door", _CLIENTS)
+        return Admission(peer.role, "")
+    except PermissionDenied as error:
+        return Admission("", str(error))
 
 
 def _admit_node(views: Views, fingerprint: str, name: str) -> Peer:

@@ -19,7 +19,7 @@ import trio
 from msgspec.structs import replace as replace_message
 
 from blockstore import config
-from blockstore.codec.files.control_record import Transaction, VolumeRecord
+from blockstore.codec.files.control_record import CredentialRecord, Transaction, VolumeRecord
 from blockstore.codec.grant import KEY_BYTES
 from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import (
@@ -31,10 +31,10 @@ from blockstore.codec.messages import (
     CreateCredential,
     CreateVolume,
     Credentials,
-    CredentialView,
     DeleteVolume,
     Durability,
     FetchAccessKey,
+    FetchAdmission,
     FetchControlSnapshot,
     FetchDurability,
     FetchEvents,
@@ -63,14 +63,15 @@ from blockstore.codec.messages import (
     VolumeView,
     WireMessage,
 )
-from blockstore.control import backups, commands, credentials, departures, scheduling
-from blockstore.control.admission import ALLOWED, check_allowed
+from blockstore.control import backups, commands, credentials, departures, join_credentials, scheduling
+from blockstore.control.admission import ALLOWED, check_allowed, tell_admission
 from blockstore.control.commands import Listening
 from blockstore.control.health import muting
 from blockstore.control.health.health import CODES, Health, assess, check_removal, why_not_stop
 from blockstore.control.health.health_facts import Observed, repairs_of, volume_name
 from blockstore.control.health.protection import assess_durability
 from blockstore.control.health.safety import NodeFacts
+from blockstore.control.join_credentials import JOIN
 from blockstore.control.leaders_view_shell import ONLY_LEADER, LeadersView, Question, own_view
 from blockstore.control.leaders_view_shell import View as LeaderView
 from blockstore.control.liveness import FIRST_HEARING_SECONDS
@@ -142,6 +143,7 @@ ControlRequest = (
     | CreateCredential
     | CreateAccessKey
     | FetchAccessKey
+    | FetchAdmission
     | RevokeCredential
     | ListCredentials
     | MuteFact
@@ -226,6 +228,8 @@ class Calls:
                     f"Node {self._replica.me} is up, and knows the cluster's state as soon as a majority of "
                     f"control's voters is up (nodes {voters})."
                 )
+            if call.peer.role == JOIN:  # its connection may have outlasted it
+                join_credentials.check_open(self._replica.views, call.peer, self._clock.wall())
             self._dispatch(call, cast(ControlRequest, call.message))
         except BlockStoreError as error:
             call.fail(error)
@@ -259,10 +263,8 @@ class Calls:
             case FetchDurability():
                 self._answer_as_leader(call, message, self._durability)
             case ListCredentials():
-                call.answer(Credentials(tuple(
-                    CredentialView(one.name, one.role, one.fingerprint, one.revoked, one.buckets)
-                    for one in self._replica.views.credentials()
-                )))  # fmt: skip
+                listed = credentials.credential_views(self._replica.views, self._clock.wall())
+                call.answer(Credentials(listed))
             case ListSchedules():
                 views = self._replica.views
                 call.answer(Schedules(scheduling.schedule_views(views), backups.backup_schedule_views(views)))
@@ -296,6 +298,8 @@ class Calls:
                 self._start(call, lambda: self._create_access_key(call, message))
             case FetchAccessKey():
                 self._start(call, lambda: self._fetch_access_key(call, message))
+            case FetchAdmission():
+                self._start(call, lambda: self._fetch_admission(call, message))
             case RevokeCredential():
                 self._start(call, lambda: self._revoke_credential(call, message))
             case MuteFact():
@@ -312,7 +316,7 @@ class Calls:
             return self._replica.revision >= message.at_least
 
         def answer() -> View:
-            return self._view(message.volume, call.peer.role)
+            return self._view("" if call.peer.role == JOIN else message.volume, call.peer.role)
 
         if is_ready():
             call.answer(answer())
@@ -431,6 +435,16 @@ class Calls:
             if isinstance(view, Status) and view.seen_by:
                 return view
         return self._verdict()
+
+    async def fetch_why_not_stop(self) -> str:
+        """Only the leader hears all that this depends on."""
+        view = await self._leaders_view.fetch(FetchStatus(), self._clock.now() + VERDICT_SECONDS_MAX)
+        if not isinstance(view, Status) and not self._replica.raft.is_leader:
+            return "the leader of control does not answer"
+        for one in (view if isinstance(view, Status) else self._status()).nodes:
+            if one.node == self._replica.me:
+                return "" if one.may_stop else one.why_not_stop or "the others cannot do without it"
+        return "it is no member of the cluster"
 
     def _verdict(self) -> Status:
         """Worked out once for all who scrape at about the same time."""
@@ -630,14 +644,22 @@ class Calls:
             message.host, message.port, message.bus_port, message.unix, message.host_id, message.curve_public
         )
 
+        def check_credential() -> CredentialRecord | None:
+            if call.peer.role != JOIN:
+                return None
+            bus_key, now = message.curve_public, self._clock.wall()
+            return join_credentials.check_machine(views, call.peer, fingerprint, bus_key, now)
+
+        check_credential()
         if message.word:
             await self._try_to_reach(listening, message.word)
 
         def build() -> Transaction | None:
+            credential = check_credential()
             known = views.node_by_fingerprint(fingerprint) if fingerprint else None
             if known is not None and known.incarnation == 0:
                 return None  # it has not run yet, and asks again: its first answer was lost
-            return commands.join_node(
+            joining = commands.join_node(
                 views,
                 listening=listening,
                 zone=message.zone,
@@ -646,10 +668,18 @@ class Calls:
                 request=message.request,
                 level=message.level,
             )
+            return joining if credential is None else join_credentials.using_up(views, credential, joining)
 
         is_new = await self._change(call, message.request, build)
         node = commands.find_joined(views, listening, fingerprint)
+        check_credential()  # a request that was applied before is not built again
         if node is None:
+            for other in views.nodes():
+                if fingerprint and other.curve_public == message.curve_public:
+                    raise InvalidRequest(
+                        f"This directory has joined as node {other.node} with another credential; repeat the "
+                        "command with that one."
+                    )
             raise Unavailable("The node had joined and was removed since; join it again.")
         if is_new:
             self._surroundings.event("node-joined", f"Node {node.node} ({node.host}:{node.port}) joined.")
@@ -709,6 +739,8 @@ class Calls:
 
     async def _create_credential(self, call: IncomingCall, message: CreateCredential) -> _Answered:
         def build() -> Transaction:
+            if message.role == JOIN:
+                return credentials.create_join_credential(self._replica.views, message, self._clock.wall())
             return credentials.create_credential(
                 self._replica.views,
                 name=message.name,
@@ -743,6 +775,10 @@ class Calls:
         if await self._change(call, message.request, build):
             self._surroundings.event("credential-revoked", f"{message.name!r} was revoked by {call.peer}.")
         return Ok(), ()
+
+    async def _fetch_admission(self, call: IncomingCall, message: FetchAdmission) -> _Answered:
+        await self._replica.catch_up(call.deadline)  # an old copy would admit who was revoked since
+        return tell_admission(self._replica.views, message), ()
 
     async def _mute(self, call: IncomingCall, message: MuteFact) -> _Answered:
         views, now = self._replica.views, self._clock.wall()

@@ -6,8 +6,10 @@ from pathlib import Path
 
 import click
 
+from blockstore.codec.messages import CredentialView
 from blockstore.daemon.setup.new_admin import recover_admin
 from blockstore.daemon.setup.node_directory import NodeDirectory
+from blockstore_cli.moment import when
 from blockstore_cli.output import answer, confirm, table
 from blockstore_cli.settings import LocalCommand, Noun, example, settings
 
@@ -21,20 +23,28 @@ def credential() -> None:
     "create",
     epilog=example(
         "blockstore credential create trainer --role read --out trainer.pem",
+        "blockstore credential create node-2 --role join",
         "blockstore credential create photos-app --role edit --s3 --bucket photos",
+        "blockstore credential create door --role edit --host nbd.example.org --host 10.0.0.5",
     ),
 )
 @click.argument("name")
 @click.option(
     "--role",
-    type=click.Choice(["read", "edit", "write", "admin"]),
+    type=click.Choice(["read", "edit", "write", "admin", "join"]),
     required=True,
-    help="`edit` suits programs: it changes data, and deletes no snapshot, bucket, device or tree.",
+    help="`edit` suits programs: it changes data, and deletes no snapshot, bucket, device or tree. "
+    "`join` lets one machine join, within an hour.",
 )
 @click.option("--out", type=click.Path(path_type=Path), help="Where to write it; NAME.pem if left out.")
 @click.option("--s3", is_flag=True, help="Make an access key for S3 clients, and show its secret.")
 @click.option("--bucket", "buckets", multiple=True, help="With --s3: open only this bucket. May be repeated.")
-def create(name: str, role: str, out: Path | None, s3: bool, buckets: tuple[str, ...]) -> None:
+@click.option(
+    "--host", "hosts", multiple=True, help="For `nbd serve --tls`: its name or address. May be repeated."
+)
+def create(
+    name: str, role: str, out: Path | None, s3: bool, buckets: tuple[str, ...], hosts: tuple[str, ...]
+) -> None:
     """Make a key, list it with the cluster, and write it to a file that only you can read.
 
     With --s3 it is an access key for `blockstore s3 serve`, and no file is written. Embedded stores and plain
@@ -43,15 +53,24 @@ def create(name: str, role: str, out: Path | None, s3: bool, buckets: tuple[str,
         raise click.UsageError("An access key is shown, not written to a file; leave out --out.")
     if buckets and not s3:
         raise click.UsageError("Only an access key can be limited to buckets; add --s3.")
+    if hosts and s3:
+        raise click.UsageError("Only a certificate can name hosts; leave out --s3.")
     if s3:
         _create_access_key(name, role, buckets)
         return
     path = out or Path(f"{name}.pem")
     with settings().open() as store:
-        made = store.create_credential(name, role, path)
+        made = store.create_credential(name, role, path, hosts=hosts)
+    told = f"Credential {made.name} may {made.role}; its key is in {path}. Keep it secret."
+    if role == "join":
+        told = (
+            f"Credential {made.name} lets one machine join, within an hour. Move {path} there and keep no "
+            "copy: it holds that node's key. Then, there:\n"
+            f"  blockstore cluster join DIRECTORY --store STORE --credentials {path.name} --listen HOST:PORT"
+        )
     answer(
         {"name": made.name, "role": made.role, "fingerprint": made.fingerprint, "file": str(path)},
-        f"Credential {made.name} may {made.role}; its key is in {path}. Keep it secret.",
+        told,
     )
 
 
@@ -76,13 +95,14 @@ def list_credentials() -> None:
     facts = [
         {
             "name": one.name, "role": one.role, "fingerprint": one.fingerprint, "revoked": one.revoked,
-            "s3": one.is_access_key, "buckets": list(one.buckets),
+            "s3": one.is_access_key, "buckets": list(one.buckets), "state": one.state,
+            "ends": one.ends or None, "node": one.node or None,
         }
         for one in found
     ]  # fmt: skip
     rows = [
         (
-            one.name, one.role, "revoked" if one.revoked else "valid", one.fingerprint[:16],
+            one.name, one.role, _state(one), one.fingerprint[:16],
             "access key" if one.is_access_key else "certificate", ",".join(one.buckets) or "(all)",
         )
         for one in found
@@ -91,6 +111,12 @@ def list_credentials() -> None:
     if any(one.is_access_key for one in found):
         head += ("KIND", "BUCKETS")
     answer({"credentials": facts}, table(head, [row[: len(head)] for row in rows]))
+
+
+def _state(one: CredentialView) -> str:
+    if one.state == "used":
+        return f"used by node {one.node}"
+    return f"valid until {when(one.ends)}" if one.state == "valid" and one.ends else one.state
 
 
 @credential.command("revoke", epilog=example("blockstore credential revoke trainer --yes"))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from pathlib import Path
 from urllib.parse import quote
 
 import click
 
 import blockstore
-from blockstore.errors import NotFound
+from blockstore.api.location import Cluster
+from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.nbd.serving_shell import Entrance, serve_nbd, unix_socket
 from blockstore.gateway.nbd.tokens import Tokens, state_directory
 from blockstore.gateway.processes_shell import address_of, listen, run_door
@@ -40,8 +41,14 @@ def nbd() -> None:
 @click.option(
     "--state", type=click.Path(path_type=Path), metavar="DIR", help="Where it notes what it writes to."
 )
+@click.option("--watched", is_flag=True, hidden=True)  # for `block attach`: it is replaced when it dies
 def serve(
-    path: Path | None, group: str | None, address: str | None, tls: Path | None, state: Path | None
+    path: Path | None,
+    group: str | None,
+    address: str | None,
+    tls: Path | None,
+    state: Path | None,
+    watched: bool,
 ) -> None:
     """Serve all block devices until Ctrl-C or SIGTERM: DEVICE as it is, DEVICE@SNAPSHOT read-only.
 
@@ -55,6 +62,11 @@ def serve(
     if group and path is None:
         raise click.UsageError("--group is for --socket.")
     path, chosen = path and path.absolute(), settings()
+    if tls and not (isinstance(place := chosen.place(), Cluster) and place.credentials):
+        raise InvalidRequest(
+            "--tls takes a cluster with credentials: an embedded store or a plain cluster lists no "
+            "certificates. Serve it on a Unix socket, or on loopback."
+        )
     with ExitStack() as stack:
         local = stack.enter_context(unix_socket(path, group)) if path else None
         remote = stack.enter_context(listen(address, "" if tls else NOT_PLAIN)) if address else None
@@ -64,8 +76,14 @@ def serve(
 
         @asynccontextmanager
         async def serving() -> AsyncGenerator[None]:
-            async with opened(chosen) as store:
-                entrances = [Entrance(one) for one in (local, remote) if one is not None]
+            async with opened(chosen) as store, AsyncExitStack() as gates:
+                entrances = [] if local is None else [Entrance(local)]
+                if remote is not None and tls:
+                    from blockstore.gateway.nbd.gate_shell import open_gate  # slow to import
+
+                    entrances.append(Entrance(remote, await gates.enter_async_context(open_gate(store, tls))))
+                elif remote is not None:
+                    entrances.append(Entrance(remote))
                 async with serve_nbd(store, tokens, entrances, read_only=chosen.read_only):
                     yield
 
@@ -76,7 +94,7 @@ def serve(
             answer(facts, f"Block devices are served at {' and '.join(uris)}. Ctrl-C ends it.", chosen)
 
         blockstore.keep_freed_memory(32 << 20)
-        run_door(serving, tell)
+        run_door(serving, tell, is_watched=watched)
 
 
 @nbd.command(cls=LocalCommand, epilog=example("blockstore nbd forget vm1 --state /var/lib/blockstore-nbd"))
@@ -97,3 +115,20 @@ def forget(device: str, state: Path | None, yes: bool) -> None:
         error.next_step = "Name the door's state with --state: its log and its refusal say which."
         raise error
     answer({"forgotten": device}, f"The door serves {device} to new connections.")
+
+
+@nbd.command(cls=LocalCommand, epilog=example("blockstore nbd certificates host-7.pem /etc/pki/host-7"))
+@click.argument("bundle", type=click.Path(path_type=Path))
+@click.argument("directory", type=click.Path(path_type=Path))
+def certificates(bundle: Path, directory: Path) -> None:
+    """Write a credential as the directory that qemu and libnbd want for TLS.
+
+    Only you can read its files. The authority's key, which an administrator's bundle has, is left out."""
+    from blockstore.gateway.nbd.certificates import write_certificates  # slow to import
+
+    files = write_certificates(bundle, directory)
+    answer(
+        {"directory": str(directory), "files": files},
+        f"{', '.join(files)} are in {directory}. Keep the key secret. To try them:\n"
+        f"  nbdinfo 'nbds://HOST/DEVICE?tls-certificates={quote(bytes(directory.absolute()))}'",
+    )

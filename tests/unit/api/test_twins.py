@@ -33,7 +33,7 @@ TWINS = {
 }
 OWN = {
     blockstore.Store: {"backup", "close"},
-    aio.Store: {"session", "bucket_of", "device_of", "tree_of"},
+    aio.Store: {"session", "cluster_session", "bucket_of", "device_of", "tree_of"},
     blockstore.Snapshot: {"dataset"},
     blockstore.CachedSnapshot: {"dataset"},
     aio.Bucket: {"begin_draft", "put_draft", "open_version", "not_found"},

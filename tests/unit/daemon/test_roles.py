@@ -29,7 +29,7 @@ EVERYBODY = """
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     Watch
 """
-CLIENTS = "FetchAccessKey"
+CLIENTS = "FetchAccessKey FetchAdmission"
 WHO_EDITS = "CreateVolume FlattenVolume"
 WHO_EDITS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
@@ -40,7 +40,7 @@ WHO_WRITES_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup"
 """`SnapshotHold` releases here. Who edits may hold."""
 ADMINS = """
     JoinNode ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials MuteFact UnmuteFact
-    SetBackupSchedule CreateAccessKey
+    AddDisk SetBackupSchedule CreateAccessKey
 """
 ADMINS_AND_NODES = "Scrub ListFragments FindFragments"
 NODES = """
@@ -51,7 +51,7 @@ ANSWERS = """
     Ok Failed Hello Welcome FragmentSpec Appended FragmentData Fenced FragmentList ScrubProgress Compared
     FragmentPlace Written Found FoundMany KeyPage SnapshotRecord SnapshotRecords Granted VolumeFacts
     ChangePage KeyVersions ChunkReports View Volumes Transacted Joined ControlSnapshot Status Events
-    Credentials Durability Vitals Schedules Changed AccessKeyView
+    Credentials Durability Vitals Schedules Changed AccessKeyView DiskAdded Admission
 """
 """Nobody asks with these."""
 
@@ -143,6 +143,15 @@ async def test_each_role_may_send_what_it_is_for_and_nothing_else(tmp_path: Path
             assert not isinstance(outcome, ProtocolViolation), f"nobody answers {name}"
         assert refused == {name for name, roles in MAY.items() if role not in roles}
         assert await bucket.get("a") == b"1"
+
+
+async def test_who_may_only_join_is_refused_all_that_joining_does_not_need(tmp_path: Path) -> None:
+    peer = Peer("client", "7", "join")
+    async with running(tmp_path / "store") as one:
+        await (await one.store.create_bucket("photos")).put("a", b"1")  # then its owner serves
+        for name in MAY.keys() - {"Ping", "FetchVitals", "FetchView", "JoinNode"}:
+            assert "has the role join" in str(await ask(one, peer, name)), name
+        assert await ask(one, peer, "FetchVitals") == messages.Vitals(1, "", 0.0, "", "", "", 0)
 
 
 async def test_who_opened_a_store_to_read_changes_nothing_and_is_told_why(tmp_path: Path) -> None:

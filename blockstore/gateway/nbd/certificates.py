@@ -1,0 +1,29 @@
+"""A credential in the form that qemu and libnbd read: a directory of three files with fixed names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from blockstore.codec.credential import read_bundle
+from blockstore.errors import InvalidRequest, of_path
+from blockstore.runtime.disk.secret_file import write_secret_file
+from blockstore.runtime.new_files import make_folders
+
+
+def write_certificates(path: Path, directory: Path) -> list[str]:
+    """Returns the names of the files. Those of an earlier credential are replaced."""
+    bundle = read_bundle(str(path))
+    if bundle.identity[0] != "client":
+        raise InvalidRequest(f"{path} is a node's credential; a door lets in only clients.")
+    try:
+        make_folders(directory, 0o700)
+    except OSError as error:
+        raise of_path(error, str(directory)) from None
+    files = {
+        "ca-cert.pem": bundle.ca_certificate,
+        "client-cert.pem": bundle.certificate,
+        "client-key.pem": bundle.key,
+    }
+    for name, text in files.items():
+        write_secret_file(str(directory / name), text.encode(), "file")
+    return list(files)
