@@ -15,6 +15,7 @@ import click
 from blockstore.errors import InvalidRequest
 from blockstore.ids import KiB
 from blockstore_cli.address import parse_place
+from blockstore_cli.doors.attach import attach, detach
 from blockstore_cli.files.source_tree import open_source
 from blockstore_cli.files.tree import regular_file
 from blockstore_cli.output import Progress, answer, confirm, note, size
@@ -215,3 +216,5 @@ def _check_range(what: str, offset: int, n_bytes: int, n_bytes_there: int) -> No
 
 
 add_verbs(block, BLOCK)
+block.add_command(attach)
+block.add_command(detach)

@@ -66,11 +66,16 @@ def write(disk: str, data: bytes) -> None:
         opened.write(data)
 
 
-def has_ended(pid: int) -> bool:
+def status(pid: object) -> list[str]:
+    """The state of a process, and its parent."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[:2]
     except OSError:
-        return True
+        return ["Z", ""]
+
+
+def has_ended(pid: int) -> bool:
+    return status(pid)[0] == "Z"
 
 
 def test_a_file_system_outlives_the_door_and_is_found_again(
@@ -84,7 +89,7 @@ def test_a_file_system_outlives_the_door_and_is_found_again(
     run("mount", disk, place)
     try:
         door = machine.pid(name, "door")
-        [serving] = run("ps", "-o", "pid=", "--ppid", door).split()
+        [serving] = [pid for pid in os.listdir("/proc") if pid.isdecimal() and status(pid)[1] == str(door)]
         os.kill(int(serving), signal.SIGKILL)  # it is replaced
         (place / "first").write_bytes(data)
         run("sync", place / "first")
@@ -120,7 +125,7 @@ def test_after_detaching_it_may_take_the_device_from_another_writer(
         write(machine.attach(name), data)
         assert not machine.detach(name).returncode
         assert store.block_device(name).read(0, 5) == data
-        store.block_device(name, write=True).write(0, b"other")
+        store.block_device(name, writable=True).write(0, b"other")
 
 
 def test_a_disk_whose_export_has_ended_is_detached_all_the_same(

@@ -1,0 +1,89 @@
+"""`blockstore block attach` and `detach`: a block device as a disk of this machine."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import click
+
+from blockstore.api.location import Cluster, Directories
+from blockstore.errors import InvalidRequest
+from blockstore_cli.address import parse_place
+from blockstore_cli.doors.attachment import Attachment, check_root, choose_way
+from blockstore_cli.output import answer, note
+from blockstore_cli.settings import Command, LocalCommand, example, settings
+
+SECTOR_BYTES = 512
+
+state_option = click.option(
+    "--state",
+    type=click.Path(path_type=Path, file_okay=False),
+    default="/run/blockstore-attached",
+    show_default=True,
+    metavar="DIR",
+    help="Where attached devices are noted.",
+)
+
+
+@click.command(
+    cls=Command,
+    epilog=example("mount $(blockstore block attach vm1) /mnt", "blockstore block attach vm1@monday"),
+)
+@click.argument("name", metavar="NAME[@SNAPSHOT]")
+@click.option("--fuse", is_flag=True, help="Use FUSE and a loop device, even if the kernel has nbd.")
+@state_option
+def attach(name: str, fuse: bool, state: Path) -> None:
+    """Make a device a disk of this machine, and print the disk's path. It takes root.
+
+    The first write takes the device over. A snapshot is read-only, and so is a device with --read-only. If it
+    is attached already, the same path is printed."""
+    device, snapshot = _parse(name)
+    check_root()
+    chosen, attachment = settings(), Attachment(state, name)
+    is_read_only = bool(snapshot) or chosen.read_only
+    with chosen.open() as store:
+        found = store.block_device(device)
+        n_bytes = (found.at(snapshot) if snapshot else found).size
+    if n_bytes < SECTOR_BYTES:
+        raise InvalidRequest(f"{name} has {n_bytes} bytes, which is less than one sector of a disk.")
+    options = _store_options(chosen.place()) + ["--read-only"] * chosen.read_only
+    with attachment.locked():
+        path = attachment.resume(options)
+        if path is None:
+            path = attachment.attach(choose_way(fuse), options, is_read_only)
+        else:
+            note(f"{name} was attached already.")
+    if n_bytes % SECTOR_BYTES:
+        note(f"The disk lacks the last {n_bytes % SECTOR_BYTES} bytes, which are no whole sector.")
+    answer({"name": name, "device": path, "read_only": is_read_only, "log": str(attachment.log)}, path)
+
+
+@click.command(cls=LocalCommand, epilog=example("blockstore block detach vm1"))
+@click.argument("name", metavar="NAME[@SNAPSHOT]")
+@click.option("--force", is_flag=True, help="Do not wait for the store; what it has not got yet is lost.")
+@state_option
+def detach(name: str, force: bool, state: Path) -> None:
+    """Store what was written to an attached device, and take the disk away. Unmount it first."""
+    _parse(name)
+    check_root()
+    path = Attachment(state, name).detach(force)
+    told = (
+        f"{name} is detached from {path}." if path else f"{name} had no disk any more; the rest is cleared."
+    )
+    answer({"detached": name, "device": path}, told)
+
+
+def _parse(name: str) -> tuple[str, str]:
+    place = parse_place(name)
+    if place.name or ":" in name:
+        raise InvalidRequest(f"{name!r} names an object; write DEVICE or DEVICE@SNAPSHOT.")
+    return place.bucket, place.snapshot
+
+
+def _store_options(place: Directories | Cluster) -> list[str]:
+    """They name the store in any directory, and a door can be started again by them."""
+    if isinstance(place, Directories):
+        return ["--store", str(place.paths[0].resolve())]
+    credentials = ["--credentials", os.path.abspath(place.credentials)] if place.credentials else []
+    return ["--store", str(place), *credentials]

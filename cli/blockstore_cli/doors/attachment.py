@@ -1,0 +1,350 @@
+"""What makes a block device a disk of this machine, and how that is taken apart again.
+
+    kernel:  /dev/nbdN ─────────────────────────────────────────┐
+    fuse:    /dev/loopN ── the file `disk` ── qemu-storage-daemon ┴─ nbd.sock ── a door of its own
+
+Each attachment has a directory, with the door's socket, state and log. Its `record.json` names the processes
+and the disk. Numbers of both are used again, so each is noted with a mark that no successor has, and with the
+id of this boot: what a record names is touched only while these fit."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import hashlib
+import json
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Final, Literal
+from urllib.parse import quote
+
+from blockstore.errors import (
+    BlockStoreError,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+    of_path,
+)
+
+Way = Literal["kernel", "fuse"]
+
+DISKS: Final = Path("/sys/block")
+BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
+SOCKET: Final = "nbd.sock"
+"""Programs run in the attachment's directory, whose path may be too long for a socket."""
+START_SECONDS: Final = 120.0
+STOP_SECONDS: Final = 30.0
+"""Then a process is killed. A door takes up to ten to finish what is under way."""
+CLOSE_SECONDS: Final = 10.0
+"""udev opens a disk for a moment whenever it was written to."""
+LOOK_SECONDS: Final = 0.02
+RECONNECT_SECONDS: Final = 365 * 86_400
+"""A pause is better than an error, which turns a file system read-only."""
+
+
+@dataclass(slots=True)
+class Record:
+    boot: str
+    way: Way
+    options: list[str]  # the door's, which name the store
+    processes: dict[str, tuple[int, str]] = field(default_factory=dict)  # id and start of "door", "export"
+    disk: str = ""  # as in /sys/block
+    mark: str = ""
+
+
+def check_root() -> None:
+    if os.geteuid():
+        error = PermissionDenied("Only root can add disks to this machine and take them away.")
+        error.next_step = "Run it with sudo. Virtual machines need no disk here: see `blockstore nbd serve`."
+        raise error
+
+
+def choose_way(wants_fuse: bool) -> Way:
+    """InvalidRequest says what this machine lacks."""
+    if not wants_fuse and _free_nbd() and shutil.which("nbd-client"):
+        return "kernel"
+    packages = {"qemu-storage-daemon": "qemu-system-common", "losetup": "mount", "umount": "mount"}
+    missing = [f"{one} (Debian's {package})" for one, package in packages.items() if not shutil.which(one)]
+    missing += [one for one in ("/dev/fuse", "/dev/loop-control") if not os.path.exists(one)]
+    if missing:
+        other = (
+            "" if wants_fuse else " The kernel's nbd would do too: `modprobe nbd`, and install nbd-client."
+        )
+        raise InvalidRequest(f"To attach a device, this machine lacks {' and '.join(missing)}.{other}")
+    return "fuse"
+
+
+class Attachment:
+    def __init__(self, state: Path, name: str) -> None:
+        self.name = name
+        short = f"{quote(name, safe='@')[:100]}-{hashlib.sha256(os.fsencode(name)).hexdigest()[:8]}"
+        self.directory = state.resolve() / short
+        self.log, self._file = self.directory / "log", self.directory / "disk"
+        self._record = self.directory / "record.json"
+        self._children: dict[str, subprocess.Popen[bytes]] = {}
+
+    @contextmanager
+    def locked(self) -> Generator[None]:
+        """Waits for another command that attaches or detaches this name."""
+        try:
+            self.directory.parent.mkdir(0o700, parents=True, exist_ok=True)
+            with open(f"{self.directory}.lock", "a") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                yield
+        except BlockStoreError:
+            raise
+        except OSError as error:
+            raise of_path(error, str(error.filename or self.directory)) from None
+
+    def resume(self, options: list[str]) -> str | None:
+        """The disk, if the device is attached; its door is started again if that has ended."""
+        record = self._read()
+        disk = self._find_disk(record) if record else None
+        if record is None or disk is None:
+            return None
+        if record.options != options:
+            raise InvalidRequest(
+                f"{self.name} is attached as {disk} already, with {' '.join(record.options)}. Detach it "
+                "first; a device of another store needs another --state."
+            )
+        if record.way == "fuse" and not _runs(record, "export"):
+            raise InvalidRequest(
+                f"{self.name} is attached as {disk}, but its qemu-storage-daemon has ended. Unmount it, and "
+                f"run `blockstore block detach {self.name}`."
+            )
+        if not _runs(record, "door"):
+            self._start_door(record)
+        return disk
+
+    def attach(self, way: Way, options: list[str], is_read_only: bool) -> str:
+        """Returns the disk. What an earlier one left is cleared first, and a failure leaves nothing."""
+        self._clear(self._read())
+        record = Record(_text(BOOT_ID), way, options)
+        self.directory.mkdir(0o700)
+        try:
+            self._start_door(record)
+            if way == "kernel":
+                record.disk = _free_nbd()
+                flags = ["-name", self.name, "-persist", *["-readonly"] * is_read_only]
+                self._run("nbd-client", "-unix", SOCKET, f"/dev/{record.disk}", *flags)
+            else:
+                self._start_export(record, is_read_only)
+                flags = ["--find", "--show", *["--read-only"] * is_read_only]
+                record.disk = Path(self._run("losetup", *flags, str(self._file))).name
+            record.mark = _mark(way, record.disk)
+            self._write(record)
+        except BaseException:
+            with suppress(BlockStoreError):
+                if disk := self._find_disk(record):
+                    self._release(record, disk)
+                self._clear(record)
+            raise
+        return f"/dev/{record.disk}"
+
+    def detach(self, is_forced: bool) -> str | None:
+        """Returns the disk that it was; None if only leftovers were there. The door's token goes too, so the
+        next attachment may take the device from whoever writes to it by then."""
+        if not self.directory.exists():
+            error = NotFound(f"attachment of {self.name!r} in {self.directory.parent}")
+            error.next_step = "Name it as it was attached, with the same --state."
+            raise error
+        if is_forced and (record := self._read()):  # before the lock: its holder may wait for the store
+            if disk := self._find_disk(record):
+                _check_unused(disk)
+            self._stop(record, "export", signal.SIGKILL)
+            self._stop(record, "door", signal.SIGKILL)
+        with self.locked():
+            record = self._read()
+            disk, failure = self._find_disk(record) if record else None, ""
+            if record is not None and disk is not None:
+                _check_unused(disk)
+                failure = "" if is_forced else self._flush(record, disk)
+                self._release(record, disk)
+            self._clear(record)
+        if failure:
+            lost = BlockStoreError(f"{self.name} is detached, but its last writes may be lost: {failure}")
+            lost.next_step = "Check its file system before you use it again."
+            raise lost
+        return disk
+
+    # --- building
+
+    def _start_door(self, record: Record) -> None:
+        line = [sys.executable, "-m", "blockstore_cli.main", "nbd", "serve", "--socket", SOCKET, "--watched"]
+        told = self.directory / "door.json"
+        told.unlink(missing_ok=True)
+        (self.directory / SOCKET).unlink(missing_ok=True)  # the former door's child may not have ended yet
+        self._start(record, "door", [*line, "--state", "state", "--json", *record.options], told)
+        self._wait_until("door", lambda: bool(_text(told)))
+
+    def _start_export(self, record: Record, is_read_only: bool) -> None:
+        self._file.touch(0o600)
+        source = {
+            "driver": "nbd", "node-name": "door", "server": {"type": "unix", "path": SOCKET},
+            "export": self.name, "reconnect-delay": RECONNECT_SECONDS, "read-only": is_read_only,
+            "discard": "unmap",
+        }  # fmt: skip
+        export = {
+            "type": "fuse", "id": "disk", "node-name": "door", "mountpoint": str(self._file),
+            "writable": not is_read_only, "allow-other": "off",
+        }  # fmt: skip
+        line = ["qemu-storage-daemon", "--blockdev", json.dumps(source), "--export", json.dumps(export)]
+        self._start(record, "export", [*line, "--pidfile", "export.pid"], self.log)
+        self._wait_until("export", (self.directory / "export.pid").exists)  # it is written last
+
+    def _start(self, record: Record, part: str, line: list[str], output: Path) -> None:
+        with output.open("ab") as out, self.log.open("ab") as log:
+            child = self._children[part] = subprocess.Popen(
+                line, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=out, stderr=log,
+                start_new_session=True,
+            )  # fmt: skip
+        record.processes[part] = child.pid, _started(child.pid)
+        self._write(record)
+
+    def _wait_until(self, part: str, is_ready: Callable[[], bool]) -> None:
+        child = self._children[part]
+        if not _comes_true(lambda: is_ready() or child.poll() is not None, START_SECONDS) or not is_ready():
+            raise Unavailable(f"The {part} for {self.name} did not start. {self._last_words()}")
+
+    def _run(self, *line: str) -> str:
+        """Returns what it prints. That goes through a file, since nbd-client may leave a process behind."""
+        output = self.directory / "output"
+        try:
+            with output.open("wb") as out, self.log.open("ab") as log:
+                code = subprocess.call(
+                    line, cwd=self.directory, stdin=subprocess.DEVNULL, stdout=out, stderr=log
+                )
+        except FileNotFoundError:
+            raise InvalidRequest(f"This machine lacks {line[0]}.") from None
+        if code:
+            raise Unavailable(f"`{' '.join(line)}` failed. {self._last_words()}")
+        return _text(output)
+
+    def _last_words(self) -> str:
+        return " ".join(_text(self.log).splitlines()[-3:])
+
+    # --- taking apart
+
+    def _flush(self, record: Record, disk: str) -> str:
+        """Returns why not all was stored. Waits while the store is away."""
+        if not _runs(record, "door"):
+            try:
+                self._start_door(record)
+            except Unavailable as error:
+                error.next_step = "If the store is gone for good, say --force."
+                raise
+        try:
+            with open(disk, "rb", buffering=0) as opened:
+                os.fsync(opened)
+        except OSError as error:
+            return f"{error.strerror}. {self._last_words()}".rstrip()
+        return ""
+
+    def _release(self, record: Record, disk: str) -> None:
+        self._run("nbd-client" if record.way == "kernel" else "losetup", "-d", disk)
+        if not _comes_true(lambda: self._find_disk(record) is None, CLOSE_SECONDS):
+            raise Unavailable(f"A program has {disk} open. End it, and detach {self.name} again.")
+
+    def _clear(self, record: Record | None) -> None:
+        if record is not None:
+            self._stop(record, "export", signal.SIGKILL)  # it holds no data, and would wait for a store
+            self._stop(record, "door", signal.SIGTERM)
+            if record.way == "fuse":
+                with suppress(BlockStoreError):  # it may never have been mounted
+                    self._run("umount", "--lazy", "--no-canonicalize", str(self._file))
+        with suppress(FileNotFoundError):
+            shutil.rmtree(self.directory)
+
+    def _stop(self, record: Record, part: str, how: signal.Signals) -> None:
+        if _runs(record, part):
+            pid = record.processes[part][0]
+            for number in (how, signal.SIGKILL):
+                with suppress(ProcessLookupError):
+                    os.killpg(pid, number)  # it leads a session of its own, and a door has a child
+                if _comes_true(lambda: not _runs(record, part), STOP_SECONDS):
+                    break
+        if part in self._children:
+            self._children.pop(part).poll()
+
+    # --- what is there
+
+    def _find_disk(self, record: Record) -> str | None:
+        if record.mark and _mark(record.way, record.disk) == record.mark:
+            return f"/dev/{record.disk}"
+        for backing in DISKS.glob("loop*/loop/backing_file"):  # a command was killed before it noted the disk
+            if _text(backing) == str(self._file):
+                return f"/dev/{backing.parent.parent.name}"
+        return None
+
+    def _read(self) -> Record | None:
+        """None also for one from before this boot: it names nothing that is there."""
+        try:
+            record = Record(**json.loads(_text(self._record)))
+        except (ValueError, TypeError):  # it is replaced whole, so only a power cut leaves half of one
+            return None
+        return record if record.boot == _text(BOOT_ID) else None
+
+    def _write(self, record: Record) -> None:
+        draft = self._record.with_suffix(".new")
+        draft.write_text(json.dumps(asdict(record)))
+        draft.replace(self._record)
+
+
+def _check_unused(disk: str) -> None:
+    """The kernel knows of mounts in all namespaces, of partitions, swap and LVM too."""
+    try:
+        os.close(os.open(disk, os.O_RDONLY | os.O_EXCL))
+    except OSError as error:
+        if error.errno == errno.EBUSY:
+            busy = Unavailable(f"{disk} is mounted, or in use otherwise. Nothing was changed.")
+            busy.next_step = f"Unmount it first; `lsblk {disk}` shows what uses it."
+            raise busy from None
+
+
+def _free_nbd() -> str:
+    free = [one.name for one in DISKS.glob("nbd*") if not (one / "pid").exists()]
+    return min(free, key=lambda name: (len(name), name), default="")
+
+
+def _mark(way: Way, disk: str) -> str:
+    """It differs for each use of the disk, and is empty while that is free."""
+    if way == "kernel":
+        return _text(DISKS / disk / "pid")
+    return _text(DISKS / disk / "diskseq") if (DISKS / disk / "loop").exists() else ""
+
+
+def _runs(record: Record, part: str) -> bool:
+    pid, started = record.processes.get(part, (0, ""))
+    return bool(started) and _started(pid) == started
+
+
+def _started(pid: int) -> str:
+    """When the process began, in ticks since boot; empty if it has ended."""
+    fields = _text(Path(f"/proc/{pid}/stat")).rpartition(")")[2].split()
+    return fields[19] if fields and fields[0] != "Z" else ""
+
+
+def _comes_true(condition: Callable[[], bool], limit_s: float) -> bool:
+    deadline = time.monotonic() + limit_s
+    while not condition():
+        if time.monotonic() > deadline:
+            return False
+        time.sleep(LOOK_SECONDS)
+    return True
+
+
+def _text(path: Path) -> str:
+    """Empty if it cannot be read."""
+    try:
+        return path.read_text(errors="replace").strip()
+    except OSError:
+        return ""

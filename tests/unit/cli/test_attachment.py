@@ -1,0 +1,85 @@
+"""Attaching without root, clients or a kernel: what it says, and what it leaves alone."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore.errors import InvalidRequest, NotFound, PermissionDenied
+from blockstore_cli import main
+from blockstore_cli.doors import attachment
+from blockstore_cli.doors.attachment import Attachment, choose_way
+
+NBD_CLIENT = """#!/bin/sh
+echo "$@" >> "${0%/*}/calls"
+if [ "$1" = -d ]; then /bin/rm "${0%/*}/${2#/dev/}/pid"; else echo $$ > "${0%/*}/${3#/dev/}/pid"; fi
+"""
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Stands in for /sys/block, and for all directories with programs."""
+    monkeypatch.setattr(attachment, "DISKS", tmp_path)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    return tmp_path
+
+
+@pytest.mark.parametrize("verb", ["attach", "detach"])
+def test_it_says_that_it_takes_root(verb: str, tmp_path: Path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    assert main.run(["block", verb, "vm1", "--state", str(tmp_path)]) == PermissionDenied.exit_code
+    assert "sudo" in capsys.readouterr().err
+
+
+def test_it_names_what_is_missing(machine: Path) -> None:
+    with pytest.raises(InvalidRequest, match=r"lacks qemu-storage-daemon .*modprobe nbd"):
+        choose_way(False)
+
+
+def test_what_is_not_attached_is_not_found(machine: Path) -> None:
+    with pytest.raises(NotFound, match="attachment of 'vm1'"):
+        Attachment(machine, "vm1").detach(False)
+
+
+def test_the_kernel_s_nbd_gets_the_first_free_disk(machine: Path, monkeypatch) -> None:
+    for name in ("nbd0", "nbd10", "nbd2"):
+        (machine / name).mkdir()
+    (machine / "nbd0" / "pid").write_text("1")
+    (machine / "nbd-client").write_text(NBD_CLIENT)
+    (machine / "nbd-client").chmod(0o700)
+    monkeypatch.setattr(Attachment, "_start_door", lambda *_: None)
+    monkeypatch.setattr(attachment, "_check_unused", lambda _: None)
+    one = Attachment(machine / "state", "vm1@monday")
+    with one.locked():
+        assert one.attach(choose_way(False), [], True) == "/dev/nbd2"
+        assert one.resume([]) == "/dev/nbd2"
+    assert one.detach(True) == "/dev/nbd2"
+    calls = (machine / "calls").read_text().splitlines()
+    assert calls == ["-unix nbd.sock /dev/nbd2 -name vm1@monday -persist -readonly", "-d /dev/nbd2"]
+    assert not one.directory.exists()
+
+
+@pytest.mark.parametrize("is_rebooted", [True, False])
+def test_leftovers_are_cleared_and_successors_left_alone(machine: Path, is_rebooted: bool) -> None:
+    """Another process has the id, and another user the disk. After a reboot even their marks may be equal."""
+    one = Attachment(machine / "state", "vm1")
+    one.directory.mkdir(parents=True)
+    (machine / "nbd0").mkdir()
+    (machine / "nbd0" / "pid").write_text("7" if is_rebooted else "8")
+    line = [sys.executable, "-S", "-c", "import sys; sys.stdin.read()"]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, start_new_session=True) as other:
+        record = {
+            "boot": "former" if is_rebooted else attachment.BOOT_ID.read_text().strip(),
+            "way": "kernel", "options": [], "disk": "nbd0", "mark": "7",
+            "processes": {"door": [other.pid, attachment._started(other.pid) if is_rebooted else "1"]},
+        }  # fmt: skip
+        (one.directory / "record.json").write_text(json.dumps(record))
+        assert one.resume([]) is None
+        assert one.detach(False) is None
+    assert other.returncode == 0
+    assert not one.directory.exists()
