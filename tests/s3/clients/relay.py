@@ -7,7 +7,7 @@ import re
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import Self
 
@@ -55,8 +55,12 @@ class Relay:
             while True:
                 client = self._listener.accept()[0]
                 self._sockets.append(client)
-                with self._interrupting:
-                    server = socket.create_connection(("127.0.0.1", self._behind.port))
+                try:
+                    with self._interrupting:
+                        server = socket.create_connection(("127.0.0.1", self._behind.port))
+                except ConnectionError:  # the gateway did not start again: let the client fail at once
+                    client.close()
+                    continue
                 self._sockets.append(server)
                 for source, target in ((client, server), (server, client)):
                     target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -65,7 +69,8 @@ class Relay:
 
     def _pass(self, source: socket.socket, target: socket.socket) -> None:
         request, n_bytes = "", 0
-        with suppress(OSError):
+        with suppress(OSError), ExitStack() as ending:
+            ending.callback(_end, source, target)
             while data := source.recv(MiB):
                 if line := REQUEST_LINE.match(data):  # no client sends a request before the last is answered
                     request, n_bytes = line[1].decode(), 0
@@ -74,7 +79,6 @@ class Relay:
                     self._meet(request)
                 target.sendall(data)
                 n_bytes += len(data)
-        _end(source, target)
         with suppress(OSError):  # a client that is still sending would wait for room for ever
             while source.recv(MiB):
                 pass
