@@ -169,7 +169,8 @@ def back_up_for_program(
 
 def valid_credentials(store: Store) -> list[tuple[str, str, str]]:
     """Name, role and fingerprint of each that is not revoked."""
-    return [(one.name, one.role, one.fingerprint) for one in store.credentials() if not one.revoked]
+    lasting = (one for one in store.credentials() if not one.revoked and one.role != "join")
+    return [(one.name, one.role, one.fingerprint) for one in lasting]
 
 
 def why_incomplete(name: str, done: Done | BlockStoreError) -> BlockStoreError | None:

@@ -119,7 +119,8 @@ async def _ask_each(cluster: ClusterSession, message: Request[A], deadline: floa
     finally:
         flight.abandon()
     raise failure or InvalidRequest(
-        "All nodes run an older release, which knows neither access keys nor the role edit; upgrade them."
+        "All nodes run an older release, which knows neither access keys nor the role edit or join; "
+        "upgrade them."
     )
 
 

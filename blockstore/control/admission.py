@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Literal, cast
 
 from blockstore.codec.access_key import is_access_key
-from blockstore.codec.files.control_record import NodeRecord
+from blockstore.codec.files.control_record import JOIN_MARK, NodeRecord
 from blockstore.codec.messages import (
     Admission,
     ChangeNode,
@@ -140,6 +140,6 @@ def shows_own(record: NodeRecord, fingerprint: str) -> bool:
 
 def listed_fingerprints(views: Views) -> frozenset[str]:
     """The fingerprints of all certificates that are let in."""
-    valid = (one.fingerprint for one in views.credentials() if not one.revoked)
+    valid = (one.fingerprint.removeprefix(JOIN_MARK) for one in views.credentials() if not one.revoked)
     clients = (fingerprint for fingerprint in valid if not is_access_key(fingerprint))
     return frozenset({*clients, *(node.fingerprint for node in views.nodes() if node.fingerprint)})

@@ -29,6 +29,7 @@ from blockstore.control.health.links import Links, LinkWatch, unheard_facts
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.safety import NodeFacts, members_digest
 from blockstore.control.health.slow_disks import heirs, slow_disks
+from blockstore.control.join_credentials import JOIN, check_open
 from blockstore.control.liveness import Audience, LeaseHolder, LiveSet, seconds_to_next_beat
 from blockstore.control.replica_shell import Replica
 from blockstore.control.state.events import EventLog
@@ -330,6 +331,10 @@ class Control:
         """What `metrics` should tell of health: the same at every node, while control has a leader."""
         return await self._calls.fetch_verdict()
 
+    async def fetch_why_not_stop(self) -> str:
+        """Why this node must not be stopped now, as `node may-stop` says; "" if it may."""
+        return await self._calls.fetch_why_not_stop() if self.has_started else "it does not take part yet"
+
     def metrics(self, health: Status) -> Iterator[Metric]:
         raft = self._replica.raft
         n_live, now = len(self.live_nodes()), self._clock.now()
@@ -359,7 +364,10 @@ class Control:
 
     def peer_of_certificate(self, fingerprint: str, kind: str, name: str) -> Peer:
         """Who shows this certificate. PermissionDenied says what is wrong with it."""
-        return admit(self.known, fingerprint, kind, name)
+        peer = admit(self.known, fingerprint, kind, name)
+        if peer.role == JOIN:
+            check_open(self.known, peer, self._clock.wall())
+        return peer
 
     def handle(self, call: IncomingCall) -> bool:
         """Take the call if it is for control, and answer it now or later."""

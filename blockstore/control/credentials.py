@@ -11,9 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import MARK, derive_secret, is_access_key, plain_role
-from blockstore.codec.files.control_record import CredentialRecord, Transaction
-from blockstore.codec.messages import AccessKeyView, CreateAccessKey
+from blockstore.codec.files.control_record import JOIN_MARK, CredentialRecord, Transaction
+from blockstore.codec.messages import AccessKeyView, CreateAccessKey, CreateCredential, CredentialView
 from blockstore.control.commands import FINGERPRINT, check_name
+from blockstore.control.join_credentials import JOIN, JOIN_SECONDS, check_level, is_over
 from blockstore.control.state.draft import Draft
 from blockstore.control.state.views import CLUSTER, Views, credential_key
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PermissionDenied
@@ -39,6 +40,31 @@ def create_credential(
     if not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidRequest("A fingerprint is the SHA-256 of a certificate in 64 hexadecimal digits.")
     return _listing(views, CredentialRecord(name, role, fingerprint)).finish(request)
+
+
+def create_join_credential(views: Views, message: CreateCredential, now: float) -> Transaction:
+    """Lists a certificate that may bring in one node until an hour after `now`, by the wall clock."""
+    check_name(message.name)
+    check_level(views)
+    own, of_node = message.fingerprint, message.node_fingerprint
+    if not FINGERPRINT.fullmatch(own) or not FINGERPRINT.fullmatch(of_node):
+        raise InvalidRequest("The role join needs two fingerprints: its own, and that of the new node.")
+    if views.node_by_fingerprint(of_node) is not None:
+        raise AlreadyExists("node with the certificate that comes with this credential")
+    record = CredentialRecord(
+        message.name, JOIN, JOIN_MARK + own, node_fingerprint=of_node, ends=now + JOIN_SECONDS
+    )
+    return _listing(views, record).finish(message.request)
+
+
+def credential_views(views: Views, now: float) -> tuple[CredentialView, ...]:
+    return tuple(
+        CredentialView(
+            one.name, one.role, one.fingerprint.removeprefix(JOIN_MARK), one.revoked, one.buckets, one.ends,
+            one.node, is_over(one, now),
+        )
+        for one in views.credentials()
+    )  # fmt: skip
 
 
 def create_access_key(views: Views, message: CreateAccessKey, spare_grant_key: bytes) -> Transaction:
@@ -109,8 +135,10 @@ def tell_created(views: Views, message: CreateAccessKey, asker: Peer) -> AccessK
 
 
 def _check_role(views: Views, role: str) -> None:
+    if role == JOIN:
+        raise InvalidRequest("Only a certificate can have the role join, an access key cannot.")
     if role not in ROLES:
-        raise InvalidRequest(f"{role!r} is not a role; there are {', '.join(ROLES)}.")
+        raise InvalidRequest(f"{role!r} is not a role; there are {', '.join(ROLES)}, and {JOIN}.")
     if role == "edit":
         _check_level(views, "the role edit")
 
@@ -128,6 +156,7 @@ def _listing(views: Views, record: CredentialRecord) -> Draft:
     existing = views.credential(name)
     if existing is not None and not existing.revoked:
         raise AlreadyExists(f"credential {name!r}", "credential", name)
+    fingerprint = fingerprint.removeprefix(JOIN_MARK)
     other = views.credential_by_fingerprint(fingerprint)
     if other is not None or views.node_by_fingerprint(fingerprint) is not None:
         whose = f": credential {other.name!r}" if other is not None else ", a node's"

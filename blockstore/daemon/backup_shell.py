@@ -77,7 +77,7 @@ class Backups:
             "store": self._store, "bundle": self._bundle,
             "credentials": [
                 (one.name, plain_role(one.role), one.fingerprint)
-                for one in self._control.views.credentials() if not one.revoked
+                for one in self._control.views.credentials() if not one.revoked and one.role != "join"
             ],
         }  # fmt: skip
         command = [sys.executable, "-m", "blockstore.backup.job"]

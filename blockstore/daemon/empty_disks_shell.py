@@ -26,6 +26,7 @@ from blockstore.control.departures import replace_disk
 from blockstore.daemon.doors import Doors
 from blockstore.daemon.node_shell import AS_BEFORE, Arrival, Node, open_node
 from blockstore.daemon.setup.node_directory import DiskPlace, NodeFile
+from blockstore.daemon.setup.start_checks import ACCEPT_EMPTY, not_mounted
 from blockstore.errors import BlockStoreError, NotAStore, NotFound, TransactionConflict
 from blockstore.ids import DiskId, MiB
 from blockstore.node.disk.disk_format import format_disk, is_emptied
@@ -42,7 +43,7 @@ async def replace_empty_disks(
     write: Callable[[NodeFile], None],
     *,
     accept_elsewhere: bool,
-    how_to_accept: str = "start the node once with --accept-empty-disks",
+    how_to_accept: str = ACCEPT_EMPTY,
     is_empty: IsEmpty = is_emptied,
     arrival: Arrival = AS_BEFORE,
 ) -> NodeFile:
@@ -57,13 +58,7 @@ async def replace_empty_disks(
         return facts
     for place in empty:
         if Path(place.directory).is_absolute() and not accept_elsewhere:
-            error = NotAStore(
-                place.directory,
-                f"disk {place.disk} of this node was there, and nothing is. Is its file system mounted? If "
-                f"it is a new disk, {how_to_accept}",
-            )
-            error.next_step = "Mount it and start again."
-            raise error
+            raise not_mounted(place, how_to_accept)
     async with open_node(replace(facts, disks=()), doors(), serves=False, arrival=arrival) as node:
         await node.control.started()
         if len(node.control.views.nodes()) == 1 and len(empty) == len(facts.disks):

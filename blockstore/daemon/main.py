@@ -21,7 +21,9 @@ from blockstore.daemon.new_disks_shell import NewDisks
 from blockstore.daemon.node_shell import Arrival, Node, open_node
 from blockstore.daemon.real_doors_shell import DaemonDoors
 from blockstore.daemon.setup.addresses import EVERYWHERE, relocate
-from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile, parse_listen
+from blockstore.daemon.setup.metrics_address import parse_metrics, read_metrics, remember_metrics
+from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile
+from blockstore.daemon.setup.start_checks import check_address, check_mounted
 from blockstore.errors import NotAStore
 from blockstore.ids import NodeId
 from blockstore.runtime.loop.ending_signals import ending_signals
@@ -57,7 +59,7 @@ def run_node(
     at a second SIGTERM. A disk that is empty where it was not is taken for a new one; outside the directory
     only with `accept_empty_disks`.
 
-    `metrics_at` is where scrapers ask, `host:port`; on loopback, at a free port, if nothing is said. Logs go
+    `metrics_at` is where scrapers ask, `host:port`; it is remembered like `listen`, below. Logs go
     to stderr. With `ready_json`, one line on stdout says when it takes requests:
     `{"node": …, "pid": …, "address": …, "metrics": …}`.
 
@@ -65,7 +67,7 @@ def run_node(
     remembered once it runs there: after a mistake it starts where it was.
 
     `from_copy`: the directory was put back from an older copy, though nobody remembers more than it knows."""
-    scrapers = ("127.0.0.1", 0) if metrics_at is None else parse_listen(metrics_at)
+    scrapers = None if metrics_at is None else parse_metrics(metrics_at)
     begin_logging()
     move = partial(relocate, listen=listen, advertise=advertise, find_own=_find_own)
     arrival = Arrival(has_moved=listen is not None or advertise is not None, is_copy=from_copy)
@@ -75,7 +77,7 @@ def run_node(
 
 async def _run(
     directory: Path,
-    metrics_at: tuple[str, int],
+    scrapers: tuple[str, int] | None,
     ready_json: bool,
     accept_empty_disks: bool,
     move: Callable[[NodeFile], NodeFile],
@@ -95,6 +97,12 @@ async def _run(
             log.warning("Others cannot reach this node at %s: name its address with --advertise.", facts.host)
         # One that is always started with --listen says nothing new by that.
         arrival = replace(arrival, has_moved=arrival.has_moved and facts.reached != stored.reached)
+        metrics_at = scrapers or read_metrics(place)
+        if facts.security != "plain":  # that one is refused anywhere but on loopback
+            check_address(facts.bound.host, facts.bound.port, "--listen")
+        check_address(*metrics_at, "--metrics")
+        if not accept_empty_disks:
+            check_mounted(facts)
         place.make_folders(facts, elsewhere=accept_empty_disks)
         facts = await replace_empty_disks(
             facts,
@@ -107,6 +115,8 @@ async def _run(
         async with open_node(facts, DaemonDoors(place, facts, metrics_at), arrival=arrival) as node:
             if facts != stored:
                 place.write(facts)
+            if scrapers is not None:
+                remember_metrics(place, scrapers)
             for path in place.strange_disks(facts):
                 node.tell_strange_disk(path)
             bundle = str(place.bundle.resolve()) if facts.security == "tls" else ""

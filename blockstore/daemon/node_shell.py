@@ -27,9 +27,11 @@ from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
     AddDisk,
     Fence,
+    FetchView,
     FetchVitals,
     FindFragments,
     Hello,
+    JoinNode,
     NodeView,
     Ok,
     Ping,
@@ -96,6 +98,9 @@ class Arrival:
 
 
 AS_BEFORE = Arrival()
+
+FOR_JOINING = (Ping, FetchView, FetchVitals, JoinNode)
+"""All that the role join may send."""
 
 
 def _is_about_ends(message: Message) -> bool:
@@ -347,6 +352,11 @@ class Node:
     # --- what comes in
 
     def _handle(self, call: IncomingCall) -> None:
+        if call.peer.role == "join" and not isinstance(call.message, FOR_JOINING):
+            # Here, and not in the parts: owners let every role read.
+            call.payload.release()
+            call.fail(PermissionDenied(f"{str(call.peer).capitalize()} has the role join; it may only join."))
+            return
         if _is_about_ends(call.message) and not self.control.may_promise:
             call.fail(Busy("the start of this node"))
             return

@@ -104,7 +104,7 @@ class Peer:
 
     kind: Literal["node", "client", "local"]
     name: str  # a node's id in decimal, a client's credential name
-    role: Literal["node", "admin", "write", "edit", "read"]
+    role: Literal["node", "admin", "write", "edit", "read", "join"]
     fingerprint: str = ""  # SHA-256 of the certificate, hex
 
     def __str__(self) -> str:

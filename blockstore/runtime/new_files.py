@@ -92,6 +92,22 @@ def _make_folder(path: StrPath, mode: int) -> None:
                 os.close(folder)
 
 
+def give_folder(path: StrPath, like: StrPath) -> None:
+    """Gives a folder to the owner of the directory `like`, durably, if root asks and is not that owner. It is
+    for a new node's empty disks, which lie anywhere. Only a link of root's own is followed."""
+    owner = os.stat(like)
+    if os.geteuid() or not owner.st_uid:
+        return
+    with suppress(OSError):
+        follow = os.O_NOFOLLOW if os.lstat(path).st_uid else 0
+        folder = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC | follow)
+        try:
+            os.fchown(folder, owner.st_uid, owner.st_gid)
+            os.fsync(folder)
+        finally:
+            os.close(folder)
+
+
 def give_socket(path: StrPath) -> None:
     """To the directory's owner: a socket's file, which was made by binding it."""
     if os.geteuid():

@@ -29,6 +29,7 @@ from blockstore.codec import credential
 from blockstore.codec.files import raft_file
 from blockstore.codec.files.control_record import ClusterRecord, NodeRecord
 from blockstore.codec.files.superblock import NAME, decode_superblock
+from blockstore.codec.join_credential import issue_join_credential, read_for_joining, write_join_credential
 from blockstore.codec.messages import Joined, JoinNode
 from blockstore.consensus.raft_log import SNAPSHOT_NAMES, RaftLog
 from blockstore.control.bootstrap import bootstrap_cluster
@@ -145,6 +146,22 @@ class Join(Scenario):
         assert len(asked) == 1, "a repeated join is another node's"
 
 
+class JoinWithRole(Join):
+    """The same with a credential of the role join, which brings the node's certificate."""
+
+    def make(self, directory: Path) -> None:
+        directory.mkdir(exist_ok=True)
+        if not (directory / "admin.pem").exists():
+            made = issue_join_credential(credential.create_authority("lab"), "new")
+            write_join_credential(str(directory / "admin.pem"), made)
+        super().make(directory)
+
+    def judge(self, directory: Path, facts: NodeFile) -> None:
+        super().judge(directory, facts)
+        _, signed = read_for_joining(str(directory / "admin.pem"))
+        assert credential.read_bundle(str(directory / "node" / "node.pem")) == signed
+
+
 def _snapshot() -> bytes:
     """What a member of the cluster sends."""
     disk = SimDisk(Random(0))
@@ -163,7 +180,13 @@ def _snapshot() -> bytes:
     return raft_file.encode_snapshot(loaded.snapshot)
 
 
-SCENARIOS: dict[str, Scenario] = {"init": Init(), "embedded": Embedded(), "remake": Remake(), "join": Join()}
+SCENARIOS: dict[str, Scenario] = {
+    "init": Init(),
+    "embedded": Embedded(),
+    "remake": Remake(),
+    "join": Join(),
+    "role-join": JoinWithRole(),
+}
 
 
 def kill_before(number: int | None) -> None:

@@ -61,8 +61,18 @@ RECORDS: list[tuple[Record, str]] = [
     ),
     (NameRecord(VolumeId(5)), "01920605"),
     (AuthorityRecord("PEM"), "01920ba350454d"),
-    (CredentialRecord("root", "admin", "ff", revoked=True), "019607a4726f6f74a561646d696ea26666c390"),
-    (CredentialRecord("k", "s3:read", "s3:f", False, ("b",)), "019607a16ba773333a72656164a473333a66c291a162"),
+    (
+        CredentialRecord("root", "admin", "ff", revoked=True),
+        "019907a4726f6f74a561646d696ea26666c390a0cb000000000000000000",
+    ),
+    (
+        CredentialRecord("k", "s3:read", "s3:f", False, ("b",)),
+        "019907a16ba773333a72656164a473333a66c291a162a0cb000000000000000000",
+    ),
+    (
+        CredentialRecord("j", "join", "ff", False, (), "ee", 2.0, NodeId(4)),
+        "019907a16aa46a6f696ea26666c290a26565cb400000000000000004",
+    ),
     (CounterRecord(7), "01920807"),
     (
         MuteRecord("node-down", "3", "root", 2.0, 1.0),
@@ -87,6 +97,13 @@ def test_a_cluster_record_from_before_grants_were_signed_is_read() -> None:
 def test_a_credential_record_from_before_there_were_access_keys_is_read() -> None:
     old = bytes.fromhex("019507a4726f6f74a561646d696ea26666c3")
     assert decode_record(old, CredentialRecord, "key") == CredentialRecord("root", "admin", "ff", True, ())
+
+
+def test_a_credential_record_from_before_the_role_join_is_read() -> None:
+    old = bytes.fromhex("019607a16ba773333a72656164a473333a66c291a162")
+    assert decode_record(old, CredentialRecord, "k") == CredentialRecord(
+        "k", "s3:read", "s3:f", False, ("b",)
+    )
 
 
 def test_a_node_record_from_before_there_were_levels_is_read() -> None:

@@ -118,15 +118,23 @@ class NameRecord(_Record, frozen=True, tag=6):
     volume: VolumeId
 
 
+JOIN_MARK: Final = "join:"
+"""Stands before the fingerprint of a credential with the role join. An older node therefore does not find the
+certificate listed. It would let a role that it does not know read, and for ever."""
+
+
 class CredentialRecord(_Record, frozen=True, tag=7):
     """Key `credential/<name>`: a client's certificate or an access key (`codec/access_key.py`), and what it
     may do."""
 
     name: str
-    role: str  # "admin", "write", "edit" or "read"; an access key's has "s3:" before it
+    role: str  # "admin", "write", "edit", "read" or "join"; an access key's has "s3:" before it
     fingerprint: str
     revoked: bool = False
     buckets: tuple[str, ...] = ()  # an access key opens only these; none: all
+    node_fingerprint: str = ""  # role join: of the certificate that its node has
+    ends: float = 0.0  # role join: wall clock, seconds since 1970
+    node: NodeId = NodeId(0)  # role join: the node that joined with it; 0: none yet
 
 
 class CounterRecord(_Record, frozen=True, tag=8):

@@ -14,6 +14,7 @@ from typing import TypeVar, cast
 from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import (
+    JOIN_MARK,
     AuthorityRecord,
     BackupRecord,
     BackupRunRecord,
@@ -289,7 +290,8 @@ class Views:
         return next((node for node in self.nodes() if node.fingerprint == fingerprint), None)
 
     def credential_by_fingerprint(self, fingerprint: str) -> CredentialRecord | None:
-        return next((one for one in self.credentials() if one.fingerprint == fingerprint), None)
+        listed = fingerprint, JOIN_MARK + fingerprint
+        return next((one for one in self.credentials() if one.fingerprint in listed), None)
 
     # --- decoding
 

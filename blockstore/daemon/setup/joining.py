@@ -45,7 +45,7 @@ def new_word() -> bytes:
 
 async def join(
     seeds: Sequence[tuple[str, int]],
-    admin: credential.Bundle | None,
+    bundle: credential.Bundle | None,
     request: JoinNode,
     bound: Place,
 ) -> tuple[Joined, bytes]:
@@ -60,9 +60,9 @@ async def join(
         clock,
         FrameWire(),
         ssl_context=None
-        if admin is None
-        else client_context(admin.ca_certificate, admin.certificate, admin.key),
-        hello=Hello(ADMIN, RELEASE) if admin is None else None,
+        if bundle is None
+        else client_context(bundle.ca_certificate, bundle.certificate, bundle.key),
+        hello=Hello(ADMIN, RELEASE) if bundle is None else None,
         check_server=check_server,
     )
     deadline = clock.now() + OPERATION_SECONDS
@@ -83,7 +83,7 @@ async def join(
                     raise ProtocolViolation(f"a node answered a join with {type(answer.message).__name__}")
                 return answer.message, bytes(answer.payload.view)
             await trio.sleep(0.2)
-    hint = "" if admin is not None else "; a cluster with TLS needs the administrator's --credentials"
+    hint = "" if bundle is not None else "; a cluster with TLS needs --credentials with the role join"
     raise Unavailable(f"No node of the cluster could take the new one in: {last}{hint}.")
 
 

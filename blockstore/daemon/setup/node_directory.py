@@ -3,6 +3,7 @@
     DIR/
       node.json   this record, written last when the node is made: without it DIR is not a node
       moved.json  where all nodes are, if the whole cluster got new addresses once (`moving.py`)
+      metrics.json  where it serves its metrics, if that was ever said (`metrics_address.py`)
       node.pem    its certificate and key, in a cluster with TLS
       bus.key     its CURVE secret key, Z85, in a cluster with TLS
       control/    the replicated control state (`consensus/raft_log.py`)
@@ -101,6 +102,10 @@ class NodeDirectory:
     def moved(self) -> Path:
         """Where the nodes are since all of them moved (`moving.py`)."""
         return self.path / "moved.json"
+
+    @property
+    def metrics(self) -> Path:
+        return self.path / "metrics.json"
 
     @property
     def bus_key(self) -> Path:

@@ -23,12 +23,14 @@ import trio
 from blockstore.codec import credential
 from blockstore.codec.files.control_record import ClusterRecord, CredentialRecord, NodeRecord
 from blockstore.codec.grant import KEY_BYTES
+from blockstore.codec.join_credential import read_for_joining
 from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import JoinNode
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
 from blockstore.daemon.setup import joining
 from blockstore.daemon.setup.addresses import find_places, listen_host
 from blockstore.daemon.setup.joining import ADMIN
+from blockstore.daemon.setup.metrics_address import DEFAULT, check_metrics, parse_metrics, remember_metrics
 from blockstore.daemon.setup.node_directory import (
     LOOPBACK,
     OWN_DISK,
@@ -71,17 +73,21 @@ def init_cluster(
     security: Security = "tls",
     credentials_out: Path | None = None,
     advertise: str | None = None,
+    metrics: str = DEFAULT,
 ) -> InitResult:
     """Make a cluster of one node, node 1, in an empty or missing directory, and its administrator's
     credential, in a new file. `advertise`: where others reach it, if that is not where it listens; if it
-    listens everywhere, the address of this machine's default route is the usual one."""
+    listens everywhere, the address of this machine's default route is the usual one. `metrics`: where its
+    daemon serves them, `host:port`."""
     if security == "plain" and (host := listen_host(listen)) not in LOOPBACK:
         raise InvalidRequest(f"A plain cluster listens on loopback only, not on {host}; leave out --plain.")
     reached, bound = find_places(listen, advertise, bus_port, own_address)
+    check_metrics(scrapers := parse_metrics(metrics), bound)
     node = NodeId(1)
     keys = BusKeys.generate() if security == "tls" else None
     fingerprint, admin_record = "", None
     with SetupPlaces(directory, disks) as places:
+        places.give_disks()
         if keys is not None:
             credentials_out = credentials_out or directory / "admin.pem"
             bundle, admin = _first_credentials(name, places.node, credentials_out)
@@ -90,10 +96,11 @@ def init_cluster(
             admin_record = CredentialRecord(ADMIN, "admin", admin.fingerprint)
         node_record = NodeRecord(
             node, 0, reached.host, reached.port, reached.bus_port, places.node.unix_path(), host_id(),
-            b"" if keys is None else keys.public, zone or (f"host-{node}",), fingerprint, level=LEVEL,
+            b"" if keys is None else keys.public, zone, fingerprint, level=LEVEL,
         )  # fmt: skip
         disk_ids = tuple(DiskId(1 + i) for i in range(len(places.disks)))
         _found(places, disk_ids, name, security, node_record, admin_record)
+        remember_metrics(places.node, scrapers)
         places.finish(
             NodeFile(
                 places.token, name, node, security, reached.host, reached.port, reached.bus_port,
@@ -168,24 +175,29 @@ def join_cluster(
     disks: Sequence[Path] = (),
     zone: tuple[str, ...] = (),
     advertise: str | None = None,
+    metrics: str = DEFAULT,
 ) -> NodeId:
     """Bring this machine into the cluster at `store`, as a new node in an empty or missing directory. What
-    was interrupted, or found nobody to answer, can be repeated and then makes the same node. `advertise`:
-    as for `init_cluster`.
+    was interrupted, or found nobody to answer, can be repeated and then makes the same node. `advertise` and
+    `metrics`: as for `init_cluster`. `credentials` have the role join, or are an administrator's.
 
     Its ports are tried first, by the cluster too: it would wait for ever for a node that cannot be heard."""
     seeds = [parse_listen(part) for part in store.removeprefix("tcp://").split(",")]
-    admin = None if credentials is None or not os.fspath(credentials) else _admin(credentials)
-    security: Security = "plain" if admin is None else "tls"
+    asker, signed = (None, None) if credentials is None else _read_credentials(credentials)
+    security: Security = "plain" if asker is None else "tls"
     if security == "plain" and listen_host(listen) not in LOOPBACK:
         raise InvalidRequest(
-            "To join a cluster from another machine, name the administrator's --credentials."
+            "To join a cluster from another machine, name --credentials: with the role join, or the "
+            "administrator's."
         )
     reached, bound = find_places(listen, advertise, bus_port, own_address)
+    check_metrics(scrapers := parse_metrics(metrics), bound)
     for wanted in (bound.port, bound.bus_port):
         _try_to_listen(bound.host, wanted)
     with SetupPlaces(directory, disks) as places:
-        keys, bundle = (None, None) if admin is None else _node_keys(places.node, admin)
+        places.give_disks()
+        keys = None if asker is None else _bus_keys(places.node)
+        bundle = None if asker is None else signed or _sign_node(places.node, asker)
         request = JoinNode(
             b"" if bundle is None else bundle.der,
             reached.host,
@@ -202,13 +214,16 @@ def join_cluster(
         )
         places.keep()
         try:
-            joined, snapshot = trio.run(joining.join, seeds, admin, request, bound)
+            joined, snapshot = trio.run(joining.join, seeds, asker, request, bound)
         except BlockStoreError as error:
             if not error.retry:
                 places.forget()  # refused, so nobody knows of this node
             raise
+        if signed is not None:  # not before: a machine that is refused must not keep another node's key
+            credential.write_bundle(str(places.node.bundle), signed)
         trio.run(places.format_disks, joined.disks, joined.cluster)
         trio.run(_bootstrap, places, partial(bootstrap_node, joined=snapshot, rng=_chance()))
+        remember_metrics(places.node, scrapers)
         places.finish(
             NodeFile(
                 joined.cluster, joined.cluster, joined.node, security, reached.host, reached.port,
@@ -218,17 +233,24 @@ def join_cluster(
     return joined.node
 
 
-def _node_keys(node: NodeDirectory, admin: credential.Bundle) -> tuple[BusKeys, credential.Bundle]:
+def _bus_keys(node: NodeDirectory) -> BusKeys:
     """Those that an interrupted join left, for the cluster may know them by now; or new ones."""
-    if node.bundle.exists() and node.bus_key.exists():
+    if node.bus_key.exists():
+        return BusKeys.from_secret(read_secret_file(str(node.bus_key), "bus key"))
+    keys = BusKeys.generate()
+    write_secret_file(str(node.bus_key), keys.secret, "bus key")
+    return keys
+
+
+def _sign_node(node: NodeDirectory, admin: credential.Bundle) -> credential.Bundle:
+    """The certificate that an interrupted join left, or a new one."""
+    if node.bundle.exists():
         bundle = credential.read_bundle(str(node.bundle))
         if bundle.ca_certificate == admin.ca_certificate:
-            return BusKeys.from_secret(read_secret_file(str(node.bus_key), "bus key")), bundle
-    keys = BusKeys.generate()
+            return bundle
     bundle = credential.issue(admin.authority, "node", f"n-{secrets.token_hex(6)}")
     credential.write_bundle(str(node.bundle), bundle)
-    write_secret_file(str(node.bus_key), keys.secret, "bus key")
-    return keys, bundle
+    return bundle
 
 
 def _try_to_listen(host: str, port: int) -> None:
@@ -244,14 +266,15 @@ def _try_to_listen(host: str, port: int) -> None:
         raise InvalidRequest(f"Nothing can listen on {host}:{port}: {error.strerror}.") from error
 
 
-def _admin(path: Path) -> credential.Bundle:
-    bundle = credential.read_bundle(str(path))
-    if not bundle.ca_key:
+def _read_credentials(path: Path) -> tuple[credential.Bundle, credential.Bundle | None]:
+    """Returns who asks to join, and the node's certificate if that was signed beforehand."""
+    asker, signed = read_for_joining(str(path))
+    if signed is None and not asker.ca_key:
         raise InvalidRequest(
-            f"{path} does not hold the cluster's authority; joining needs the administrator's credential, "
-            "the one that `cluster init` wrote."
+            f"{path} does not hold the cluster's authority, nor a new node's certificate; joining needs the "
+            "administrator's credential, or one from `blockstore credential create NAME --role join`."
         )
-    return bundle
+    return asker, signed
 
 
 async def _bootstrap(places: SetupPlaces, make: Callable[[Disk], object]) -> None:

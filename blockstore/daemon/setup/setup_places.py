@@ -38,7 +38,7 @@ from blockstore.ids import DiskId
 from blockstore.node.disk.disk_format import format_disk, read_superblock
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 from blockstore.runtime.disk.real_disk import open_real_disk
-from blockstore.runtime.new_files import make_folder, open_or_make
+from blockstore.runtime.new_files import give_folder, make_folder, open_or_make
 
 _TOKEN_DIGITS = 16
 
@@ -93,6 +93,14 @@ class SetupPlaces:
     def forget(self) -> None:
         """`keep` does not hold any more."""
         self._is_kept = False
+
+    def give_disks(self) -> None:
+        """Gives disks that lie elsewhere, and the folders made on the way to them, to the owner of the node's
+        directory, if root makes the node. What root makes in them afterwards follows (`new_files.py`)."""
+        home = self.node.path.absolute()
+        for path in dict.fromkeys((*self._made, *self.disks)):
+            if not path.absolute().is_relative_to(home) and not home.is_relative_to(path.absolute()):
+                give_folder(path, self.node.path)
 
     def capacities(self) -> tuple[int, ...]:
         return tuple(shutil.disk_usage(path).total for path in self.disks)

@@ -11,7 +11,7 @@ import click
 
 import blockstore
 from blockstore.api.advice.diagnosis import advice_of
-from blockstore.daemon.setup import moving, setup
+from blockstore.daemon.setup import metrics_address, moving, setup
 from blockstore.daemon.setup import recover as recovery
 from blockstore.daemon.setup.addresses import listens_everywhere
 from blockstore.daemon.setup.node_directory import NodeDirectory
@@ -49,6 +49,14 @@ FOLLOW_SECONDS = 20.0
 """How long one question for events may be held back: well within what idle connections survive."""
 
 
+_metrics_option = click.option(
+    "--metrics",
+    default=metrics_address.DEFAULT,
+    metavar="HOST:PORT",
+    help="Where scrapers ask, without a key; on loopback at a free port if left out.",
+)
+
+
 @click.group(cls=Noun)
 def cluster() -> None:
     """Clusters: make one, join one, see how it is."""
@@ -74,6 +82,7 @@ cluster.add_command(upgrade_check)
 )
 @click.option("--disk", "disks", multiple=True, type=click.Path(path_type=Path), help="May be given again.")
 @click.option("--zone", default="", metavar="A/B/C", help="Where it stands: room/rack/host.")
+@_metrics_option
 @click.option("--plain", is_flag=True, help="Without TLS and keys; only possible on loopback.")
 @click.option(
     "--credentials-out", type=click.Path(path_type=Path), help="Where the administrator's key goes."
@@ -86,6 +95,7 @@ def init(
     bus_port: int | None,
     disks: tuple[Path, ...],
     zone: str,
+    metrics: str,
     plain: bool,
     credentials_out: Path | None,
 ) -> None:
@@ -101,6 +111,7 @@ def init(
         security=security,
         credentials_out=credentials_out,
         advertise=advertise,
+        metrics=metrics,
     )
     if advertise is None:
         _tell_own_address(listen, made.address)
@@ -121,7 +132,8 @@ def init(
 @cluster.command(
     "join",
     epilog=example(
-        "blockstore cluster join /var/lib/blockstore --store tcp://10.0.0.1:7440 --listen 10.0.0.2:7440"
+        "blockstore cluster join /var/lib/blockstore --store tcp://10.0.0.1:7440 --listen 10.0.0.2:7440",
+        "blockstore cluster join /srv/node --store tcp://node-1:7440 --credentials node-2.pem",
     ),
 )
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
@@ -134,6 +146,7 @@ def init(
 )
 @click.option("--disk", "disks", multiple=True, type=click.Path(path_type=Path), help="May be given again.")
 @click.option("--zone", default="", metavar="A/B/C", help="Where it stands: room/rack/host.")
+@_metrics_option
 def join(
     directory: Path,
     listen: str,
@@ -141,8 +154,12 @@ def join(
     bus_port: int | None,
     disks: tuple[Path, ...],
     zone: str,
+    metrics: str,
 ) -> None:
-    """Bring this machine into the cluster that --store names, as a new node whose files are in DIRECTORY."""
+    """Bring this machine into the cluster that --store names, as a new node whose files are in DIRECTORY.
+
+    --credentials names a file from `credential create NAME --role join`, or an administrator's. The node does
+    not need it afterwards: delete it."""
     known = settings().cluster()
     node = setup.join_cluster(
         directory,
@@ -153,6 +170,7 @@ def join(
         disks=disks,
         zone=zone_levels(zone),
         advertise=advertise,
+        metrics=metrics,
     )
     address = advertise or listen
     if advertise is None and listens_everywhere(listen):

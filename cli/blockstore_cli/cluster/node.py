@@ -30,7 +30,7 @@ def node() -> None:
 @click.option(
     "--metrics",
     metavar="HOST:PORT",
-    help="Where scrapers ask, without a key; on loopback at a free port if left out.",
+    help="Where scrapers ask from now on, without a key. `default` is loopback, at a free port.",
 )
 @click.option("--listen", metavar="HOST:PORT", help="From now on, instead of where it listened before.")
 @click.option(

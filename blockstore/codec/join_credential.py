@@ -1,0 +1,58 @@
+"""The file of a credential with the role `join`: a client's bundle, and the bundle of the node that it makes.
+
+The node's bundle follows the client's as one more block, `BLOCKSTORE NODE`, in base64. `parse_bundle` skips
+that block, so every release reads the file as a client's bundle. Neither bundle has the authority's key.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+import textwrap
+from dataclasses import dataclass
+
+from blockstore.codec.credential import Authority, Bundle, issue, parse_bundle
+from blockstore.codec.edited_text import decode_edited
+from blockstore.errors import InvalidRequest
+from blockstore.runtime.disk.secret_file import read_secret_file, write_secret_file
+
+_BEGIN, _END = "-----BEGIN BLOCKSTORE NODE-----", "-----END BLOCKSTORE NODE-----"
+_BLOCK = re.compile(f"{_BEGIN}([^-]*){_END}")
+_LINE_CHARS = 64
+
+
+@dataclass(frozen=True, slots=True)
+class JoinCredential:
+    client: Bundle  # asks the cluster to take the node in
+    node: Bundle  # becomes its node.pem
+
+    def to_pem(self) -> str:
+        lines = textwrap.wrap(base64.b64encode(self.node.to_pem().encode()).decode(), _LINE_CHARS)
+        return self.client.to_pem() + "\n".join((_BEGIN, *lines, _END, ""))
+
+
+def issue_join_credential(authority: Authority, name: str) -> JoinCredential:
+    client = issue(authority, "client", name)
+    return JoinCredential(client, issue(authority, "node", f"n-{client.fingerprint[:12]}"))
+
+
+def write_join_credential(path: str, made: JoinCredential) -> None:
+    write_secret_file(path, made.to_pem().encode(), "credential file")
+
+
+def read_for_joining(path: str) -> tuple[Bundle, Bundle | None]:
+    """Returns the bundle at `path`, and the node's if one comes with it. Errors as of `read_bundle`."""
+    content = read_secret_file(path, "credential file")
+    client = parse_bundle(content, path)
+    text = decode_edited(content)
+    if _BEGIN not in text:
+        return client, None
+    damaged = InvalidRequest(f"The node's certificate in {path!r} is damaged; copy the file again.")
+    block = _BLOCK.search(text)
+    try:
+        node = parse_bundle(base64.b64decode(block[1] if block else ""), path)
+    except (ValueError, InvalidRequest) as error:
+        raise damaged from error
+    if node.identity[0] != "node" or node.ca_certificate != client.ca_certificate:
+        raise damaged
+    return client, node

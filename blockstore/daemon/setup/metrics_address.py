@@ -1,0 +1,60 @@
+"""Remembers where a node serves its metrics, in `metrics.json` of its directory: `{"address": "HOST:PORT"}`.
+
+It is no part of node.json, because older releases refuse a field that they do not know there."""
+
+from __future__ import annotations
+
+import json
+
+from blockstore.daemon.setup.addresses import EVERYWHERE, listen_host
+from blockstore.daemon.setup.node_directory import (
+    NodeDirectory,
+    Place,
+    parse_listen,
+    sync_directory,
+    write_json,
+)
+from blockstore.errors import InvalidRequest, NotAStore, of_store_file
+from blockstore.runtime.interfaces import host_port
+
+DEFAULT = "default"
+"""Said in place of an address: on loopback at a free port, as if none had ever been named."""
+
+_FREE_PORT = ("127.0.0.1", 0)
+
+
+def parse_metrics(text: str) -> tuple[str, int]:
+    """Returns host and port; port 0 is a free one. InvalidRequest."""
+    return _FREE_PORT if text == DEFAULT else (listen_host(text), parse_listen(text)[1])
+
+
+def check_metrics(at: tuple[str, int], bound: Place) -> None:
+    """InvalidRequest if the node itself listens there."""
+    host, port = at
+    is_same_host = host == bound.host or host in EVERYWHERE or bound.host in EVERYWHERE
+    if is_same_host and port in (bound.port, bound.bus_port):
+        raise InvalidRequest(
+            f"The node itself listens on ports {bound.port} and {bound.bus_port}; give --metrics another."
+        )
+
+
+def read_metrics(directory: NodeDirectory) -> tuple[str, int]:
+    try:
+        return parse_metrics(json.loads(directory.metrics.read_text())["address"])
+    except FileNotFoundError:
+        return _FREE_PORT
+    except OSError as error:
+        raise of_store_file(error, str(directory.path)) from error
+    except (InvalidRequest, ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
+        damaged = NotAStore(str(directory.path), f"its {directory.metrics.name} cannot be understood")
+        damaged.next_step = "Start the node once with --metrics HOST:PORT."
+        raise damaged from error
+
+
+def remember_metrics(directory: NodeDirectory, at: tuple[str, int]) -> None:
+    """It is durable when this returns."""
+    if at != _FREE_PORT:
+        write_json(directory.metrics, {"address": host_port(*at)})
+    elif directory.metrics.exists():
+        directory.metrics.unlink()
+        sync_directory(directory.path)

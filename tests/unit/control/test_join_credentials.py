@@ -1,0 +1,188 @@
+"""A credential with the role join is good for one node and one hour, whoever is asked and however often."""
+
+from __future__ import annotations
+
+import functools
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from blockstore.codec.credential import create_authority
+from blockstore.codec.files.control_record import Transaction, encode_record
+from blockstore.codec.join_credential import JoinCredential, issue_join_credential
+from blockstore.codec.messages import (
+    CreateAccessKey,
+    CreateCredential,
+    FetchAdmission,
+    FetchView,
+    JoinNode,
+    ListCredentials,
+    RevokeCredential,
+)
+from blockstore.control import credentials
+from blockstore.control.admission import listed_fingerprints, tell_admission
+from blockstore.control.join_credentials import JOIN_SECONDS, is_over, using_up
+from blockstore.control.state.views import node_key
+from blockstore.errors import InvalidRequest, PermissionDenied
+from blockstore.ids import GiB, NodeId
+from blockstore.runtime.interfaces import Peer
+from tests.unit.control.cluster_state import Cluster, fingerprint
+from tests.unit.control.sim_cluster import SimCluster, sim_cluster
+
+
+@functools.cache
+def made(name: str) -> JoinCredential:
+    return issue_join_credential(create_authority("lab"), name)
+
+
+async def create(cluster: SimCluster, name: str = "new") -> None:
+    prints = made(name).client.fingerprint, made(name).node.fingerprint
+    await cluster.ask(1, CreateCredential(name, "join", prints[0], cluster.request(), prints[1]))
+    await cluster.until(lambda: all(one.views.credential(name) for one in cluster.running))
+
+
+def request_of(cluster: SimCluster, machine: int, name: str = "new") -> JoinNode:
+    at = f"10.0.1.{machine}", 7440, 7441, "", "", b"%040d" % machine
+    return JoinNode(made(name).node.der, *at, (), (GiB,), cluster.request(), 4)
+
+
+async def ask(cluster: SimCluster, message: object, through: int = 1, name: str = "new") -> object:
+    peer = Peer("client", name, "join", made(name).client.fingerprint)
+    lane = cluster.network.seen_as(peer, name).lane(cluster.machines[through].address)
+    return (await lane.call(message, (), cluster.clock.now() + 10)).message
+
+
+async def state(cluster: SimCluster) -> str:
+    return next(
+        one.state for one in (await cluster.ask(1, ListCredentials())).credentials if one.name == "new"
+    )
+
+
+def let_the_hour_pass(cluster: SimCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    wall = type(cluster.clock).wall
+    monkeypatch.setattr(type(cluster.clock), "wall", lambda clock: wall(clock) + JOIN_SECONDS)
+
+
+def n_nodes(cluster: SimCluster) -> int:
+    return max(len(one.views.nodes()) for one in cluster.running)
+
+
+async def test_a_join_is_repeated_even_late_and_makes_one_node(autojump_clock, monkeypatch) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        assert await state(cluster) == "valid"
+        request = request_of(cluster, 1)
+        first = await ask(cluster, request)
+        let_the_hour_pass(cluster, monkeypatch)
+        assert await ask(cluster, request) == first
+        assert await ask(cluster, replace(request, request=cluster.request())) == first
+        assert (n_nodes(cluster), await state(cluster)) == (2, "used")
+
+
+async def test_of_two_machines_at_one_time_one_joins(autojump_clock) -> None:
+    async with sim_cluster(3) as cluster:
+        await create(cluster)
+        refusals = []
+
+        async def join(machine: int) -> None:
+            try:
+                await ask(cluster, request_of(cluster, machine), through=machine)
+            except PermissionDenied as error:
+                refusals.append(str(error))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(join, 2)
+            nursery.start_soon(join, 3)
+        [refusal] = refusals
+        assert "was good for one node, and node 4 has joined with it" in refusal
+        assert n_nodes(cluster) == 4
+
+
+async def test_a_late_machine_is_refused_and_told_nothing(autojump_clock, monkeypatch) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        let_the_hour_pass(cluster, monkeypatch)
+        for message in (request_of(cluster, 1), FetchView()):
+            with pytest.raises(PermissionDenied, match="one hour, which is over"):
+                await ask(cluster, message)
+        with pytest.raises(PermissionDenied, match="one hour, which is over"):
+            cluster.running[0].peer_of_certificate(made("new").client.fingerprint, "client", "new")
+        assert (n_nodes(cluster), await state(cluster)) == (1, "over")
+
+
+async def test_a_revoked_one_brings_nobody_in(autojump_clock) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        await cluster.ask(1, RevokeCredential("new", cluster.request()))
+        with pytest.raises(PermissionDenied, match="revoked"):
+            await ask(cluster, request_of(cluster, 1))
+        assert (n_nodes(cluster), await state(cluster)) == (1, "revoked")
+
+
+async def test_it_brings_in_only_the_certificate_that_came_with_it(autojump_clock) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        with pytest.raises(PermissionDenied, match="another node's certificate"):
+            await ask(cluster, request_of(cluster, 1, "other"))
+
+
+async def test_a_join_that_is_repeated_with_another_credential_is_told_so(autojump_clock) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        await create(cluster, "other")
+        request = request_of(cluster, 1)
+        await ask(cluster, request)
+        with pytest.raises(InvalidRequest, match="joined as node 2 with another credential"):
+            await ask(cluster, replace(request, certificate=made("other").node.der), name="other")
+
+
+async def test_it_learns_nothing_of_volumes(autojump_clock) -> None:
+    async with sim_cluster(1) as cluster:
+        await create(cluster)
+        await cluster.create_volume(1, "photos")
+        assert (await ask(cluster, FetchView("photos"))).volume is None
+
+
+def listing(cluster: Cluster) -> Transaction:
+    message = CreateCredential("new", "join", fingerprint(70), cluster.requests.next(), fingerprint(71))
+    return credentials.create_join_credential(cluster.views, message, 10_000.0)
+
+
+def test_a_clock_that_ran_ahead_does_not_lengthen_the_hour() -> None:
+    cluster = Cluster(1)
+    cluster.apply(listing(cluster))
+    record = cluster.views.credential("new")
+    over = [is_over(record, 10_000.0 + later) for later in (-3_601, -60, 0, 3_599, 3_600)]
+    assert over == [True, False, False, False, True]
+
+
+def test_it_is_neither_made_nor_used_while_a_node_is_older() -> None:
+    cluster = Cluster(2)
+    cluster.apply(listing(cluster))
+    older = encode_record(replace(cluster.views.node(NodeId(2)), level=3))
+    cluster.apply(Transaction(cluster.requests.next(), (), ((node_key(NodeId(2)), older),)))
+    with pytest.raises(InvalidRequest, match="older release runs on node 2"):
+        listing(cluster)
+    with pytest.raises(InvalidRequest, match="older release runs on node 2"):
+        using_up(cluster.views, cluster.views.credential("new"), Transaction(cluster.requests.next(), (), ()))
+
+
+def test_an_older_node_that_comes_later_does_not_find_its_certificate_listed() -> None:
+    """Older releases let every role that they do not know read."""
+    cluster = Cluster(1)
+    cluster.apply(listing(cluster))
+    assert cluster.views.credential("new").fingerprint != fingerprint(70)
+    assert credentials.credential_views(cluster.views, 0.0)[0].fingerprint == fingerprint(70)
+    assert fingerprint(70) in listed_fingerprints(cluster.views)
+
+
+def test_it_opens_no_door_and_is_no_access_key() -> None:
+    cluster = Cluster(1)
+    cluster.apply(listing(cluster))
+    told = tell_admission(cluster.views, FetchAdmission(fingerprint(70), "new"))
+    assert not told.role
+    assert "has the role join" in told.refusal
+    key = CreateAccessKey("key", "join", (), fingerprint(72), cluster.requests.next())
+    with pytest.raises(InvalidRequest, match="Only a certificate"):
+        credentials.create_access_key(cluster.views, key, bytes(32))
