@@ -54,6 +54,15 @@ async def test_a_signature_alone_opens_nothing_and_nodes_stay_out(autojump_clock
                 await gate.admit(certificate)
 
 
+async def test_the_role_join_opens_no_door(autojump_clock) -> None:
+    async with sim_cluster(1) as cluster:
+        joiner, node = issue(AUTHORITY, "client", "new"), issue(AUTHORITY, "node", "new")
+        listing = CreateCredential("new", "join", joiner.fingerprint, cluster.request(), node.fingerprint)
+        await cluster.ask(1, listing)
+        with pytest.raises(PermissionDenied, match="a door"):
+            await ControlGate(session_at(cluster, 1), DOOR).admit(joiner.der)
+
+
 async def test_revoking_ends_all_connections_of_that_certificate_and_no_others(autojump_clock) -> None:
     async with sim_cluster(1) as cluster, trio.open_nursery() as nursery:
         gate, ended = ControlGate(session_at(cluster, 1), DOOR), []
