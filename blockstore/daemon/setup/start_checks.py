@@ -12,7 +12,7 @@ from pathlib import Path
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.daemon.setup.node_directory import DiskPlace, NodeFile, contents, is_there
 from blockstore.errors import FileRefused, NotAStore, Unavailable
-from blockstore.node.disk.disk_format import FOLDER
+from blockstore.node.disk.slots_shell import FOLDER
 from blockstore.runtime.interfaces import host_port
 
 ACCEPT_EMPTY = "start the node once with --accept-empty-disks"
