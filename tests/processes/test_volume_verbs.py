@@ -22,7 +22,7 @@ __all__ = ["command"]
 GROUPS: dict[str, click.Group] = {"bucket": bucket, "block": block, "fs": fs}
 OWN = {
     "bucket": set[str](),
-    "block": {"diff", "discard", "read", "resize", "write"},
+    "block": {"attach", "detach", "diff", "discard", "read", "resize", "write"},
     "fs": {
         "cat", "check", "cp", "diff", "du", "find", "log", "ls", "mkdir", "mv", "restore", "rm", "upgrade"
     },

@@ -38,7 +38,7 @@ def attach(name: str, fuse: bool, state: Path) -> None:
 
     The first write takes the device over. A snapshot is read-only, and so is a device with --read-only. If it
     is attached already, the same path is printed."""
-    device, snapshot = _parse(name)
+    device, snapshot = _device_and_snapshot(name)
     check_root()
     chosen, attachment = settings(), Attachment(state, name)
     is_read_only = bool(snapshot) or chosen.read_only
@@ -65,7 +65,7 @@ def attach(name: str, fuse: bool, state: Path) -> None:
 @state_option
 def detach(name: str, force: bool, state: Path) -> None:
     """Store what was written to an attached device, and take the disk away. Unmount it first."""
-    _parse(name)
+    _device_and_snapshot(name)
     check_root()
     path = Attachment(state, name).detach(force)
     told = (
@@ -74,7 +74,7 @@ def detach(name: str, force: bool, state: Path) -> None:
     answer({"detached": name, "device": path}, told)
 
 
-def _parse(name: str) -> tuple[str, str]:
+def _device_and_snapshot(name: str) -> tuple[str, str]:
     place = parse_place(name)
     if place.name or ":" in name:
         raise InvalidRequest(f"{name!r} names an object; write DEVICE or DEVICE@SNAPSHOT.")
