@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # Hundreds of processes begin here, most of them daemons: compiling the source takes half of their start.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test lint types unit lowest newcomer programs pythons bench chaos mutants soak reference wheel deb clean
+.PHONY: help demo test lint types unit lowest newcomer machines programs pythons bench chaos mutants soak reference wheel deb image containers clean
 
 help:
 	@echo "make demo    a local cluster of six daemons, real files, a snapshot, a kill -9, everything verified"
@@ -23,6 +23,7 @@ help:
 	@echo "make unit    the quick tests only (no daemon processes)"
 	@echo "make lowest  some tests with the oldest dependencies that pyproject.toml allows"
 	@echo "make newcomer  type README and quickstart on a bare Debian (as root on a Debian)"
+	@echo "make machines  install, reboot and upgrade the package on three booted machines (as root on a Debian)"
 	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, all rules of fsspec, examples, S3 and NBD clients, a browser (1 GB)"
 	@echo "make pythons  set up the other Pythons that are installed, for the tests that fork"
 	@echo "make bench   put, get and read_many beside the raw disk and the raw loopback"
@@ -32,6 +33,8 @@ help:
 	@echo "make reference  the Python API, from its docstrings, into build/reference/"
 	@echo "make wheel   build the wheel into dist/"
 	@echo "make deb     build the package blockstore-node into dist/ (on a Debian; COMMIT=... builds that commit)"
+	@echo "make image   build the container image into dist/ (on Debian 12; DEB=... takes that package)"
+	@echo "make containers  run clusters of that image with runc (as root)"
 	@echo "make clean   remove what the other targets made, .venv included"
 
 demo: $(VENV)/installed
@@ -92,13 +95,19 @@ lowest: $(VENV)-lowest/installed
 	  tests/programs/test_fsspec.py \
 	  "tests/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
 
-# What `make test` runs a part of, or skips because these libraries are large.
+# What `make test` runs a part of, or skips because these libraries are large. The clients of S3 run beside the
+# rest, under the name of a worker that draws other ports (tests/conftest.py).
 programs: $(VENV)/installed-programs $(VENV)-clients/installed
 	@echo "== pytest with programs that read through fsspec, clients of S3 and NBD, and a browser"
-	@$(BIN)/python -m pytest -rfEs tests/programs tests/s3/clients tests/nbd/clients tests/web
+	@PYTEST_XDIST_WORKER=gw1 $(BIN)/python -m pytest -rfEs tests/s3/clients >$(VENV)/clients.log 2>&1 & clients=$$!; \
+	  $(BIN)/python -m pytest -rfEs tests/programs tests/nbd/clients tests/web; others=$$?; \
+	  wait $$clients; clients=$$?; cat $(VENV)/clients.log; exit $$((clients | others))
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.newcomer
+
+machines: $(VENV)/installed
+	@$(BIN)/python -m tests.machines
 
 reference: $(VENV)/installed-dev
 	@$(BIN)/python docs/reference.py build/reference
@@ -109,6 +118,13 @@ wheel: | $(BIN)/python
 
 deb: | $(BIN)/python
 	@PIP="$(BIN)/python -m pip" packaging/build-deb dist $(COMMIT)
+
+image: $(if $(DEB),,deb)
+	@$(PYTHON) packaging/container/build_image.py $(or $(DEB),dist/blockstore-node_*.deb) dist/blockstore-image.tar
+
+# Debian's own Python, for it gets its reader of YAML from Debian.
+containers: image
+	@/usr/bin/python3 -m tests.containers dist/blockstore-image.tar
 
 # --- setting up: the stamps are older than pyproject.toml only when something in it changed
 

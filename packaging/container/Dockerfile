@@ -1,0 +1,19 @@
+# Not tested: no container engine has built this file. `make image` makes the same image with the same scripts.
+#
+#   docker build -f packaging/container/Dockerfile -t blockstore:0.2.0 .
+FROM debian:bookworm-slim AS build
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates python3-pip python3-venv
+COPY . /source
+RUN COMPRESSION=none /source/packaging/build-deb /deb \
+ && /source/packaging/container/build-root /deb/*.deb /image \
+ && chown 10001:10001 /image/data /image/join
+
+FROM scratch
+COPY --from=build /image /
+USER 10001:10001
+ENV PATH=/usr/bin LANG=C.UTF-8
+ENTRYPOINT ["/usr/bin/tini", "--"]
+CMD ["blockstore-container", "start"]
+VOLUME /data
+EXPOSE 7440/tcp 7441/tcp 7442/tcp
+HEALTHCHECK --interval=10s --timeout=10s --start-period=60s CMD ["blockstore-container", "health"]

@@ -1,0 +1,174 @@
+#!/opt/blockstore/bin/python -I
+"""blockstore-container: what a shell would do in the image, which has none.
+
+    start [OPTION...]      Make the node if /data holds none, then run `blockstore node start` with OPTIONs.
+    health                 Exit with 0 if the node takes part in its cluster, else with 1.
+    credential NAME ROLE   Make a credential and write it to standard output.
+
+`start` is told by the environment, and may be interrupted and repeated at any point:
+
+    NODE_ADVERTISE   HOST:PORT where others reach this node.
+    BLOCKSTORE       The cluster, as for any client: tcp://HOST:PORT,HOST:PORT,...
+    NODE_FIRST       HOST:PORT of the node that makes the cluster. All others join it.
+    NODE_JOIN_FILE   Where the credential for joining will appear.
+    NODE_ZONE        The node's zone. By default it is the advertised host.
+
+The names begin with NODE_ because the command refuses variables BLOCKSTORE_* that it does not know.
+"""
+
+from __future__ import annotations
+
+import http.client
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import NoReturn
+
+COMMAND = "/usr/bin/blockstore"
+DATA = Path("/data")
+NODE = DATA / "node"
+"""A node is made in an empty directory, and the top of a new volume may hold `lost+found`."""
+ADMIN_KEY = DATA / "admin.pem"
+METRICS_PORT = 7442
+EXIT_USAGE = 64
+ANSWER_SECONDS = 3.0
+LOOK_SECONDS = 0.5
+RETRY_SECONDS = 10.0
+
+
+def main() -> int:
+    match sys.argv[1:]:
+        case ["start", *options]:
+            start(options)
+        case ["health"]:
+            return check_health()
+        case ["credential", name, role]:
+            return print_credential(name, role)
+    tell(str(__doc__))
+    return 0 if sys.argv[1:] == ["--help"] else EXIT_USAGE
+
+
+def start(options: list[str]) -> NoReturn:
+    own = setting("NODE_ADVERTISE")
+    places = ["--listen", "0.0.0.0:7440", "--advertise", own, "--metrics", f"0.0.0.0:{METRICS_PORT}"]
+    if not os.access(DATA, os.W_OK):
+        refuse(f"User {os.getuid()} cannot write to {DATA}. Mount a volume there that belongs to this user.")
+    hide_keys()
+    if not (NODE / "node.json").exists():
+        zone = os.environ.get("NODE_ZONE") or own.rpartition(":")[0]
+        make_node(own, [str(NODE), *places, "--zone", zone])
+    os.execv(COMMAND, [COMMAND, "node", "start", str(NODE), *places, *options])
+
+
+def check_health() -> int:
+    connection = http.client.HTTPConnection("127.0.0.1", METRICS_PORT, timeout=ANSWER_SECONDS)
+    try:
+        connection.request("GET", "/healthz")
+        answer = connection.getresponse()
+        tell(answer.read().decode().strip())
+    except (OSError, http.client.HTTPException) as error:
+        tell(f"The node does not answer: {error}")
+        return 1
+    return 0 if answer.status == 200 else 1
+
+
+def print_credential(name: str, role: str) -> int:
+    """The image has neither `cat` nor the `tar` that `kubectl cp` needs."""
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder, "made.pem")
+        create = [COMMAND, "credential", "create", name, "--role", role, "--out", str(path)]
+        code = subprocess.call(create, stdout=subprocess.DEVNULL)
+        if code == 0:
+            sys.stdout.write(path.read_text())
+    return code
+
+
+def hide_keys() -> None:
+    """Kubernetes may open a volume's files to the pod's `fsGroup`, and the node refuses such keys."""
+    for path in (ADMIN_KEY, *NODE.glob("*.pem"), *NODE.glob("*.key")):
+        if path.exists() and path.stat().st_mode & 0o077:
+            path.chmod(0o600)
+
+
+def make_node(own: str, arguments: list[str]) -> None:
+    nodes = os.environ.get("BLOCKSTORE", "").removeprefix("tcp://").split(",")
+    others = [node for node in nodes if node and node != own]
+    if own == os.environ.get("NODE_FIRST") and not is_cluster_there(others):
+        init = [COMMAND, "cluster", "init", *arguments, "--credentials-out", str(ADMIN_KEY)]
+        if code := subprocess.call(init, stdout=subprocess.DEVNULL):
+            sys.exit(code)
+        tell(f"A new cluster is made. Its administrator's key is {ADMIN_KEY}.")
+    elif others:
+        join(Path(setting("NODE_JOIN_FILE")), [*arguments, "--store", "tcp://" + ",".join(others)])
+    else:
+        refuse(f"Name the nodes to join in BLOCKSTORE, or make a new cluster with NODE_FIRST={own}.")
+
+
+def is_cluster_there(others: list[str]) -> bool:
+    """A first node that has lost its volume must not make a second cluster. Only a node that has joined, or
+    has a credential to do so, listens."""
+    for other in others:
+        host, _, port = other.rpartition(":")
+        if not port.isdecimal():
+            refuse(f"{other!r} in BLOCKSTORE has no port; write it like node-2:7440.")
+        with suppress(OSError), socket.create_connection((host.strip("[]"), int(port)), ANSWER_SECONDS):
+            tell(f"{other} answers, so the cluster exists already. This node will join it.")
+            return True
+    return False
+
+
+def join(credential: Path, arguments: list[str]) -> None:
+    """Tries until it has joined: names may resolve late, and a refused credential may be replaced."""
+    while True:
+        content = wait_for(credential)
+        # A mounted secret belongs to root and is readable by a group. The command wants a private file.
+        with tempfile.NamedTemporaryFile(suffix=".pem") as private:
+            private.write(content)
+            private.flush()
+            command = [COMMAND, "cluster", "join", *arguments, "--credentials", private.name]
+            if subprocess.call(command, stdout=subprocess.DEVNULL) == 0:
+                break
+        tell(f"Joining with {credential} failed. The next attempt is in {RETRY_SECONDS:.0f} s.")
+        time.sleep(RETRY_SECONDS)
+    try:
+        credential.unlink(missing_ok=True)
+        tell("This node has joined.")
+    except OSError:
+        tell(f"This node has joined. Delete the secret behind {credential}: it holds the node's key.")
+
+
+def wait_for(credential: Path) -> bytes:
+    told = ""
+    while True:
+        try:
+            if content := credential.read_bytes():
+                return content
+            why = "it is empty"
+        except OSError as error:
+            why = str(error.strerror)
+        if why != told:
+            tell(f"Waiting for {credential} ({why}). Make it with `credential create NAME --role join`.")
+            told = why
+        time.sleep(LOOK_SECONDS)
+
+
+def setting(name: str) -> str:
+    return os.environ.get(name) or refuse(f"Set {name}; `blockstore-container --help` explains it.")
+
+
+def tell(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+def refuse(text: str) -> NoReturn:
+    tell(text)
+    sys.exit(EXIT_USAGE)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
