@@ -28,7 +28,7 @@ state_option = click.option(
 
 @click.command(
     cls=Command,
-    epilog=example("mount $(blockstore block attach vm1) /mnt", "blockstore block attach vm1@monday"),
+    epilog=example("blockstore block attach vm1", "blockstore block attach vm1@monday"),
 )
 @click.argument("name", metavar="NAME[@SNAPSHOT]")
 @click.option("--fuse", is_flag=True, help="Use FUSE and a loop device, even if the kernel has nbd.")
