@@ -8,8 +8,6 @@ clone has what was committed last.
 from __future__ import annotations
 
 import ast
-import os
-import platform
 import re
 import shutil
 import signal
@@ -17,8 +15,8 @@ import socket
 import subprocess
 import sys
 import time
-from pathlib import Path
 
+from tests.bare_debian import NAMESPACES, bootstrap, check_root_on_debian, install, run, stop
 from tests.pages import ROOT, follow, terminals
 
 PAGES = ("README.md", "docs/quickstart.md")
@@ -37,39 +35,21 @@ SHELL = (
     ),
     *("PATH=/usr/local/bin:/usr/bin:/bin", "bash"),
 )
-NAMESPACES = (
-    *("setpriv", "--pdeathsig", "KILL"),
-    *("unshare", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"),
-)
 MOUNTS = {"proc": "proc", "sys": "sysfs", "dev/pts": "devpts"}
 PORTS = range(7440, 7452)
 """Of README's cluster: if one is taken, `blockstore dev` chooses others."""
 
 SECONDS_MAX = 1_800
-APT_SETTING = re.compile(r"^Acquire::(?:https?|Check-).*", re.MULTILINE)
 PIP_SETTING = re.compile(
     r"^(global|install|:env:)\.(index-url|extra-index-url|trusted-host|proxy|cert)=(.*)$", re.MULTILINE
 )
 
 
-def run(*command: str | Path, text: str | None = None) -> str:
-    return subprocess.run(command, input=text, stdout=subprocess.PIPE, text=True, check=True).stdout
-
-
 def make_debian() -> None:
     """The least that can install packages, of this machine's release, with a user who may `sudo`."""
-    run("apt-get", "update", "-qq")
-    if not shutil.which("mmdebstrap"):
-        run("apt-get", "install", "-qq", "--no-install-recommends", "mmdebstrap")
-    release = platform.freedesktop_os_release()["VERSION_CODENAME"]
-    line = "deb $(REPO_URI) $(CODENAME) $(COMPONENT)"
-    known = run("apt-get", "indextargets", "--format", line, "Identifier: Packages", "Origin: Debian")
-    sources = "".join(f"{one}\n" for one in known.splitlines() if one.split()[2].startswith(release))
-    settings = [*APT_SETTING.findall(run("apt-config", "dump")), 'quiet "2";', 'APT::Get::Assume-Yes "true";']
-    options = ["--variant=minbase", "--include=ca-certificates,sudo", "--skip=cleanup/apt"]
-    options += [f"--aptopt={setting}" for setting in settings]
+    install(mmdebstrap="mmdebstrap")
     run("mount", "-t", "tmpfs", "tmpfs", DEBIAN)
-    run("mmdebstrap", "--quiet", *options, release, DEBIAN, "-", text=sources)
+    bootstrap(DEBIAN, "--include=ca-certificates,sudo", "--skip=cleanup/apt")
     for path, kind in MOUNTS.items():
         run("mount", "-t", kind, kind, DEBIAN / path)
     for name in ("resolv.conf", "hosts"):
@@ -108,8 +88,7 @@ def come() -> None:
 
 
 def check() -> None:
-    if os.geteuid() or not shutil.which("apt-get") or platform.freedesktop_os_release()["ID"] != "debian":
-        raise SystemExit("A bare Debian cannot be made here: that takes root on a machine with Debian.")
+    check_root_on_debian()
     for port in PORTS:
         with socket.socket() as listener:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -117,10 +96,6 @@ def check() -> None:
                 listener.bind(("127.0.0.1", port))
             except OSError:
                 raise SystemExit(f"Port {port} is taken, and README's cluster needs it.") from None
-
-
-def stop(number: int, frame: object) -> None:
-    raise SystemExit(128 + number)
 
 
 def main() -> None:

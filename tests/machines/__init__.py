@@ -1,0 +1,1 @@
+"""The package on booted machines: `make machines`."""

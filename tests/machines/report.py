@@ -1,0 +1,30 @@
+"""Waits for events, and says how checks end."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+PASSED, FAILED = "passed: ", "FAILED: "
+PATIENCE_SECONDS = 180.0
+"""Limit for each command and each event. On quiet cores, none takes a tenth of it."""
+
+T = TypeVar("T")
+
+
+def passed(what: str, began: float) -> None:
+    print(f"{PASSED}{what} [{time.monotonic() - began:.0f} s]")
+
+
+def wait_for(what: str, look: Callable[[], T], passing: tuple[type[Exception], ...] = ()) -> T:
+    """Return the first true answer of `look`. Errors of the kinds in `passing` mean "not yet"."""
+    deadline, last = time.monotonic() + PATIENCE_SECONDS, None
+    while time.monotonic() < deadline:
+        try:
+            if found := look():
+                return found
+        except passing as error:
+            last = error
+        time.sleep(0.2)
+    raise TimeoutError(f"Waited {PATIENCE_SECONDS:.0f} s in vain until {what}.") from last
