@@ -63,15 +63,15 @@ from blockstore.codec.messages import (
     VolumeView,
     WireMessage,
 )
-from blockstore.control import backups, commands, credentials, departures, join_credentials, scheduling
+from blockstore.control import backups, commands, credentials, departures, scheduling
 from blockstore.control.admission import ALLOWED, check_allowed, tell_admission
 from blockstore.control.commands import Listening
+from blockstore.control.credentials import JOIN
 from blockstore.control.health import muting
 from blockstore.control.health.health import CODES, Health, assess, check_removal, why_not_stop
 from blockstore.control.health.health_facts import Observed, repairs_of, volume_name
 from blockstore.control.health.protection import assess_durability
 from blockstore.control.health.safety import NodeFacts
-from blockstore.control.join_credentials import JOIN
 from blockstore.control.leaders_view_shell import ONLY_LEADER, LeadersView, Question, own_view
 from blockstore.control.leaders_view_shell import View as LeaderView
 from blockstore.control.liveness import FIRST_HEARING_SECONDS
@@ -229,7 +229,7 @@ class Calls:
                     f"control's voters is up (nodes {voters})."
                 )
             if call.peer.role == JOIN:  # its connection may have outlasted it
-                join_credentials.check_open(self._replica.views, call.peer, self._clock.wall())
+                credentials.check_open(self._replica.views, call.peer, self._clock.wall())
             self._dispatch(call, cast(ControlRequest, call.message))
         except BlockStoreError as error:
             call.fail(error)
@@ -648,7 +648,7 @@ class Calls:
             if call.peer.role != JOIN:
                 return None
             bus_key, now = message.curve_public, self._clock.wall()
-            return join_credentials.check_machine(views, call.peer, fingerprint, bus_key, now)
+            return credentials.check_machine(views, call.peer, fingerprint, bus_key, now)
 
         check_credential()
         if message.word:
@@ -668,7 +668,7 @@ class Calls:
                 request=message.request,
                 level=message.level,
             )
-            return joining if credential is None else join_credentials.using_up(views, credential, joining)
+            return joining if credential is None else credentials.using_up(views, credential, joining)
 
         is_new = await self._change(call, message.request, build)
         node = commands.find_joined(views, listening, fingerprint)

@@ -24,12 +24,12 @@ from blockstore.control.age_shell import Aging, Parts
 from blockstore.control.announcing_shell import Announcing
 from blockstore.control.calls_shell import Calls
 from blockstore.control.commands import Listening
+from blockstore.control.credentials import JOIN, check_open
 from blockstore.control.health.health_facts import Heard, Observed
 from blockstore.control.health.links import Links, LinkWatch, unheard_facts
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.safety import NodeFacts, members_digest
 from blockstore.control.health.slow_disks import heirs, slow_disks
-from blockstore.control.join_credentials import JOIN, check_open
 from blockstore.control.liveness import Audience, LeaseHolder, LiveSet, seconds_to_next_beat
 from blockstore.control.replica_shell import Replica
 from blockstore.control.state.events import EventLog

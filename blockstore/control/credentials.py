@@ -2,6 +2,10 @@
 
 Pure builders, as in `commands.py`. Both kinds share one set of names. `codec/access_key.py` says how their
 records differ.
+
+A credential with the role `join` is good for one node, within one hour (decision 0027). The transaction that
+makes the node also marks the credential as used, so of two machines one wins. A machine is known by its bus
+key, which it keeps through an interruption. It may ask again until its node has run, after the hour too.
 """
 
 from __future__ import annotations
@@ -14,7 +18,6 @@ from blockstore.codec.access_key import MARK, derive_secret, is_access_key, plai
 from blockstore.codec.files.control_record import JOIN_MARK, CredentialRecord, Transaction
 from blockstore.codec.messages import AccessKeyView, CreateAccessKey, CreateCredential, CredentialView
 from blockstore.control.commands import FINGERPRINT, check_name
-from blockstore.control.join_credentials import JOIN, JOIN_SECONDS, check_level, is_over
 from blockstore.control.state.draft import Draft
 from blockstore.control.state.views import CLUSTER, Views, credential_key
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PermissionDenied
@@ -25,7 +28,10 @@ ROLES: Final = ("read", "edit", "write", "admin")
 """Each may do all that those before it may."""
 
 LEVEL_WITH_RIGHTS: Final = 4
-"""Nodes know the role `edit` and keys for single buckets from this level on."""
+"""Nodes know the roles `edit` and `join` and keys for single buckets from this level on."""
+
+JOIN: Final = "join"
+JOIN_SECONDS: Final = 3_600.0
 
 BUCKETS_MAX: Final = 100
 """Limit for one access key: every node keeps its record in memory."""
@@ -45,7 +51,7 @@ def create_credential(
 def create_join_credential(views: Views, message: CreateCredential, now: float) -> Transaction:
     """Lists a certificate that may bring in one node until an hour after `now`, by the wall clock."""
     check_name(message.name)
-    check_level(views)
+    _check_join_level(views)
     own, of_node = message.fingerprint, message.node_fingerprint
     if not FINGERPRINT.fullmatch(own) or not FINGERPRINT.fullmatch(of_node):
         raise InvalidRequest("The role join needs two fingerprints: its own, and that of the new node.")
@@ -164,3 +170,63 @@ def _listing(views: Views, record: CredentialRecord) -> Draft:
     draft = Draft(views)
     draft.put(credential_key(name), record)
     return draft
+
+
+# --- the role join
+
+
+def is_over(record: CredentialRecord, now: float) -> bool:
+    """Whether its hour ended before it was used. `now` is the wall clock. A credential that was made more
+    than an hour in the future counts as over: a clock that ran ahead must not make it good for years."""
+    is_in_time = record.ends - 2 * JOIN_SECONDS <= now < record.ends
+    return record.role == JOIN and not record.node and not is_in_time
+
+
+def check_open(views: Views, peer: Peer, now: float) -> CredentialRecord:
+    """Returns the record of a peer with the role `join`. PermissionDenied when it is good for nothing now."""
+    record = views.credential_by_fingerprint(peer.fingerprint)
+    if record is None or record.revoked:
+        raise PermissionDenied(f"The credential {peer.name!r} has been revoked.")
+    if is_over(record, now):
+        raise _refusal(f"The credential {record.name!r} was good for one hour, which is over.")
+    if record.node and ((node := views.node(record.node)) is None or node.incarnation):
+        raise _used(record)
+    return record
+
+
+def check_machine(views: Views, peer: Peer, fingerprint: str, bus_key: bytes, now: float) -> CredentialRecord:
+    """As `check_open`, for a request to join with this node certificate and public bus key."""
+    record = check_open(views, peer, now)
+    if fingerprint != record.node_fingerprint:
+        raise _refusal(f"The credential {record.name!r} was made for another node's certificate.")
+    node = views.node_by_fingerprint(fingerprint)
+    if node is not None and node.curve_public != bus_key:
+        raise _used(replace(record, node=node.node))
+    return record
+
+
+def using_up(views: Views, record: CredentialRecord, joining: Transaction) -> Transaction:
+    """Returns `joining`, which makes the next node, with the mark that the credential made it."""
+    _check_join_level(views)
+    draft = Draft(views)
+    draft.put(credential_key(record.name), replace(record, node=views.next_id("node")))
+    mark = draft.finish(joining.request)
+    return replace(joining, compares=joining.compares + mark.compares, puts=joining.puts + mark.puts)
+
+
+def _check_join_level(views: Views) -> None:
+    if old := ", ".join(str(node.node) for node in views.nodes() if node.level < LEVEL_WITH_RIGHTS):
+        raise InvalidRequest(
+            f"An older release runs on node {old}, and does not know the role join; upgrade all nodes first, "
+            "or join with an administrator's key."
+        )
+
+
+def _used(record: CredentialRecord) -> PermissionDenied:
+    return _refusal(
+        f"The credential {record.name!r} was good for one node, and node {record.node} has joined with it."
+    )
+
+
+def _refusal(what: str) -> PermissionDenied:
+    return PermissionDenied(f"{what} Make another: `blockstore credential create NAME --role join`.")

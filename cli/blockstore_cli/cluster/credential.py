@@ -6,7 +6,7 @@ from pathlib import Path
 
 import click
 
-from blockstore.codec.messages import CredentialView
+import blockstore
 from blockstore.daemon.setup.new_admin import recover_admin
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore_cli.moment import when
@@ -113,7 +113,7 @@ def list_credentials() -> None:
     answer({"credentials": facts}, table(head, [row[: len(head)] for row in rows]))
 
 
-def _state(one: CredentialView) -> str:
+def _state(one: blockstore.CredentialView) -> str:
     if one.state == "used":
         return f"used by node {one.node}"
     return f"valid until {when(one.ends)}" if one.state == "valid" and one.ends else one.state

@@ -44,7 +44,7 @@ def test_a_cluster_is_made_as_it_was_said(say: Speaker, monkeypatch: pytest.Monk
     made = SimpleNamespace(address="10.0.0.1:7440", credentials=Path("keys/admin.pem"))
     monkeypatch.setattr(setup, "init_cluster", recorded(calls, made))
     line = "cluster init n --name lab --listen 10.0.0.1:7440 --bus-port 99 --disk a --disk b --zone hall/rack"
-    assert say(f"{line} --credentials-out keys/admin.pem").splitlines() == [
+    assert say(f"{line} --credentials-out keys/admin.pem --metrics 10.0.0.1:7442").splitlines() == [
         "Cluster lab is made; its administrator's key is in keys/admin.pem. Next:",
         "  blockstore node start n",
         "  export BLOCKSTORE=tcp://10.0.0.1:7440 BLOCKSTORE_CREDENTIALS=keys/admin.pem",
@@ -54,7 +54,7 @@ def test_a_cluster_is_made_as_it_was_said(say: Speaker, monkeypatch: pytest.Monk
     options = {
         "name": "lab", "listen": "10.0.0.1:7440", "bus_port": 99, "disks": (Path("a"), Path("b")),
         "zone": ("hall", "rack"), "security": "tls", "credentials_out": Path("keys/admin.pem"),
-        "advertise": None,
+        "advertise": None, "metrics": "10.0.0.1:7442",
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), options)
     assert say.json(line) == {
@@ -69,7 +69,7 @@ def test_a_cluster_is_made_as_it_was_said(say: Speaker, monkeypatch: pytest.Monk
     assert say.json("cluster init n --plain")["credentials"] is None
     usual = {
         "name": "blockstore", "listen": "127.0.0.1:7440", "bus_port": None, "disks": (), "zone": (),
-        "security": "plain", "credentials_out": None, "advertise": None,
+        "security": "plain", "credentials_out": None, "advertise": None, "metrics": "default",
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), usual)
 
@@ -80,7 +80,7 @@ def test_a_machine_joins_as_it_was_said(say: Speaker, monkeypatch: pytest.Monkey
     line = (
         "cluster join n --store tcp://10.0.0.1:7440,10.0.0.2:7441 --credentials my.pem --listen 10.0.0.4:7440"
     )
-    told = say(f"{line} --bus-port 99 --disk a --zone hall/rack --advertise outside:7440")
+    told = say(f"{line} --bus-port 99 --disk a --zone hall/rack --advertise outside:7440 --metrics *:7442")
     assert told == "This is node 4. Next:\n  blockstore node start n\n"
     assert calls.pop() == (
         (Path("n"),),
@@ -88,7 +88,7 @@ def test_a_machine_joins_as_it_was_said(say: Speaker, monkeypatch: pytest.Monkey
             "store": "tcp://10.0.0.1:7440,10.0.0.2:7441", "credentials": Path("my.pem"),
             "listen": "10.0.0.4:7440",
             "bus_port": 99, "disks": (Path("a"),), "zone": ("hall", "rack"),
-            "advertise": "outside:7440",
+            "advertise": "outside:7440", "metrics": "*:7442",
         },
     )  # fmt: skip
     assert say.json(line) == {"node": 4, "address": "10.0.0.4:7440", "dir": "n"}

@@ -22,7 +22,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.control import credentials
 from blockstore.control.admission import listed_fingerprints, tell_admission
-from blockstore.control.join_credentials import JOIN_SECONDS, is_over, using_up
+from blockstore.control.credentials import JOIN_SECONDS, is_over, using_up
 from blockstore.control.state.views import node_key
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import GiB, NodeId
