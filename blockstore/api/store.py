@@ -14,6 +14,7 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from blockstore.api.advice.explaining import explain
+from blockstore.api.advice.new_disk import add_disk
 from blockstore.api.advice.node_plan import Action, NodePlan, parse_digest, plan_node
 from blockstore.api.advice.vitals import NodeVitals, ask_nodes, fetch_vitals, why_silent
 from blockstore.api.block_device import BlockDevice, DeviceSnapshot, open_for_writing
@@ -28,7 +29,6 @@ from blockstore.api.trees.file_tree import make_root
 from blockstore.api.trees.tree_names import TreeNames
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
-from blockstore.client.adding_disks import add_disk
 from blockstore.client.cluster import ClusterSession, told_volume
 from blockstore.client.history import fetch_snapshots, taken_before
 from blockstore.client.one_instant import snapshot_at_once
