@@ -165,10 +165,30 @@ class Compose(Story):
         assert not self.nodes["node-1"].is_healthy()
         assert self.nodes["node-1"].stop() == 143
 
+    def check_it_joins_anew_once_another_node_has_replaced_the_lost_one(self):
+        for name, file in (("again", "node-1"), ("node-4", "node-4")):
+            self.command(
+                "node-3", "credential", "create", name, "--role", "join", "--out", f"/join/{file}.pem"
+            )
+        first = self.engine.start(service("node-1"))
+        first.wait_for_words("Joining with /join/node-1.pem failed")
+        third = service("node-3")
+        own = {"NODE_ADVERTISE": "node-4:7440", "NODE_JOIN_FILE": "/join/node-4.pem"}
+        fourth = Settings("node-4", third.environment | own, third.volumes | {"/data": "data-4"}, third.tmpfs)
+        self.nodes["node-4"] = self.engine.start(fourth)
+        self.nodes["node-4"].wait_for("/healthz")
+        self.command("node-3", "node", "replace", "1", "--with", "4", "--yes")
+        first.wait_for("/healthz")
+        assert self.read("node-4", "docs:one") == DATA
+
     def read(self, node: str, name: str) -> str:
+        return self.command(node, "cat", name)
+
+    def command(self, node: str, *words: str) -> str:
+        """Runs `blockstore WORDS` there, with the key that the page printed."""
         program = "import os, sys; os.umask(0o77); open('/tmp/key.pem', 'w').write(sys.stdin.read())"
         self.nodes[node].execute("python3", "-c", program, text=self.key)
-        return self.nodes[node].execute("blockstore", "cat", name, "--credentials", "/tmp/key.pem")
+        return self.nodes[node].execute("blockstore", *words, "--credentials", "/tmp/key.pem")
 
 
 class Pods(Story):
