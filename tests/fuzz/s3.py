@@ -94,9 +94,7 @@ def _place(data: bytes) -> object:
 
 
 S3 = {
-    "page-place": Decoder(
-        _place, [b"/b/photos@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS
-    ),
+    "page-place": Decoder(_place, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS),
     "upload": Decoder(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
     "upload-id": Decoder(
         lambda data: parse_id(1, data.decode("latin-1")), [b"0123456789abcdef1f"], tokens=TOKENS
@@ -105,9 +103,7 @@ S3 = {
     "s3-chunks": Decoder(_answered(_chunks), [b"2\r\nab\r\n0\r\na:b\r\n\r\n"], tokens=TOKENS),
     "s3-document": Decoder(
         _answered(lambda data: parse(data, "Delete")),
-        [
-            b'<?xml version="1.0" encoding="UTF-8"?><Delete xmlns="a"><Object><Key>&lt;</Key></Object></Delete>'
-        ],
+        [b'<?xml version="1.0"?><Delete xmlns="a"><Object><Key>&lt;</Key></Object></Delete>'],
         tokens=TOKENS,
     ),
 }
