@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from blockstore.client.cluster import ClusterSession
+from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.time_limit import Limit, seconds
 from blockstore.codec.general_messages import answer_to, check_fields
 from blockstore.codec.messages import AddDisk, DiskAdded, FetchView
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, Unavailable
 from blockstore.ids import NodeId
 
 
@@ -28,4 +28,11 @@ async def add_disk(cluster: ClusterSession, node: int, directory: str, timeout: 
         answer.payload.release()
         return answer_to(message, answer.message)
 
-    return await cluster.repeat(ask, deadline)
+    try:
+        return await cluster.repeat(ask, deadline)
+    except BlockStoreError as error:
+        if not may_retry(error):
+            raise
+        raise Unavailable(
+            f"Node {node} did not answer in time; ask again, and it goes on: {error}"
+        ) from error

@@ -19,7 +19,7 @@ IN_VIRTUAL_TIME = True  # read by conftest.py
 GIVEN = {
     "name": "x", "names": ["x"], "data": b"1", "to": "y", "wanted": ["x"], "what": "b:x", "size": MiB,
     "snapshot": "s", "code": "c", "seconds": 1.0, "node": 1, "zone": ("z",), "action": "drain",
-    "policy": "replicated(3)", "keep": "daily=3", "role": "read",
+    "policy": "replicated(3)", "keep": "daily=3", "role": "read", "directory": "/d",
     "repository": "/r", "secret": "s", "volume": 1, "taken": 1.0, "at": "s", "digest": "drain-1-0-0123456789",
 }  # fmt: skip
 """For parameters without a default."""
