@@ -183,7 +183,7 @@ def join_cluster(
 
     Its ports are tried first, by the cluster too: it would wait for ever for a node that cannot be heard."""
     seeds = [parse_listen(part) for part in store.removeprefix("tcp://").split(",")]
-    asker, signed = (None, None) if credentials is None else _read_credentials(credentials)
+    asker, signed = (None, None) if not credentials else _read_credentials(credentials)
     security: Security = "plain" if asker is None else "tls"
     if security == "plain" and listen_host(listen) not in LOOPBACK:
         raise InvalidRequest(
