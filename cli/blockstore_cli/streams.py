@@ -29,7 +29,7 @@ class OutputFailed(BlockStoreError):
     exit_code: ClassVar[int] = 74  # EX_IOERR
     next_step = "Send the results elsewhere, or make room there. What the command changed is done."
 
-    def __str__(self) -> str:
+    def _sentence(self) -> str:
         return f"Standard output takes no more: {self.fields[0]}."
 
 

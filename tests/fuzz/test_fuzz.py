@@ -60,6 +60,7 @@ _FUZZED_ELSEWHERE = {
     "api/copying/inward.py:scandir": "says that there is such a method",
     "api/copying/outward.py:scandir": "says that there is such a method",
     "volumes/block.py:_parse_device": "hands a text to parse_place",
+    "daemon/setup/metrics_address.py:parse_metrics": "hands a text to parse_listen",
     "files/selecting.py:parse_args": "keeps the order in which click found options",
     "control/state/views.py:_decode": "hands a value to decode_record",
     "consensus/raft_log.py:_scan_segments": "reads files for scan_segment",

@@ -144,22 +144,23 @@ def test_credentials_are_listed_with_role_and_state(say: Speaker) -> None:
         ["ann", "admin", "valid", "a1" * 8],
         ["bob", "read", "revoked", "b2" * 8],
     ]
+    alike = {"s3": False, "buckets": [], "ends": None, "node": None}
     assert say.json("credential list")["credentials"] == [
         {
             "name": "ann",
             "role": "admin",
             "fingerprint": "a1" * 32,
             "revoked": False,
-            "s3": False,
-            "buckets": [],
+            "state": "valid",
+            **alike,
         },
         {
             "name": "bob",
             "role": "read",
             "fingerprint": "b2" * 32,
             "revoked": True,
-            "s3": False,
-            "buckets": [],
+            "state": "revoked",
+            **alike,
         },
     ]
 
@@ -174,7 +175,7 @@ def test_where_a_new_key_is_said_as_it_is(say: Speaker, options: str, file: str)
         "name": "trainer", "role": "write", "fingerprint": "a1", "file": file,
     }  # fmt: skip
     assert [(name, *map(str, rest)) for name, *rest in store.asked] == [
-        ("create_credential", "trainer", "write", file)
+        ("create_credential", "trainer", "write", file, str({"hosts": ()}))
     ] * 2
 
 

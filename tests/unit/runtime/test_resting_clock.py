@@ -26,6 +26,21 @@ def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(resting_clock, "REST_SECONDS", 5.0)
 
 
+@pytest.fixture
+def without_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A busy machine may stop a test for longer than its node stays awake. This clock hardly counts that."""
+    lock, last, passed = threading.Lock(), time.monotonic(), 0.0
+
+    def boot_time() -> float:
+        nonlocal last, passed
+        with lock:
+            now = time.monotonic()
+            last, passed = now, passed + min(now - last, PAUSE / 2)
+            return passed
+
+    monkeypatch.setattr(resting_clock, "boot_time", boot_time)
+
+
 Use = Callable[[LentLoop, Callable[[], int]], None]
 
 
@@ -63,8 +78,12 @@ def wait_for(ticks: Callable[[], int], n: int) -> None:
         time.sleep(PAUSE)
 
 
-def test_nothing_runs_while_it_rests() -> None:
-    assert 2 <= count_ticks(lambda: False, lambda *_: time.sleep(0.8)) <= 25
+def test_nothing_runs_while_it_rests(without_stalls: None) -> None:
+    def use(_: LentLoop, ticks: Callable[[], int]) -> None:
+        wait_for(ticks, 2)
+        time.sleep(0.8)
+
+    assert 2 <= count_ticks(lambda: False, use) <= 25
 
 
 @pytest.mark.parametrize("is_needed", [lambda: True, None])
@@ -72,7 +91,7 @@ def test_it_rests_only_while_nobody_needs_it(is_needed: Callable[[], bool] | Non
     assert count_ticks(is_needed, lambda _, ticks: wait_for(ticks, 60)) >= 60
 
 
-def test_who_borrows_the_loop_ends_the_rest() -> None:
+def test_who_borrows_the_loop_ends_the_rest(without_stalls: None) -> None:
     """All of it: what the tasks had to do goes on in time, without another event."""
     went_on: list[int] = []
 
