@@ -4,6 +4,7 @@ import errno
 
 import pytest
 
+from blockstore.gateway.fuse.known.access import Access
 from blockstore.gateway.fuse.locks_shell import UNLOCK, WRITE
 from blockstore.gateway.fuse.protocol import Op
 from tests.drawn import drawn_seeds
@@ -12,7 +13,7 @@ from tests.simulation.mounts import fill, try_dead_mount, try_seed, with_mount
 SLEEP_SECONDS = 60.0
 
 
-@pytest.mark.parametrize("seed", [112, *drawn_seeds(3)])
+@pytest.mark.parametrize("seed", [112, 634425433, *drawn_seeds(3)])
 def test_a_name_is_made_by_one_at_a_time(seed: int) -> None:
     assert try_seed(seed) > 10
 
@@ -40,8 +41,14 @@ def test_a_mount_that_slept_goes_on() -> None:
     with_mount(work)
 
 
-def test_what_was_made_before_the_mount_slept_is_not_made_again() -> None:
+@pytest.mark.parametrize("who_notices", ["the close", "another call"])
+def test_what_was_made_before_the_mount_slept_is_not_made_again(who_notices, monkeypatch) -> None:
     """As a lock file that somebody else has had, and removed, meanwhile."""
+    spot = Access.spot
+
+    async def while_the_lock_is_taken_anew(access, *arguments, **options):
+        await access.check_guards()
+        return await spot(access, *arguments, **options)
 
     async def work(kernel, tree, machine, _) -> None:
         await kernel.make_directory(1, "d")
@@ -49,6 +56,8 @@ def test_what_was_made_before_the_mount_slept_is_not_made_again() -> None:
         machine.freeze()
         await tree.write("/d/lock", b"theirs", exclusive=True, timeout=SLEEP_SECONDS)
         await tree.unlink("/d/lock")
+        if who_notices == "another call":
+            monkeypatch.setattr(Access, "spot", while_the_lock_is_taken_anew)
         machine.thaw()
         with pytest.raises(OSError, match="Input/output error"):
             await kernel.close(handle)

@@ -185,9 +185,11 @@ class Files:
             made = [inode]
 
             async def judge(anew: bool) -> Change:
-                if guards and access.guards is not guards:
-                    refuse(errno.EIO, "it")  # this mount slept, and others may have made it and removed it
                 spot = await access.spot(parent.ino, name, anew=anew, is_new=True)
+                # This mount slept, and others may have made it and removed it. Asked after the last wait:
+                # during that, another call may take the mount's lock anew.
+                if guards and access.guards is not guards:
+                    refuse(errno.EIO, "it")
                 if spot.inode is None:
                     made[0] = inode
                     return rules.create(spot, rules.ANYBODY, inode, content, time.time_ns())
