@@ -220,6 +220,8 @@ def _wait(store: blockstore.Store, plan: NodePlan, *, accept_loss: bool) -> tupl
     finally:
         others.close()
     progress.end()
+    if accept_loss and not lost:  # a node that died a moment ago is planned for as alive, and gone at once
+        return tuple(fact.subject for fact in status.facts if fact.code == "data-lost")
     return lost
 
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from blockstore.api.advice.node_plan import NodePlan
-from blockstore.codec.messages import RepairFacts
+from blockstore.codec.messages import Fact, RepairFacts
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB
 from blockstore_cli.cluster import leaving
@@ -182,6 +182,14 @@ def test_what_is_given_up_with_a_dead_node_is_named(say: Speaker) -> None:
     told = say("node remove 3 --wait --yes --accept-loss")
     assert told == "Node 3 is gone, and all is made anew but what only it had of photos.\n"
     assert changes(store) == [("remove_node", 3, {"accept_loss": True})] * 2
+
+
+def test_a_loss_is_named_also_if_the_node_was_never_seen_dead(say: Speaker) -> None:
+    lost = Fact("data-lost", "danger", "", 0.0, "", "", "", subject="photos")
+    gone = status(node(1), is_unfinished=False, facts=(lost,))
+    say.to(ToldStore(plan_node=InTurn(plan("remove")), status=InTurn(gone)))
+    told = say("node remove 3 --wait --yes --accept-loss")
+    assert told == "Node 3 is gone, and all is made anew but what only it had of photos.\n"
 
 
 def test_a_node_that_dies_while_it_is_drained_is_not_removed(say: Speaker) -> None:
