@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import sys
 import traceback
@@ -137,6 +138,7 @@ def main() -> None:
     # Python dies by SIGINT at its end if that once came while it executed a string, as a dataclass does when
     # it is imported, though we have dealt with it. The next string makes it forget that.
     exec("")
+    gc.freeze()  # or Python searches all its modules for garbage several times, while it ends
     sys.exit(code)
 
 
