@@ -27,6 +27,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.volume.journal import journal_shell
 from blockstore.volume.upkeep import packing, upkeep_shell
+from tests.sparse_copies import copy_store
 
 NAMES = [f"train/{number:04d}" for number in range(2_500)]
 
@@ -171,7 +172,7 @@ def test_a_store_that_was_put_back_from_a_copy_has_other_snapshots(tmp_path: Pat
     with blockstore.open(place) as store:
         store.create_bucket("b").put("old", b"old")
         store.bucket("b").snapshot("before")
-    shutil.copytree(place, copy)
+    copy_store(place, copy)
     for word in ("wrong", "right"):
         with blockstore.open(place) as store:
             bucket = store.bucket("b")
@@ -185,7 +186,7 @@ def test_a_store_that_was_put_back_from_a_copy_has_other_snapshots(tmp_path: Pat
             assert with_places.get("old") == b"old"
         if word == "wrong":
             shutil.rmtree(place)
-            shutil.copytree(copy, place)
+            copy_store(copy, place)
 
 
 def test_where_another_value_is_by_now_nothing_is_damaged(tmp_path: Path) -> None:

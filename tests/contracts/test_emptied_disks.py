@@ -16,6 +16,7 @@ from blockstore.daemon import more_disks_shell
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.daemon.setup.setup_places import SetupPlaces
 from blockstore.errors import Corrupt, NotAStore
+from tests.sparse_copies import copy_store
 
 VALUES = {"small": b"1", "large": os.urandom(2_000_000)}
 
@@ -79,7 +80,7 @@ def test_a_disk_that_goes_while_it_is_used_stops_nothing(places: list[Path], num
 def test_directories_may_be_moved_and_copied(places: list[Path], tmp_path: Path) -> None:
     """A copy has disks of its own, though the record that was copied names those of the original."""
     (tmp_path / "copy").mkdir()
-    copies = [Path(shutil.copytree(path, tmp_path / "copy" / path.name)) for path in places]
+    copies = [copy_store(path, tmp_path / "copy" / path.name) for path in places]
     for named in (copies[0], copies):
         with blockstore.open(named) as copy:
             copy.bucket("b").put("small", b"other")
@@ -196,7 +197,7 @@ def test_a_power_failure_while_the_first_directory_is_made_again(
     part = places[0].with_name("part")
 
     def fail(self: SetupPlaces, facts: NodeFile) -> None:
-        shutil.copytree(places[0], part)
+        copy_store(places[0], part)
         raise ZeroDivisionError
 
     with monkeypatch.context() as patched:

@@ -12,6 +12,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode, free_ports
 from blockstore_cli.dev import wait_until_settled
 from tests.processes.waiting import LIMIT_SECONDS, wait_until
+from tests.sparse_copies import copy_store
 
 VALUES = {f"{number}": b"%d" % number * 100_000 for number in range(20)}
 
@@ -21,7 +22,7 @@ def copy_of(node: LocalNode, to: Path) -> Path:
     is_running = node.running
     if is_running:
         node.freeze()
-    shutil.copytree(node.directory, to, ignore=shutil.ignore_patterns("*.sock", "lock"))
+    copy_store(node.directory, to, "*.sock", "lock")
     if is_running:
         node.thaw()
     return to

@@ -5,7 +5,6 @@ from __future__ import annotations
 import multiprocessing
 import os
 import pickle
-import shutil
 import signal
 import subprocess
 import sys
@@ -34,6 +33,7 @@ from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder
 from tests.drawn import one_of
 from tests.processes import sharing
 from tests.processes.release import released
+from tests.sparse_copies import copy_store
 from tests.written import written
 
 HOLDER = """
@@ -190,7 +190,7 @@ def test_the_socket_is_for_this_user_alone(directory: Path) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
 def test_another_user_is_refused_also_if_the_socket_lets_him(directory: Path) -> None:
-    shutil.copytree(directory, theirs := directory.with_name("theirs"))
+    copy_store(directory, theirs := directory.with_name("theirs"))
     for place in (theirs, *theirs.rglob("*"), *theirs.parents[:-2]):
         place.chmod(0o777)
     with blockstore.open(theirs):
@@ -465,7 +465,7 @@ def test_what_a_killed_process_left_is_read_as_it_is(directory: Path) -> None:
         store.bucket("b").put("y", b"2")
         stop(other)  # so that this process is not its heir
         copied = directory.with_name("copied")
-        shutil.copytree(directory, copied, ignore=shutil.ignore_patterns("*.sock"))
+        copy_store(directory, copied, "*.sock")
         other.send_signal(signal.SIGCONT)
     before = state_of(copied)
     with blockstore.open(copied, read_only=True) as reader:

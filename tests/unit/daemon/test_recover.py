@@ -24,6 +24,7 @@ from blockstore.ids import KiB, NodeId
 from blockstore.node.disk.disk_shell import DiskShell
 from blockstore.runtime.sim.disk import PowerLost, SimDisk
 from tests.node_harness import VOLUME, Running, running, until
+from tests.sparse_copies import copy_store
 
 VALUE = random.Random(1).randbytes(200 * KiB)
 
@@ -201,8 +202,8 @@ async def test_a_disk_that_was_moved_here_is_recognised_and_left_alone(tmp_path:
         pass
     await trio.to_thread.run_sync(partial(setup.init_cluster, other, name="lab", security="plain"))
     facts = NodeDirectory(store).read()
-    shutil.copytree(store / "disk-1", store / "moved")
-    shutil.copytree(other / "disk-1", store / "foreign")
+    copy_store(store / "disk-1", store / "moved")
+    copy_store(other / "disk-1", store / "foreign")
     assert NodeDirectory(store).strange_disks(facts) == (store / "foreign", store / "moved")
     async with running(store) as one:
         for path in NodeDirectory(store).strange_disks(facts):

@@ -3,7 +3,6 @@ next one: all that programs were told is there."""
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import trio
 
 from blockstore.volume.upkeep import upkeep_shell
 from tests.node_harness import running, until
+from tests.sparse_copies import copy_store
 
 N_WRITERS, N_COPIES = 6, 8
 
@@ -41,8 +41,7 @@ async def test_a_checkpoint_is_of_the_moment_that_it_names(
             covered = one.checkpointed()
             await until(lambda covered=covered: one.checkpointed() != covered)
             copies.append(told.copy())
-            being_made = shutil.ignore_patterns("*.new")  # by threads, which go on
-            shutil.copytree(tmp_path / "store", tmp_path / f"copy-{number}", ignore=being_made)
+            copy_store(tmp_path / "store", tmp_path / f"copy-{number}", "*.new")  # threads still make those
         nursery.cancel_scope.cancel()
     for number, expected in enumerate(copies):
         async with running(tmp_path / f"copy-{number}") as one:

@@ -1,0 +1,34 @@
+"""Copies of a store's directory. Files of fragments are large, and mostly room that was never written."""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from pathlib import Path
+
+
+def copy_store(source: Path, target: Path, *left_out: str) -> Path:
+    """All but the names that fit a pattern of `left_out`."""
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns(*left_out), copy_function=_copy_written)
+    return target
+
+
+def _copy_written(source: str, target: str) -> None:
+    with open(source, "rb", buffering=0) as read, open(target, "wb") as written:
+        end = 0
+        while (start := _next_data(read.fileno(), end)) is not None:
+            end = os.lseek(read.fileno(), start, os.SEEK_HOLE)
+            written.seek(start)
+            written.write(os.pread(read.fileno(), end - start, start))
+        written.truncate(os.fstat(read.fileno()).st_size)
+    shutil.copystat(source, target)
+
+
+def _next_data(file: int, at: int) -> int | None:
+    try:
+        return os.lseek(file, at, os.SEEK_DATA)
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return None
