@@ -46,7 +46,15 @@ def drawn_number(of: str) -> int:
 
 def one_of(variants: Sequence[T]) -> Sequence[T]:
     """For costly tests whose variants have most of their way in common: `make test` goes one of them."""
-    return [variants[drawn_number(repr(variants)) % len(variants)]] if is_make_test() else variants
+    return some_of(variants, 1)
+
+
+def some_of(variants: Sequence[T], n: int) -> Sequence[T]:
+    """`make test` goes `n` of them."""
+    if not is_make_test():
+        return variants
+    first = drawn_number(repr(variants))
+    return [variants[(first + number) % len(variants)] for number in range(n)]
 
 
 def leave_out(config: pytest.Config, items: list[pytest.Item], left_out: Collection[pytest.Item]) -> None:

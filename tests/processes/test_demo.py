@@ -6,10 +6,13 @@ import json
 import subprocess
 import sys
 
+import pytest
+
 GAP_SECONDS_MAX = 10.0
 """What we aim at is 3 s; tests may share the machine with others, and elections then take longer."""
 
 
+@pytest.mark.turns("tours")  # `make newcomer` runs it each time
 def test_the_tour_loses_nothing() -> None:
     command = [sys.executable, "-m", "blockstore_cli.main", "demo", "--json", "--seed", "7"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=280, check=False)

@@ -27,7 +27,7 @@ def without_installing(text: str) -> str:
     return EXPORT.sub("", INSTALLING.sub("", text)).replace(USUAL, "__import__('os').environ['BLOCKSTORE']")
 
 
-@pytest.mark.turns  # `make newcomer` types two of them each time
+@pytest.mark.turns("tours")  # `make newcomer` types two of them each time
 @pytest.mark.parametrize("document", COPIES)
 def test_a_newcomer_can_type_what_is_written(document: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "docs", tmp_path / "docs")

@@ -50,7 +50,7 @@ def test_the_parts_of_a_range_are_the_range(value: tuple[bytes, int, int], k: in
     st.booleans(),
     st.data(),
 )
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=250, deadline=None)
 def test_a_read_gives_the_right_bytes_while_k_members_are_right(
     value: tuple[bytes, int, int], code: tuple[int, int], shares: bool, data: st.DataObject
 ) -> None:

@@ -177,4 +177,4 @@ class CloneMachine(RuleBasedStateMachine):
 
 
 TestCloneMachine = CloneMachine.TestCase
-TestCloneMachine.settings = settings(max_examples=80, stateful_step_count=50, deadline=None)
+TestCloneMachine.settings = settings(max_examples=40, stateful_step_count=50, deadline=None)

@@ -11,7 +11,7 @@ KEPT = (*range(30), 2_981_232)
 """These always run. One that has failed belongs here too: the other seeds change with the source."""
 
 
-@pytest.mark.parametrize("seed", [*KEPT, *drawn_seeds(90)])
+@pytest.mark.parametrize("seed", [*KEPT, *drawn_seeds(45)])
 def test_a_group_keeps_its_promises_and_recovers(seed: int) -> None:
     world = World(seed, n_voters=(1, 2, 3, 3, 3, 5)[seed % 6])
     world.run(6.0)

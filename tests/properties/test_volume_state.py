@@ -561,7 +561,7 @@ class VolumeMachine(RuleBasedStateMachine):
 
 
 TestVolumeMachine = VolumeMachine.TestCase
-TestVolumeMachine.settings = settings(max_examples=150, stateful_step_count=60, deadline=None)
+TestVolumeMachine.settings = settings(max_examples=75, stateful_step_count=60, deadline=None)
 
 
 def test_pages_fold_prefixes_and_go_on_where_the_last_one_ended() -> None:

@@ -289,6 +289,7 @@ def test_a_short_seed_is_sound() -> None:
     assert outcome.n_faults == 8
 
 
+@pytest.mark.turns
 def test_disks_that_say_they_stored_and_did_not(monkeypatch: pytest.MonkeyPatch) -> None:
     def sync(content: Content) -> None:
         pass
@@ -297,15 +298,17 @@ def test_disks_that_say_they_stored_and_did_not(monkeypatch: pytest.MonkeyPatch)
     assert broken(2).violations
 
 
+@pytest.mark.turns
 def test_requests_that_are_not_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     def find(sessions: Sessions, request: RequestId) -> None:
         pass
 
     monkeypatch.setattr(Sessions, "find", find)
     # Not every seed repeats a request that was carried out.
-    assert any("took effect" in words for seed in range(1, 30) for words in broken(seed).violations)
+    assert any("took effect" in words for seed in range(5, 30) for words in broken(seed).violations)
 
 
+@pytest.mark.turns
 def test_nodes_that_do_not_come_back(monkeypatch: pytest.MonkeyPatch) -> None:
     usual = SimCluster.start
 

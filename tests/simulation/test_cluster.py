@@ -2,36 +2,34 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
-from tests.drawn import source_number
+from tests.drawn import some_of, source_number
 from tests.simulation.kept_seeds import KEPT
 from tests.simulation.plan import ALL_KINDS
 from tests.simulation.report import Total, show
 from tests.simulation.seed import N_FAULTS, OPERATIONS_MIN, Outcome
-from tests.simulation.shares import run_shares
+from tests.simulation.shares import in_turns, run_shares
 
 SEEDS = (748, 1642, 3138, 3787, 4498)
-"""Among them are all kinds of faults."""
+"""Among them are all kinds of faults. Each state of the source has two of them."""
 OTHERS = sorted({*range(1, 9), *KEPT} - {*SEEDS})
-"""Each state of the source has one of them; `python -m tests.simulation --seed` tries any."""
-TWICE = (748,)
-"""These run in both processes, whose hashes differ, and after other seeds."""
+"""And one of these; `python -m tests.simulation --seed` tries any."""
 
-N_CHECKED_MIN = 3_000
+N_CHECKED_MIN = 200
+"""In each seed."""
+ALWAYS_SEEN = ("terms", "epochs", "sealed fragments", "records applied", "answers of how safe data is")
 
 pytestmark = pytest.mark.timeout(3600)
 
 
 @pytest.fixture(scope="module")
 def outcomes() -> list[Outcome]:
-    seeds = sorted((*SEEDS, OTHERS[source_number() % len(OTHERS)]))
-    first, second = seeds[0::2], seeds[1::2]
-    shares = [
-        [*first, *(seed for seed in TWICE if seed not in first)],
-        [*second, *(seed for seed in TWICE if seed not in second)],
-    ]
-    return list(run_shares(shares))
+    """The first seed runs in both processes, whose hashes differ, and once after other seeds."""
+    seeds = [*some_of(SEEDS, 2), OTHERS[source_number() % len(OTHERS)]]
+    return list(run_shares([seeds[0::2], [*seeds[1::2], seeds[0]]]))
 
 
 def test_nothing_is_wrong_in_any_seed(outcomes: list[Outcome]) -> None:
@@ -40,21 +38,26 @@ def test_nothing_is_wrong_in_any_seed(outcomes: list[Outcome]) -> None:
 
 
 def test_enough_was_asked_and_enough_went_wrong(outcomes: list[Outcome]) -> None:
-    total = Total()
     for outcome in outcomes:
-        total.add(outcome)
         assert outcome.n_faults == N_FAULTS, show(outcome)
         assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
+        assert outcome.n_checked >= N_CHECKED_MIN, show(outcome)
+        assert all(outcome.seen[what] for what in ALWAYS_SEEN), outcome.seen
+
+
+@pytest.mark.long
+def test_all_kinds_of_faults_happen_and_all_is_looked_at() -> None:
+    total = Total()
+    for outcome in run_shares(in_turns(SEEDS)):
+        assert not outcome.violations, show(outcome)
+        total.add(outcome)
     print(total.summary())
-    assert total.n_checked >= N_CHECKED_MIN
     assert all(total.mishaps.values()), f"some never happened: {total.mishaps}"
     assert all(total.seen.values()), f"some were never looked at: {total.seen}"
-    never = [kind for kind in ALL_KINDS if not total.faults[kind]]
-    assert not never
+    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
 
 
 def test_a_seed_takes_the_same_course_in_every_process(outcomes: list[Outcome]) -> None:
-    for seed in TWICE:
-        courses = [(one.trace_sum, one.n_events) for one in outcomes if one.seed == seed]
-        assert len(courses) == 2
-        assert courses[0] == courses[1], f"seed {seed}"
+    [(seed, _)] = Counter(one.seed for one in outcomes).most_common(1)
+    first, second = [(one.trace_sum, one.n_events) for one in outcomes if one.seed == seed]
+    assert first == second, f"seed {seed}"

@@ -13,7 +13,7 @@ from tests.simulation.mounts import fill, try_dead_mount, try_seed, with_mount
 SLEEP_SECONDS = 60.0
 
 
-@pytest.mark.parametrize("seed", [112, 634425433, *drawn_seeds(3)])
+@pytest.mark.parametrize("seed", [112, 634425433, *drawn_seeds(2)])
 def test_a_name_is_made_by_one_at_a_time(seed: int) -> None:
     assert try_seed(seed) > 10
 

@@ -13,6 +13,7 @@ from blockstore.consensus.raft_shell import may_vote
 from blockstore.daemon.node_shell import Node
 from blockstore.daemon.setup.age_files import read_age
 from blockstore.daemon.setup.node_directory import CONTROL
+from tests.drawn import one_of
 from tests.simulation.case import VALUES, Case, run
 from tests.simulation.cluster import SimNode
 from tests.simulation.control_loss import empty_disk, recover_control
@@ -38,7 +39,7 @@ async def look(case: Case) -> None:
 
 
 @pytest.mark.parametrize("is_running", [False, True])
-@pytest.mark.parametrize("numbers", [(3,), (1,), (2, 4)])
+@pytest.mark.parametrize("numbers", one_of([(3,), (1,), (2, 4)]))
 def test_a_minority_becomes_whole_by_itself(numbers: tuple[int, ...], is_running: bool) -> None:
     async def script(case: Case) -> None:
         cluster = case.cluster

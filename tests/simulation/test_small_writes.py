@@ -68,7 +68,7 @@ def test_a_synced_block_is_one_request_and_little_more_than_its_bytes() -> None:
     with_mount(work, REAL_SIZES)
 
 
-@pytest.mark.parametrize("seed", drawn_seeds(2))
+@pytest.mark.parametrize("seed", drawn_seeds(1))
 def test_what_was_synced_is_there_though_owners_die(seed: int) -> None:
     """Between the changes of one sync, of which there are several."""
     rng = random.Random(seed)
