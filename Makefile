@@ -58,15 +58,12 @@ soak: $(VENV)/installed-dev
 # do that by itself.
 SPREAD := --dist loadfile --no-loadscope-reorder --numprocesses
 NO_CLIENTS := --ignore=tests/s3/clients --ignore=tests/nbd/clients
-# Workers that compute go to the lowest priority. With the others at 12 they get a fifth of their share. With the others
-# at 0 it is a seventieth: then they stand still for seconds, and opening a store runs out of time.
-YIELDING := nice -n 12
 test: lint
 	@$(BIN)/python -m pytest $(NO_CLIENTS) --collect-only >$(VENV)/collected.log 2>&1 & collected=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collected || { cat $(VENV)/collected.log; exit 1; }
 	@echo "== pytest"
-	@$(YIELDING) $(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 5
+	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 4
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"

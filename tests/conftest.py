@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import time
 from collections import Counter
-from pathlib import Path
 
 import hypothesis
 import pytest
 
 from blockstore.daemon import local_cluster
+from blockstore.daemon.main import OBJECTS_BEFORE_COLLECTION
+from blockstore.runtime.machine.freed_memory import keep_freed_memory
 from tests.drawn import drawn_number, is_make_test, leave_out
 from tests.forked_daemons import Forks
 from tests.turns import order, pytest_xdist_make_scheduler, worker_number, yields
@@ -20,6 +22,8 @@ __all__ = ["pytest_xdist_make_scheduler"]
 
 N_SLOWEST = 25
 N_WORKERS_MAX = 8
+NICENESS = 10
+"""A tenth of the share that others get."""
 ZONE = "America/St_Johns"
 """Where tests run, unless `TZ` says where: no whole hours from UTC, and others in summer than in winter."""
 
@@ -40,9 +44,13 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.setdefault("TZ", ZONE)
     time.tzset()
     if yields():
-        os.nice(19)
+        os.nice(NICENESS)
     os.nice = lambda _: 0  # a backup that a test makes in this process must not slow down all tests after it
-    hypothesis.settings.register_profile("busy", deadline=None)  # the machine may be busy with something else
+    gc.set_threshold(OBJECTS_BEFORE_COLLECTION)
+    keep_freed_memory()
+    hypothesis.settings.register_profile(  # the machine may be busy with something else
+        "busy", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    )
     hypothesis.settings.load_profile("busy")
     _take_own_ports()
     local_cluster.subprocess = FORKS  # type: ignore[assignment]
@@ -63,17 +71,26 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if "long" not in config.option.markexpr:
         leave_out(config, items, [item for item in items if item.get_closest_marker("long")])
     if is_make_test():
-        in_turns: dict[Path, list[pytest.Item]] = {}
-        for item in items:
-            if item.get_closest_marker("turns"):
-                in_turns.setdefault(item.path, []).append(item)
-        left_out = [
-            item
-            for path, ones in in_turns.items()
-            for number, item in enumerate(ones)
-            if number != drawn_number(path.name) % len(ones)
-        ]
-        leave_out(config, items, left_out)
+        leave_out(config, items, _out_of_turn(items))
+
+
+def _out_of_turn(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Tests take turns with the others of their module, or with those whose mark has the same name."""
+    groups: dict[str, list[pytest.Item]] = {}
+    for item in items:
+        if mark := item.get_closest_marker("turns"):
+            groups.setdefault(mark.args[0] if mark.args else item.location[0], []).append(item)
+    return [
+        item
+        for name, group in groups.items()
+        for number, item in enumerate(group)
+        if number != drawn_number(name) % len(group)
+    ]
+
+
+def pytest_collection_finish() -> None:
+    """Modules and tests stay to the end: no search for garbage need look at them again."""
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

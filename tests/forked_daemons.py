@@ -99,7 +99,10 @@ def main() -> None:
     """Fork a daemon for each request that comes, until whoever asks has ended."""
     import blockstore_cli.cluster.node
     import blockstore_cli.main
+    from blockstore.codec.frame import BusWire, FrameWire
 
+    for wire in (FrameWire, BusWire):
+        wire()  # the first one reads the types of all messages
     asked = socket.socket(fileno=os.dup(0))
     signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them here
     signal.signal(signal.SIGINT, signal.SIG_IGN)

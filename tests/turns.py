@@ -1,10 +1,10 @@
 """In what order `make test` runs the test files, and which worker runs which.
 
-Tests of processes wait most of the time and have time limits; the others compute. So some workers begin with
-the ones, and some, which yield (`nice`), with the others: together they keep the processors busy. Whoever has
-no file of his kind left takes one of the other kind, so all workers end at about the same time. Each kind
-begins with the files that take longest, which `longest.txt` lists: the end of `make test` says which those
-are."""
+Most tests use real stores and daemons. They wait often, they have time limits, and what they started costs
+processor time also while it idles: slowed down, they fail sooner and cost more. So a few workers run them at
+full priority, and one, which yields (`nice`), fills the gaps with tests that only compute. Whoever has no
+file of its kind left takes one of the other kind, so all workers end at about the same time. Each kind begins
+with the files that take longest, which `longest.txt` lists: the end of `make test` says which those are."""
 
 from __future__ import annotations
 
@@ -17,8 +17,14 @@ from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
 
-N_WAITING = 2
-"""Workers that begin with tests of processes. They are the first ones."""
+N_WAITING = 3
+"""Workers that begin with tests that wait. They are the first ones."""
+COMPUTING = (
+    "tests/test_", "tests/crash/test_crash_states.py", "tests/fuzz/", "tests/mutants/", "tests/properties/",
+    "tests/simulation/", "tests/unit/chunk/", "tests/unit/consensus/", "tests/unit/control/",
+    "tests/unit/kinds/", "tests/unit/placement/",
+)  # fmt: skip
+"""How the paths of tests begin that go by no real clock."""
 LONGEST = Path(__file__).parent / "longest.txt"
 
 
@@ -41,7 +47,7 @@ class TwoKinds(LoadFileScheduling):
     def _assign_work_unit(self, node: WorkerController) -> None:
         waits = int(node.gateway.id.removeprefix("gw")) < N_WAITING
         for scope in self.workqueue:
-            if scope.startswith("tests/processes/") == waits:
+            if scope.startswith(COMPUTING) != waits:
                 self.workqueue.move_to_end(scope, last=False)
                 break
         super()._assign_work_unit(node)
