@@ -6,15 +6,17 @@ import argparse
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
+from tests.mutants.copies import copies_of
 from tests.mutants.patch import PATCHES, Stale, load_mutants
 from tests.mutants.trial import (
     ROOT,
     Trial,
-    copy_of,
     failing_without_a_bug,
     failures,
+    in_batches,
     median_seconds,
     survivors,
     try_mutant,
@@ -25,6 +27,7 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="a file in patches/; default: all of them")
     parser.add_argument("--all", action="store_true", help="try the whole default suite on survivors")
+    parser.add_argument("--jobs", type=int, default=2, help="how many checks run at a time; default: 2")
     parser.add_argument("--table", action="store_true", help="print a table for docs/design/proof.md as well")
     parser.add_argument(
         "--simulations",
@@ -44,15 +47,17 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     chosen = [mutant for mutant in mutants if not asked.names or mutant.name in asked.names]
     if asked.simulations:
         chosen = [replace(mutant, killers=mutant.simulations) for mutant in chosen if mutant.simulations]
-    with copy_of(root) as copy:
-        wrong = failing_without_a_bug((killer for mutant in chosen for killer in mutant.killers), copy)
-        if wrong:
-            print(f"A check does not pass on the source as it is:\n{wrong}")
-            return 1
+    with copies_of(root, max(1, min(asked.jobs, len(chosen)))) as copies:
+        batches = in_batches(killer for mutant in chosen for killer in mutant.killers)
+        for number, wrong in enumerate(copies.map(failing_without_a_bug, batches), start=1):
+            if wrong:
+                print(f"A check does not pass on the source as it is:\n{wrong}")
+                return 1
+            print(f"checks pass without a bug: batch {number} of {len(batches)}", flush=True)
         trials: list[Trial] = []
-        for mutant in chosen:
-            trials.append(try_mutant(mutant, copy, whole_suite=asked.all))
-            print(_line(trials[-1]), flush=True)
+        for trial in copies.map(partial(try_mutant, whole_suite=asked.all), chosen):
+            trials.append(trial)
+            print(_line(trial), flush=True)
     print(_summary(trials))
     if asked.table:
         print(_table(trials))

@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.mutants import trial
 from tests.mutants.__main__ import main
-from tests.mutants.patch import Mutant, Stale, load_mutants, parse, read_source
+from tests.mutants.patch import Killer, Mutant, Stale, load_mutants, parse, read_source
 from tests.mutants.trial import IN_TEST_MIN, ROOT
 
 MUTANTS = load_mutants()
@@ -100,6 +101,12 @@ def test_a_bug_that_keeps_the_check_from_running_is_not_killed(
     _plant(project, "no_python", "2 *")
     assert main([], project, project / "patches") == 1
     assert "no_python survived" in capsys.readouterr().out
+
+
+def test_a_check_that_never_ends_has_noticed_nothing(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trial, "SECONDS_MAX", 0.1)
+    outcome, _, said = trial.run_check([Killer("python -c 'import signal; signal.pause()'", True)], project)
+    assert (outcome, said) == ("no verdict", "killed, or no end within 0.1 s")
 
 
 @pytest.mark.parametrize(

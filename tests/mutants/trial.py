@@ -8,15 +8,13 @@ always fails would kill everything.
 from __future__ import annotations
 
 import os
-import resource
+import select
 import shlex
-import shutil
 import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import Generator, Iterable, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
@@ -25,9 +23,9 @@ from typing import Literal
 from tests.mutants.patch import Killer, Mutant, Stale, read_source
 
 ROOT = Path(__file__).parents[2]
-COPIED = ("blockstore", "cli", "tests", "chaos", "docs")
 SECONDS_MAX = 600
 """For one check, by the wall: a bug may make it wait for ever."""
+TESTS_AT_ONCE = 40
 ALL = Killer("tests/", True)
 IN_TEST_MIN = 0.85
 MEDIAN_SECONDS_MAX = 10.0
@@ -45,45 +43,33 @@ class Trial:
     problem: str = ""
 
 
-@contextmanager
-def copy_of(root: Path) -> Generator[Path]:
-    with tempfile.TemporaryDirectory(prefix="mutants-") as folder:
-        copy = Path(folder)
-        for name in COPIED:
-            if (root / name).is_dir():
-                shutil.copytree(root / name, copy / name)
-        for path in root.iterdir():
-            if path.is_file():
-                shutil.copy2(path, copy / path.name)
-        yield copy
-
-
 def run_check(killers: Sequence[Killer], copy: Path) -> tuple[Outcome, float, str]:
     """What became of them, run as one; their processor seconds, and the end of what they said."""
-    path = os.pathsep.join((str(copy), str(copy / "cli")))
-    before = _cpu_seconds()
-    with subprocess.Popen(
-        _command(killers),
-        cwd=copy,
-        env={**os.environ, "PYTHONPATH": path, "PYTHONDONTWRITEBYTECODE": "1"},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        start_new_session=True,
-    ) as process:
-        try:
-            said, _ = process.communicate(timeout=SECONDS_MAX)
-        except BaseException as error:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
-            if isinstance(error, subprocess.TimeoutExpired):
-                return "no verdict", _cpu_seconds() - before, f"no end within {SECONDS_MAX} s"
-            raise
-    outcome: Outcome = "no verdict"
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy), str(copy / "cli")))}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling would take longer than most checks
+    with tempfile.TemporaryFile() as said:
+        process = subprocess.Popen(
+            _command(killers), cwd=copy, env=environment, start_new_session=True,
+            stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        seconds = _wait(process)
+        said.seek(0)
+        end = said.read().decode(errors="replace")[-2_000:]
     if process.returncode in (0, FAILED):
-        outcome = "failed" if process.returncode else "passed"
-    return outcome, _cpu_seconds() - before, said.decode(errors="replace")[-2_000:]
+        return "failed" if process.returncode else "passed", seconds, end
+    if process.returncode == -signal.SIGKILL:
+        end = f"killed, or no end within {SECONDS_MAX} s"
+    return "no verdict", seconds, end
+
+
+def _wait(process: subprocess.Popen[bytes]) -> float:
+    """Its processor seconds, and those of its children; not those of checks that run beside it."""
+    with open(os.pidfd_open(process.pid), "rb") as ended:
+        if not select.select([ended], [], [], SECONDS_MAX)[0]:
+            os.killpg(process.pid, signal.SIGKILL)
+    _, status, used = os.wait4(process.pid, 0)
+    process.returncode = os.waitstatus_to_exitcode(status)
+    return used.ru_utime + used.ru_stime
 
 
 def _command(killers: Sequence[Killer]) -> list[str]:
@@ -96,21 +82,18 @@ def _command(killers: Sequence[Killer]) -> list[str]:
     return [sys.executable, *rest]
 
 
-def _cpu_seconds() -> float:
-    used = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return used.ru_utime + used.ru_stime
-
-
-def failing_without_a_bug(killers: Iterable[Killer], copy: Path) -> str:
-    """What the first check says that does not pass on the source as it is; "" when all do."""
-    distinct = list(dict.fromkeys(killers))
+def in_batches(killers: Iterable[Killer]) -> list[list[Killer]]:
+    """Each check once; those of a batch can run as one, and end in time."""
+    distinct = sorted(set(killers), key=lambda killer: killer.text)
     tests = [killer for killer in distinct if killer.is_pytest]
-    for together in (tests, *([killer] for killer in distinct if not killer.is_pytest)):
-        if together:
-            outcome, _, said = run_check(together, copy)
-            if outcome != "passed":
-                return said or outcome
-    return ""
+    batches = [tests[first : first + TESTS_AT_ONCE] for first in range(0, len(tests), TESTS_AT_ONCE)]
+    return batches + [[killer] for killer in distinct if not killer.is_pytest]
+
+
+def failing_without_a_bug(batch: Sequence[Killer], copy: Path) -> str:
+    """What they say if they do not pass on the source as it is; "" when they do."""
+    outcome, _, said = run_check(batch, copy)
+    return "" if outcome == "passed" else said or outcome
 
 
 def try_mutant(mutant: Mutant, copy: Path, *, whole_suite: bool) -> Trial:
