@@ -65,13 +65,17 @@ class Forks:
     def __init__(self) -> None:
         self._asking: socket.socket | None = None
         self._forking: subprocess.Popen[bytes] | None = None
+        self._mounts = ""  # the namespace in which that process is
 
     def Popen(
         self, command: Sequence[str], *, env: Mapping[str, str], stderr: IO[bytes], **others: Any
     ) -> Any:
         if list(command[:3]) != [sys.executable, "-m", "blockstore_cli.main"]:
             return subprocess.Popen(command, env=env, stderr=stderr, **others)
-        if self._asking is None:
+        mounts = os.readlink("/proc/thread-self/ns/mnt")
+        if self._asking is None or mounts != self._mounts:  # daemons must see what the test has mounted
+            self.close()
+            self._mounts = mounts
             self._asking, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             with theirs:
                 self._forking = subprocess.Popen(
