@@ -197,9 +197,10 @@ def kill_before(number: int | None) -> None:
     def counted(call: Callable[..., Any]) -> Callable[..., Any]:
         def instead(*arguments: Any, **more: Any) -> Any:
             reads_only = call is open_ and not arguments[1] & (os.O_CREAT | os.O_WRONLY | os.O_RDWR)
-            left[0] -= not reads_only
-            if left[0] == 0:
-                os._exit(KILLED)
+            if not reads_only:
+                left[0] -= 1
+                if left[0] == 0:
+                    os._exit(KILLED)
             return call(*arguments, **more)
 
         return instead
