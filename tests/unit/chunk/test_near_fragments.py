@@ -160,14 +160,24 @@ async def test_a_slot_that_has_another_chunk_is_not_taken_for_the_former_one(
                 await client.read(extents, 0, len(value))
 
 
+async def path_of(cluster: Machines, extent: Extent) -> str:
+    """On the first disk."""
+    asked = LocateFragment(DiskId(1), extent.chunk)
+    answer = await cluster.caller.call(Address("node", 1), asked, (), trio.current_time() + 5)
+    answer.payload.release()
+    return answer.message.path
+
+
 async def test_the_same_path_may_lead_to_another_cluster(autojump_clock: trio.testing.MockClock) -> None:
     """Whose chunk has the same id, and values of the same sizes, so that its file passes its own checks."""
     rng = random.Random(6)
     ours, theirs = rng.randbytes(300 * KiB), rng.randbytes(300 * KiB)
     async with machines(3, 1, 2) as cluster, machines(3, 1, 2) as other:
         client = Client(cluster)
+        await trio.sleep(5)  # the disks of both have made their spare slots, and choose the same
         extents = await cluster.writer.write(ours, trio.current_time() + 60)
         [extent] = await other.writer.write(theirs, trio.current_time() + 60)
+        assert await path_of(other, extent) == await path_of(cluster, extents[0])
         assert extent.chunk == extents[0].chunk
         client.files.seen_in = other
         for _ in range(3 * READS_BEFORE):
