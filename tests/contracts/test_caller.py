@@ -4,12 +4,13 @@ calls."""
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 import socket
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
@@ -47,6 +48,8 @@ from tests.lane_harness import HELLO, REAL_KINDS, LaneHarness
 T = TypeVar("T")
 Program = Callable[[Caller], Coroutine[Any, Any, T]]
 CALLERS: tuple[Literal["trio", "asyncio", "blocking"], ...] = ("trio", "asyncio", "blocking")
+HUNG_UP = (errno.ECONNRESET, errno.EPIPE, errno.ENOTCONN)
+"""What reading, writing and shutting down say after the other side has left with bytes unread."""
 
 
 class World:
@@ -115,7 +118,8 @@ class World:
 
 @contextmanager
 def server(behave: Callable[[socket.socket], object]) -> Generator[Address]:
-    """`behave` is given each connection, one at a time, after its hello and one request have come."""
+    """`behave` is given each connection, one at a time, after its hello and one request have come. The client
+    may hang up at any point of it."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -124,9 +128,13 @@ def server(behave: Callable[[socket.socket], object]) -> Generator[Address]:
                     sock, _ = listener.accept()
                 except OSError:
                     return
-                with sock:
-                    sock.recv(65_536)
-                    behave(sock)
+                try:
+                    with sock:
+                        sock.recv(65_536)
+                        behave(sock)
+                except OSError as error:
+                    if error.errno not in HUNG_UP:
+                        raise
 
         thread = threading.Thread(target=serve)
         thread.start()
@@ -211,9 +219,8 @@ def test_a_node_that_does_not_know_a_request_is_named(
         for call_id in call_ids:
             sock.sendall(wire.encode(kind, call_id, wire.failed(ProtocolViolation(told)), 0, 0))
         sock.shutdown(socket.SHUT_WR)
-        with suppress(ConnectionResetError):  # the client may hang up before it has read all of them
-            while sock.recv(65_536):  # closing while bytes are unread would reset the connection
-                pass
+        while sock.recv(65_536):  # closing while bytes are unread would reset the connection
+            pass
 
     with server(refuse) as address:
 

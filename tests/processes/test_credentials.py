@@ -217,9 +217,10 @@ def test_a_recorded_session_cannot_be_played_again(cluster: LocalCluster, writer
                             ours.sendall(data)
 
                 threading.Thread(target=back, daemon=True).start()
-                while data := ours.recv(65_536):
-                    recorded.extend(data)
-                    theirs.sendall(data)
+                with suppress(ConnectionResetError):  # the client may hang up with bytes unread
+                    while data := ours.recv(65_536):
+                        recorded.extend(data)
+                        theirs.sendall(data)
 
         listener = threading.Thread(target=record, daemon=True)
         listener.start()
