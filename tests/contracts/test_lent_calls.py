@@ -94,10 +94,12 @@ def test_handlers_that_raise_and_handlers_that_call(store: blockstore.Store) -> 
         if is_busy:
             return
         is_busy = True
-        if calls < interrupts:
-            calls += 1
-            bucket.put("from a handler", str(calls).encode())
-        is_busy = False
+        try:
+            if calls < interrupts:
+                calls += 1
+                bucket.put("from a handler", str(calls).encode())
+        finally:
+            is_busy = False
         if may_raise:
             may_raise = False
             interrupts += 1
@@ -131,6 +133,10 @@ def test_handlers_that_raise_and_handlers_that_call(store: blockstore.Store) -> 
                 write()
             except TooLate:
                 continue
+            except SystemError as error:
+                # `os.stat` of CPython 3.11.2 goes on after a handler has raised, and may call the next one.
+                if not isinstance(error.__cause__, TooLate):
+                    raise
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, former)
