@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shutil
 import tempfile
+import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass, field
 from pathlib import Path
 from queue import SimpleQueue
 from typing import TypeVar
@@ -17,14 +19,21 @@ R = TypeVar("R")
 COPIED = ("blockstore", "cli", "tests", "chaos", "docs")
 
 
-class Copies:
-    def __init__(self, places: list[Path], threads: ThreadPoolExecutor) -> None:
-        self._threads = threads
-        self._free = SimpleQueue[Path]()
-        for place in places:
-            self._free.put(place)
+@dataclass(frozen=True, slots=True)
+class Copy:
+    folder: Path
+    given_up: threading.Event = field(default_factory=threading.Event)
+    """Set when nobody waits for what runs in it any more."""
 
-    def map(self, work: Callable[[T, Path], R], tasks: Iterable[T]) -> Iterator[R]:
+
+class Copies:
+    def __init__(self, copies: list[Copy], threads: ThreadPoolExecutor) -> None:
+        self._threads = threads
+        self._free = SimpleQueue[Copy]()
+        for copy in copies:
+            self._free.put(copy)
+
+    def map(self, work: Callable[[T, Copy], R], tasks: Iterable[T]) -> Iterator[R]:
         """What `work` gives for each task, in their order. Meanwhile it has a copy for itself."""
 
         def with_a_copy(task: T) -> R:
@@ -39,13 +48,15 @@ class Copies:
 
 @contextmanager
 def copies_of(root: Path, n: int) -> Generator[Copies]:
-    """Who leaves early waits for the checks that have begun, and for no others."""
+    """Who leaves early ends the checks that have begun: in their own sessions, Ctrl-C does not reach them."""
     with tempfile.TemporaryDirectory(prefix="mutants-") as folder:
-        places = [_copy(root, Path(folder) / str(number)) for number in range(n)]
+        copies = [Copy(_copy(root, Path(folder) / str(number))) for number in range(n)]
         threads = ThreadPoolExecutor(n)
         try:
-            yield Copies(places, threads)
+            yield Copies(copies, threads)
         finally:
+            for copy in copies:
+                copy.given_up.set()
             threads.shutdown(cancel_futures=True)
 
 

@@ -4,6 +4,9 @@ check does."""
 from __future__ import annotations
 
 import ast
+import os
+import shlex
+import time
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -11,6 +14,7 @@ import pytest
 
 from tests.mutants import trial
 from tests.mutants.__main__ import main
+from tests.mutants.copies import Copy, copies_of
 from tests.mutants.patch import Killer, Mutant, Stale, load_mutants, parse, read_source
 from tests.mutants.trial import IN_TEST_MIN, ROOT
 
@@ -105,8 +109,21 @@ def test_a_bug_that_keeps_the_check_from_running_is_not_killed(
 
 def test_a_check_that_never_ends_has_noticed_nothing(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "SECONDS_MAX", 0.1)
-    outcome, _, said = trial.run_check([Killer("python -c 'import signal; signal.pause()'", True)], project)
+    endless = Killer("python -c 'import signal; signal.pause()'", True)
+    outcome, _, said = trial.run_check([endless], Copy(project))
     assert (outcome, said) == ("no verdict", "killed, or no end within 0.1 s")
+
+
+@pytest.mark.timeout(120)
+def test_who_leaves_early_ends_the_check_that_has_begun(project: Path) -> None:
+    begun = project / "begun"
+    program = f"import os, signal; os.symlink(str(os.getpid()), {str(begun)!r}); signal.pause()"
+    with copies_of(project, 1) as copies:
+        copies.map(trial.run_check, [[Killer(f"python -c {shlex.quote(program)}", True)]])
+        while not begun.is_symlink():
+            time.sleep(0.01)
+    with pytest.raises(ProcessLookupError):
+        os.kill(int(os.readlink(begun)), 0)
 
 
 @pytest.mark.parametrize(

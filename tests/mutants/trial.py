@@ -14,17 +14,21 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 from typing import Literal
 
+from tests.mutants.copies import Copy
 from tests.mutants.patch import Killer, Mutant, Stale, read_source
 
 ROOT = Path(__file__).parents[2]
 SECONDS_MAX = 600
 """For one check, by the wall: a bug may make it wait for ever."""
+LOOK_SECONDS = 0.1
 TESTS_AT_ONCE = 40
 ALL = Killer("tests/", True)
 IN_TEST_MIN = 0.85
@@ -43,16 +47,16 @@ class Trial:
     problem: str = ""
 
 
-def run_check(killers: Sequence[Killer], copy: Path) -> tuple[Outcome, float, str]:
+def run_check(killers: Sequence[Killer], copy: Copy) -> tuple[Outcome, float, str]:
     """What became of them, run as one; their processor seconds, and the end of what they said."""
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy), str(copy / "cli")))}
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy.folder), str(copy.folder / "cli")))}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling would take longer than most checks
     with tempfile.TemporaryFile() as said:
         process = subprocess.Popen(
-            _command(killers), cwd=copy, env=environment, start_new_session=True,
+            _command(killers), cwd=copy.folder, env=environment, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT,
         )  # fmt: skip
-        seconds = _wait(process)
+        seconds = _wait(process, copy.given_up)
         said.seek(0)
         end = said.read().decode(errors="replace")[-2_000:]
     if process.returncode in (0, FAILED):
@@ -62,11 +66,14 @@ def run_check(killers: Sequence[Killer], copy: Path) -> tuple[Outcome, float, st
     return "no verdict", seconds, end
 
 
-def _wait(process: subprocess.Popen[bytes]) -> float:
+def _wait(process: subprocess.Popen[bytes], given_up: threading.Event) -> float:
     """Its processor seconds, and those of its children; not those of checks that run beside it."""
+    deadline = time.monotonic() + SECONDS_MAX
     with open(os.pidfd_open(process.pid), "rb") as ended:
-        if not select.select([ended], [], [], SECONDS_MAX)[0]:
-            os.killpg(process.pid, signal.SIGKILL)
+        while not select.select([ended], [], [], LOOK_SECONDS)[0]:
+            if given_up.is_set() or time.monotonic() > deadline:
+                os.killpg(process.pid, signal.SIGKILL)
+                break
     _, status, used = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)
     return used.ru_utime + used.ru_stime
@@ -90,22 +97,22 @@ def in_batches(killers: Iterable[Killer]) -> list[list[Killer]]:
     return batches + [[killer] for killer in distinct if not killer.is_pytest]
 
 
-def failing_without_a_bug(batch: Sequence[Killer], copy: Path) -> str:
+def failing_without_a_bug(batch: Sequence[Killer], copy: Copy) -> str:
     """What they say if they do not pass on the source as it is; "" when they do."""
     outcome, _, said = run_check(batch, copy)
     return "" if outcome == "passed" else said or outcome
 
 
-def try_mutant(mutant: Mutant, copy: Path, *, whole_suite: bool) -> Trial:
+def try_mutant(mutant: Mutant, copy: Copy, *, whole_suite: bool) -> Trial:
     """Plant it in `copy`, look who notices, and take it out again."""
     seconds = 0.0
     problem = ""
     try:
-        source = read_source(copy, mutant)
+        source = read_source(copy.folder, mutant)
         changed = mutant.apply(source)
     except Stale as stale:
         return Trial(mutant, None, seconds, str(stale))
-    _write(copy, changed)
+    _write(copy.folder, changed)
     try:
         for killer in (*mutant.killers, *((ALL,) if whole_suite else ())):
             outcome, spent, said = run_check([killer], copy)
@@ -116,7 +123,7 @@ def try_mutant(mutant: Mutant, copy: Path, *, whole_suite: bool) -> Trial:
                 problem += f"{killer.text}: {said}\n"
         return Trial(mutant, None, seconds, problem)
     finally:
-        _write(copy, source)
+        _write(copy.folder, source)
 
 
 def _write(copy: Path, contents: Mapping[str, str]) -> None:
