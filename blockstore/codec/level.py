@@ -19,6 +19,7 @@ LEVELS: Final = {
     3: "Owners say which keys change.",
     4: "Uploads in parts; access keys for single buckets; the roles edit and join; "
     "doors ask about certificates.",
+    5: "Diffs and rollbacks that never take equal checksums for equal content.",
 }
 
 LEVEL: Final = max(LEVELS)

@@ -2,7 +2,7 @@
 name: blockstore
 
 x-node: &node
-  image: blockstore:0.2.0
+  image: blockstore:0.3.0
   pull_policy: never  # in a public registry this name is not ours
   read_only: true
   cap_drop: [ALL]

@@ -55,7 +55,7 @@ spec:
                 matchLabels: { app: blockstore }
       containers:
         - name: node
-          image: registry.invalid/blockstore:0.2.0  # replace it with where you pushed the image
+          image: registry.invalid/blockstore:0.3.0  # replace it with where you pushed the image
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }
