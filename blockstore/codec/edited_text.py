@@ -18,14 +18,23 @@ _MARKS = (
 )
 
 
-def decode_edited(content: bytes) -> str:
-    """The text; ValueError says what is wrong, where, and what to do."""
+def has_byte_order_mark(content: bytes) -> bool:
+    return any(content.startswith(mark) for mark, _ in _MARKS)
+
+
+def decode_unicode(content: bytes) -> str:
+    """Decode by the byte order mark, or as UTF-8, and keep NULs and line ends. Raises ValueError."""
     mark, encoding = next((one for one in _MARKS if content.startswith(one[0])), (b"", "UTF-8"))
     try:
-        text = content[len(mark) :].decode(encoding)
+        return content[len(mark) :].decode(encoding)
     except UnicodeDecodeError as error:
         line = content[len(mark) :][: error.start].decode(encoding, "replace").count("\n") + 1
         raise ValueError(f"line {line} is not {encoding}; save the file as UTF-8") from None
+
+
+def decode_edited(content: bytes) -> str:
+    """The text; ValueError says what is wrong, where, and what to do."""
+    text = decode_unicode(content)
     if "\0" in text:
         raise ValueError("it has NUL characters, as UTF-16 without its mark has; save the file as UTF-8")
     return io.StringIO(text, newline=None).read()

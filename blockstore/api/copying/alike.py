@@ -26,7 +26,7 @@ from blockstore.api.copying.outward import Tree as TreeToRead
 from blockstore.api.copying.planned import Facts, Step, find_steps
 from blockstore.api.copying.surplus import Listing, Surplus, find_surplus
 from blockstore.api.objects.selection import EVERYTHING, Selection
-from blockstore.errors import NotFound
+from blockstore.errors import InvalidRequest, NotFound
 from blockstore.kinds.tree import AnyPath, text_of
 
 Remove = Callable[[str], object]
@@ -52,7 +52,7 @@ def directory_in(
     delete: bool,
 ) -> Copied:
     """What `FileTree.copy_in` does."""
-    here, path, chosen = os.fspath(source), text_of(target), Selection(rules, names)
+    here, path, chosen = os.fspath(source), text_of(target), _select(rules, names)
     if delete:
         return alike_in(tree, here, path, on_progress, on_left_out, chosen).carry_out()
     return copy_in(tree, here, path, on_progress, on_left_out, chosen, replace=replace)
@@ -70,10 +70,17 @@ def directory_out(
     delete: bool,
 ) -> Copied:
     """What `FileTree.copy_out` does."""
-    path, here, chosen = text_of(source), os.fspath(target), Selection(rules, names)
+    path, here, chosen = text_of(source), os.fspath(target), _select(rules, names)
     if delete:
         return alike_out(tree, path, here, on_progress, on_left_out, chosen).carry_out()
     return copy_out(tree, path, here, on_progress, on_left_out, chosen, replace=replace)
+
+
+def _select(rules: Iterable[str], names: Iterable[str] | None) -> Selection:
+    """Build the selection, so that neither a blank line nor the dot in a file name selects everything."""
+    if isinstance(names, str):
+        raise InvalidRequest(f"Pass the names to copy as a list: [{names!r}].")
+    return Selection(rules, None if names is None else [name for name in names if name])
 
 
 class Alike:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -11,7 +10,8 @@ from typing import Any, NamedTuple, TypeVar
 import click
 
 from blockstore.api.objects.selection import Selection
-from blockstore.errors import of_path
+from blockstore.errors import InvalidRequest, of_path
+from blockstore_cli.files.name_list import NameList, parse_name_list
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
@@ -39,10 +39,11 @@ class Wanted(NamedTuple):
     """What the options say."""
 
     rules: Sequence[str] = ()
-    names: Sequence[str] | None = None
+    names: NameList | None = None
 
-    def of_source(self) -> Selection:
-        return Selection(self.rules, self.names)
+    def of_source(self, exists: Callable[[str], bool]) -> Selection:
+        """Return the selection for a source. `exists` looks up a name relative to that source."""
+        return Selection(self.rules, None if self.names is None else self.names.resolve(exists))
 
 
 OPTIONS = (  # the last is shown first
@@ -76,8 +77,7 @@ def wanted(include: Sequence[str], exclude: Sequence[str], files_from: str | Non
     return Wanted(rules, None if files_from is None else _read_names(files_from))
 
 
-def _read_names(source: str) -> list[str]:
-    """One a line, or with NULs between them, as of `find -print0`: no name has one."""
+def _read_names(source: str) -> NameList:
     if source == "-":
         content = sys.stdin.buffer.read()
     else:
@@ -85,4 +85,7 @@ def _read_names(source: str) -> list[str]:
             content = Path(source).read_bytes()
         except OSError as error:
             raise of_path(error, source) from error
-    return [os.fsdecode(name) for name in content.split(b"\0" if b"\0" in content else b"\n") if name]
+    try:
+        return parse_name_list(content)
+    except ValueError as error:
+        raise InvalidRequest(f"--files-from {source} cannot be read: {error}.") from error

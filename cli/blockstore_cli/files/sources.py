@@ -4,23 +4,29 @@ content."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Collection, Sequence
+from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 
+import blockstore
 from blockstore import aio
 from blockstore.api.objects.selection import Selection
-from blockstore.errors import InvalidRequest
+from blockstore.errors import InvalidRequest, NotFound
 from blockstore_cli.address import Place, is_place, parse_head, parse_place
 from blockstore_cli.files.comparing import Change, Facts, LeftOut
 from blockstore_cli.files.directions import Across, Direction, Inward, LeaveOut, Outward
+from blockstore_cli.files.objects import reading
 from blockstore_cli.files.selecting import Wanted
 from blockstore_cli.files.tree import as_folder
 from blockstore_cli.output import Progress, shown
+from blockstore_cli.settings import settings
 
 
 def direction_of(source: str, target: str, wanted: Wanted, *, delete: bool) -> Direction:
     """The direction in which the content of one directory goes, or of what is below a prefix."""
-    selection = wanted.of_source()
+    selection = _select(source, wanted)
     if not is_place(target):
         return Outward(parse_place(source), Path(target), selection)
     to = parse_head(target)
@@ -34,6 +40,30 @@ def direction_of(source: str, target: str, wanted: Wanted, *, delete: bool) -> D
             raise InvalidRequest(f"{shown(source)} is not a directory; leave -r out to copy a file.")
         raise InvalidRequest(f"{shown(source)} does not exist.")
     return Inward(directory, to, selection)
+
+
+def _select(source: str, wanted: Wanted) -> Selection:
+    if not is_place(source):
+        return wanted.of_source(lambda name: os.path.lexists(f"{source}/{name}"))
+    place = parse_place(source)
+    with ExitStack() as stack:
+
+        @cache
+        def open_bucket() -> blockstore.Bucket | blockstore.Snapshot:  # most lists need no lookup
+            return reading(stack.enter_context(settings().open()), place)
+
+        def exists(name: str) -> bool:
+            bucket = open_bucket()
+            key = as_folder(place.name) + "/".join(part for part in name.split("/") if part not in ("", "."))
+            try:
+                bucket.stat(key)
+            except InvalidRequest:
+                return False  # no object can have this name
+            except NotFound:
+                return next(iter(bucket.list(prefix=f"{key}/")), None) is not None
+            return True
+
+        return wanted.of_source(exists)
 
 
 def direction_of_several(

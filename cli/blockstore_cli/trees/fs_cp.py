@@ -19,7 +19,7 @@ from blockstore.api.copying.inward import copy_file, copy_in, copy_stream
 from blockstore.api.copying.outward import OnLeftOut, OnProgress, copy_file_out, copy_out, is_of_one_file
 from blockstore.api.copying.planned import Step
 from blockstore.api.objects.selection import Selection
-from blockstore.errors import AlreadyExists, FileChanged, InvalidRequest, NotFound
+from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, InvalidRequest, NotFound
 from blockstore_cli.address import is_place
 from blockstore_cli.files.comparing import LeftOut
 from blockstore_cli.files.omissions import end_with, omission, tell
@@ -111,6 +111,8 @@ def cp(
             "With --delete, several sources come under their own names: leave / out at the end."
         )
     chosen = wanted(include, exclude, files_from)
+    if files_from is not None and into and (sources[0] == "-" or os.path.isfile(sources[0])):
+        raise _list_needs_directory(sources[0])
     progress, left_out = Progress("copied", 0, 0), list[LeftOut]()
 
     def leave_out(path: str, error: Exception) -> None:
@@ -124,6 +126,8 @@ def cp(
             copying.add_to_tree(opened_tree(store, place), sources, place, chosen)
         else:
             places = [parse_tree_place(source) for source in sources]
+            if files_from is not None and not _is_directory(store, places[0]):
+                raise _list_needs_directory(sources[0])
             if len(places) == 1 and not dry_run and _write_to_outlet(store, places[0], target):
                 return
             copying.add_from_trees(store, places, target, chosen)
@@ -150,6 +154,24 @@ def cp(
     text += f"; deleted {len(copying.surplus):,}" if copying.surplus else ""
     answer(facts, f"{text}; {len(left_out):,} left out." if left_out else f"{text}.")
     end_with(left_out, skip=skip)
+
+
+def _list_needs_directory(source: str) -> InvalidRequest:
+    return InvalidRequest(f"--files-from lists names below a directory, and {shown(source)} is not one.")
+
+
+def _is_directory(store: blockstore.Store, place: Place) -> bool:
+    return stat.S_ISDIR(opened_tree(store, place).stat(place.path).st_mode)
+
+
+def _exists_in_tree(tree: blockstore.FileTree, directory: str, name: str) -> bool:
+    try:
+        tree.stat(f"{directory}/{name}", follow_symlinks=False)
+    except BlockStoreError:
+        raise
+    except OSError:
+        return False
+    return True
 
 
 def _tell_plan(copying: Copying) -> None:
@@ -238,11 +260,12 @@ class Copying:
                 self._jobs.append(("-", partial(self._copy_stream_in, tree, place)))
             else:
                 path = path if source.is_dir() else within(tree, path, source.name)
-                self._add_to_tree(tree, source, path, chosen.of_source())
+                selection = chosen.of_source(lambda name: os.path.lexists(f"{source}/{name}"))
+                self._add_to_tree(tree, source, path, selection)
             return
         self._jobs.append((str(place), partial(self._make, partial(tree.mkdir, place.path, parents=True))))
         for text in sources:
-            source, selection = Path(text), chosen.of_source()
+            source, selection = Path(text), Selection(chosen.rules)
             if not os.path.lexists(source):
                 self._on_left_out(text, FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), text))
             elif source.is_dir() and is_content(text):
@@ -292,11 +315,12 @@ class Copying:
             facts = tree.stat(place.path)
             if path.is_dir() and not stat.S_ISDIR(facts.st_mode):
                 path /= place.path.rpartition("/")[2]
-            self._add_from_tree(tree, place.path, facts, path, chosen.of_source())
+            selection = chosen.of_source(partial(_exists_in_tree, tree, place.path))
+            self._add_from_tree(tree, place.path, facts, path, selection)
             return
         self._jobs.append((target, partial(self._make, partial(os.makedirs, target))))
         for place in places:
-            tree, selection = opened_tree(store, place), chosen.of_source()
+            tree, selection = opened_tree(store, place), Selection(chosen.rules)
             name = place.path.rpartition("/")[2]
             try:
                 facts = tree.stat(place.path)

@@ -1,0 +1,99 @@
+"""Parser for the name lists that `--files-from` reads.
+
+A list has one name per line, or NULs between the names as `find -print0` writes them. UTF-16 and UTF-32 text
+is full of NULs too. Splitting it at them would yield single characters, and `.` or `/` selects the entire
+source, so the encoding is determined first and a list that could be either is refused.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from blockstore.codec.edited_text import decode_unicode, has_byte_order_mark
+
+_WIDE_ENCODINGS = ("UTF-32-LE", "UTF-32-BE", "UTF-16-LE", "UTF-16-BE")
+_BYTE_ORDER_MARK = "\ufeff"
+_DOS_END_OF_FILE = "\x1a"
+_UNKNOWN_ENCODING = (
+    "it has NUL bytes, but looks like UTF-16 rather than a NUL-separated list; save the file as UTF-8"
+)
+
+
+class NameList(NamedTuple):
+    names: Sequence[str]
+    is_exact: bool
+    """True for a NUL-separated list: a program wrote it, so every character belongs to a name."""
+
+    def resolve(self, exists: Callable[[str], bool]) -> Sequence[str]:
+        """Return the names as the source spells them.
+
+        Windows tools and editors add backslashes, quotes and padding, all of which are also legal in a name.
+        The literal line wins if the source has it, and the cleaned line is used only if the source has that.
+        """
+        if self.is_exact:
+            return self.names
+        resolved: list[str] = []
+        for name in self.names:
+            cleaned = _clean(name)
+            if cleaned == name or exists(name):
+                resolved.append(name)
+            elif cleaned:
+                resolved.append(cleaned if _is_below_root(cleaned) and exists(cleaned) else name)
+        return resolved
+
+
+def parse_name_list(content: bytes) -> NameList:
+    """Decode a list and split it into names. Empty entries are dropped.
+
+    Raises:
+        ValueError: The encoding is invalid or ambiguous. The message says what to do.
+    """
+    text = _decode(content)
+    if "\0" in text:
+        names = [name for name in text.split("\0") if name]
+        if _looks_like_wide_text(names):
+            raise ValueError(_UNKNOWN_ENCODING)
+        return NameList(names, is_exact=True)
+    lines = text.removesuffix(_DOS_END_OF_FILE).split("\n" if "\n" in text else "\r")
+    # Concatenated files have a byte order mark at the start of each part.
+    names = [line.rstrip("\r").removeprefix(_BYTE_ORDER_MARK) for line in lines]
+    return NameList([name for name in names if name], is_exact=False)
+
+
+def _decode(content: bytes) -> str:
+    if has_byte_order_mark(content):
+        return decode_unicode(content)
+    if b"\n" in content.split(b"\0") and b"\0" in content:  # `cmd /u` writes UTF-16 without a mark
+        for encoding in _WIDE_ENCODINGS:
+            with suppress(UnicodeDecodeError):
+                text = content.decode(encoding)
+                if "\n" in text and "\0" not in text:
+                    return text
+    return os.fsdecode(content)  # local file names need not be UTF-8
+
+
+def _looks_like_wide_text(names: Sequence[str]) -> bool:
+    """Return True if the entries are probably the characters of UTF-16 text, or of mixed encodings."""
+    if "\n" in names:
+        return True
+    # `find . -print0` lists the root too, but then every other entry starts with `./`.
+    lists_root = any(_is_root(name) for name in names)
+    return lists_root and not all(name == "." or name.startswith("./") for name in names)
+
+
+def _clean(line: str) -> str:
+    name = line.strip()
+    if len(name) > 2 and name[0] == name[-1] == '"':
+        name = name[1:-1]
+    return name.replace("\\", "/")
+
+
+def _is_root(name: str) -> bool:
+    return set(name.split("/")) <= {"", "."}
+
+
+def _is_below_root(name: str) -> bool:
+    return not _is_root(name) and ".." not in name.split("/")
