@@ -13,13 +13,28 @@ from typing import Protocol
 
 from blockstore.errors import InvalidRequest
 
-_SHORT_HOUR = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2}[T ])([0-9]:[0-9]{2})")
-_DAY_AND_TIME = re.compile(
-    r"(?P<day>yesterday|today|[0-9]{1,2}\.[0-9]{1,2}\.[0-9]{4})?[ ,]*"
-    r"((?P<hour>[0-9]{1,2}):(?P<minute>[0-9]{2}))?"
+# `datetime.fromisoformat` alone is too lenient: it reads `18.30` as 18:00:00.3, `18-10` as an offset, and any
+# character, even a digit, as the separator. It only receives text that these patterns have validated.
+_ISO_DATE_AND_TIME = re.compile(
+    r"""(?P<date>[0-9]{4}-?(?:[0-9]{2}-?[0-9]{2}|W[0-9]{2}(?:-?[0-9])?))
+    (?:
+        (?:[\s,]+|[^0-9+])
+        (?P<hour>[0-9]{2}|[0-9](?=[:.]))
+        (?:
+            (?P<separator>[:.]?)(?P<minute>[0-9]{2})
+            (?:(?P=separator)(?P<second>[0-9]{2})(?P<fraction>[.,][0-9]+)?)?
+        )?
+        \s*(?P<offset>Z|[+-](?:0[0-9]|1[0-4])(?::?[0-5][0-9](?::?[0-5][0-9])?)?)?
+    )?""",
+    re.VERBOSE,
 )
+_DAY_AND_TIME = re.compile(
+    r"(?P<day>yesterday|today|[0-9]{1,2}\.[0-9]{1,2}\.[0-9]{4}(?![0-9]))?[ ,]*"
+    r"((?P<hour>[0-9]{1,2})[:.](?P<minute>[0-9]{2}))?"
+)
+_DAY_OR_VERSION = re.compile(r"[0-9]{2}\.(0[1-9]|1[0-2])|[0-9]\.[0-9]{2}")
+"""Without a date, `20.12` may be a day and `1.20` the name of a snapshot."""
 _AGO = re.compile(r"(?P<n>[0-9]{1,4}) (?P<unit>minute|hour|day|week)s? ago")
-_TO_THE_SECOND = re.compile(r"[T ][0-9]{2}:?[0-9]{2}:?[0-9]{2}(?![0-9.,])")
 
 
 def when(seconds: float) -> str:
@@ -33,16 +48,27 @@ def when(seconds: float) -> str:
 def parse_moments(text: str) -> Sequence[datetime]:
     """The instant that `text` says: two of them if the local clock showed it twice. Nothing if it is none.
     Beside ISO's form what people type: `5:13` (the last time it was that), `yesterday`, `yesterday 17:30`,
-    `22.12.2026 5:13`, `3 hours ago`.
+    `22.12.2026 5:13`, `3 hours ago`. A dot may separate hours and minutes, as in schedules.
 
     Listings leave out parts of a second, so a time to the second means the end of that second."""
     try:
-        found = _in_words(text.strip().lower()) or datetime.fromisoformat(_SHORT_HOUR.sub(r"\g<1>0\2", text))
+        found = _in_words(text.strip().lower()) or _parse_iso(text.strip())
     except (ValueError, OverflowError):
         return ()
-    if _TO_THE_SECOND.search(text) and not found.microsecond:
-        found += timedelta(microseconds=999_999)
     return (found,) if found.tzinfo or _is_once(found) else (found.replace(fold=0), found.replace(fold=1))
+
+
+def _parse_iso(text: str) -> datetime:
+    """Parse an ISO 8601 date with an optional time and offset. Raise ValueError if invalid or ambiguous."""
+    match = _ISO_DATE_AND_TIME.fullmatch(text)
+    if match is None:
+        raise ValueError(f"not a date and time: {text!r}")
+    hour, minute, second, offset = match.group("hour", "minute", "second", "offset")
+    if minute is None and re.fullmatch(r"-[0-9]{2}", offset or ""):
+        raise ValueError(f"{offset} may be minutes or an offset: {text!r}")
+    fraction = match["fraction"] or (".999999" if second else "")
+    clock = f"{int(hour or 0):02}:{minute or '00'}:{second or '00'}{fraction}"
+    return datetime.fromisoformat(f"{match['date']}T{clock}{offset or ''}")
 
 
 def _in_words(text: str) -> datetime | None:
@@ -51,9 +77,11 @@ def _in_words(text: str) -> datetime | None:
     if (ago := _AGO.fullmatch(text)) is not None:
         return now.astimezone() - timedelta(**{f"{ago['unit']}s": int(ago["n"])})
     said = _DAY_AND_TIME.fullmatch(text)
-    if not text or said is None or text == "today":
+    if said is None or _DAY_OR_VERSION.fullmatch(text):
         return None
     day, hour = said["day"] or "", said["hour"]
+    if hour is None and day in ("", "today"):
+        return None
     if day == "yesterday" and hour is None:
         return now.astimezone() - timedelta(days=1)
     if "." in day:

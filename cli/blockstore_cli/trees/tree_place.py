@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import stat
 from collections.abc import Sequence
 from datetime import datetime
@@ -39,6 +40,12 @@ def parse_tree_place(text: str) -> Place:
             head, colon, path = text.partition(":/")
         elif parse_moments(text.partition("@")[2].rstrip(":")):
             head, colon, path = text.rstrip(":"), ":", ""
+        elif re.search(r"[T ][0-9]{1,2}$", head):
+            ends = [index for index, character in enumerate(text) if character == ":"]
+            for end in reversed(ends):  # the longest time wins: `18:30:docs` is not `30:docs` at 18:00
+                if parse_moments(text[:end].partition("@")[2]):
+                    head, path = text[:end], text[end + 1 :]
+                    break
     name, _, snapshot = head.partition("@")
     if not colon or not name:
         raise InvalidRequest(f"{text!r} is no place in a tree; write TREE:/PATH, or TREE@SNAPSHOT:/PATH.")
