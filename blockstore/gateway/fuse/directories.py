@@ -9,7 +9,7 @@ from blockstore.api.trees.file_tree import FileTree
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.known.access import PATIENCE_SECONDS, Access, Place
-from blockstore.gateway.fuse.known.nodes import SNAPSHOTS, Node
+from blockstore.gateway.fuse.known.nodes import SNAPSHOTS, Node, SnapshotRoot
 from blockstore.gateway.fuse.known.open_file_shell import OpenFile
 from blockstore.gateway.fuse.mounted import (
     FOREVER_SECONDS,
@@ -57,7 +57,7 @@ class Directories:
             return await self._look_up_snapshot(parent, name)
         place = await parent.access.look(parent.ino, name)
         if place is not None:
-            return self._m.entry(parent.access, place)
+            return self._m.entry(parent.access, place, parent.via)
         if name == SNAPSHOTS and not parent.access.at:
             node = self._m.nodes.note_list(parent)
             return p.entry(list_inode(node, self._m.began), node.id, 0)
@@ -73,7 +73,7 @@ class Directories:
                 if seen is None:
                     break  # the directory was not there yet
                 place = Place(seen.inode, inode_key(parent.ino), seen.sequence, seen.sequence)
-                return self._m.entry(access, place)
+                return self._m.entry(access, place, SnapshotRoot(parent.ino, name))
         return refuse(errno.ENOENT, "it")
 
     async def _records(self) -> list[SnapshotRecord]:
@@ -116,7 +116,8 @@ class Directories:
             if size + len(one) > n_bytes:
                 break
             if r.op == Op.READDIRPLUS and name not in (b".", b"..") and not listing.node.is_list:
-                self._m.nodes.note(listing.node.access, inode, home)  # the kernel counts it as looked up
+                # The kernel counts it as looked up.
+                self._m.nodes.note(listing.node.access, inode, home, listing.node.via)
             found.append(one)
             size += len(one)
             index += 1
@@ -137,8 +138,11 @@ class Directories:
                     [seen] = await self._as_of(record).fetch([inode_key(node.ino)])
                     if seen is None:
                         continue  # the directory was not there yet
-                there = Inode(node.ino, stat.S_IFDIR | 0o555, links=2)
-                listing.names.append((record.name.encode(), there, b""))
+                name, there = record.name.encode(), Inode(node.ino, stat.S_IFDIR | 0o555, links=2)
+                number = self._m.nodes.number_of(self._as_of(record), there, SnapshotRoot(node.ino, name))
+                listing.names.append(
+                    (name, there._replace(ino=number), b"")
+                )  # the number that `stat` reports
         else:
             some, listing.at, listing.start = await node.access.list_names(
                 node.ino, listing.at, listing.start
@@ -149,7 +153,7 @@ class Directories:
     def _name_entry(
         self, parent: Node, name: bytes, inode: Inode, following: int, *, with_attributes: bool
     ) -> bytes:
-        number = self._m.nodes.number_of(parent.access, inode.ino)
+        number = self._m.nodes.number_of(parent.access, inode, parent.via)
         plain = p.name_entry(name, number, inode.mode, following)
         if not with_attributes:
             return plain

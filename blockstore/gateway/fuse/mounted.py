@@ -15,7 +15,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.known.access import AWAY, Access, Place
 from blockstore.gateway.fuse.known.ahead_shell import Ahead, Reader
-from blockstore.gateway.fuse.known.nodes import Node, Nodes
+from blockstore.gateway.fuse.known.nodes import Node, Nodes, SnapshotRoot
 from blockstore.gateway.fuse.known.open_file_shell import OpenFile
 from blockstore.gateway.fuse.protocol import Request
 from blockstore.kinds.tree import (
@@ -103,8 +103,8 @@ class Mounted:
         seconds, moment = self.seconds(node.access), 0 if node.file else MOMENT_NANOSECONDS
         return p.ATTRIBUTES_OUT.pack(seconds, moment, 0) + p.attributes(inode, node.id)
 
-    def entry(self, access: Access, place: Place) -> bytes:
-        node = self.nodes.note(access, place.inode, place.home)
+    def entry(self, access: Access, place: Place, via: SnapshotRoot | None = None) -> bytes:
+        node = self.nodes.note(access, place.inode, place.home, via)
         inode, moment = place.inode, MOMENT_NANOSECONDS
         if node.file is not None:
             inode, moment = node.file.inode, 0

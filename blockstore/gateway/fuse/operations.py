@@ -70,7 +70,7 @@ class Operations:
                 return p.entry(unborn.inode, unborn.node.id, 0)
             place = parent.access.recall(parent.ino, name)
             if place is not None:
-                return self._m.entry(parent.access, place)
+                return self._m.entry(parent.access, place, parent.via)
             is_plain = name != SNAPSHOTS and len(name) <= NAME_BYTES_MAX
             if is_plain and parent.access.kept.is_absent(parent.ino, name):
                 refuse(errno.ENOENT, "it")

@@ -2,12 +2,16 @@
 
 Pure. A number is kept as long as the kernel remembers it, which it tells by FORGET, or has it open. Of the
 tree as it is now, it is the file's own; files of snapshots get others, so that programs do not take a file
-and its former self for one."""
+and its former self for one.
+
+A directory of a snapshot has several paths, such as `.snapshots/monday/a` and `a/.snapshots/monday`. The
+kernel allows a directory only one parent and treats a second path as a rename, which would move the processes
+inside it. Such a directory therefore has one node for each `SnapshotRoot` through which it is reached."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from blockstore.gateway.fuse.known.access import Access
 from blockstore.kinds.tree import ROOT, Inode, gone_key, inode_key
@@ -23,12 +27,20 @@ _ELSEWHERE = 1 << 62
 """Numbers from here on are not those of files."""
 
 
+class SnapshotRoot(NamedTuple):
+    """The path `DIRECTORY/.snapshots/NAME`."""
+
+    directory_ino: int
+    name: bytes
+
+
 class Node:
-    __slots__ = ("access", "cached", "file", "gone", "home", "id", "ino", "is_list", "n_lookups")
+    __slots__ = ("access", "cached", "file", "gone", "home", "id", "ino", "is_list", "n_lookups", "via")
 
     def __init__(self, number: int, access: Access, ino: int, home: bytes, *, is_list: bool = False) -> None:
         self.id, self.access, self.ino, self.home = number, access, ino, home
         self.is_list = is_list  # the names in it are those of snapshots, in which `ino` is looked for
+        self.via: SnapshotRoot | None = None  # set only for directories below a `.snapshots`
         self.n_lookups = 0
         self.cached = -1  # how often it was written to when what the kernel has in its cache was read
         self.file: OpenFile | None = None
@@ -41,7 +53,7 @@ class Nodes:
         self.root = Node(ROOT_ID, access, ROOT, inode_key(ROOT))
         self.root.n_lookups = 1
         self._nodes = {ROOT_ID: self.root}
-        self._numbers: dict[tuple[int, int, bool], int] = {}
+        self._numbers: dict[tuple[int, int, bool, SnapshotRoot | None], int] = {}
         self._next = _ELSEWHERE
 
     def find(self, number: int) -> Node:
@@ -52,25 +64,26 @@ class Nodes:
         """The file in the tree as it is now."""
         return self._nodes.get(ino)
 
-    def note(self, access: Access, inode: Inode, home: bytes) -> Node:
+    def note(self, access: Access, inode: Inode, home: bytes, via: SnapshotRoot | None = None) -> Node:
         """The kernel hears of it once more."""
-        number = self.number_of(access, inode.ino)
+        number = self.number_of(access, inode, via)
         node = self._nodes.get(number)
         if node is None:
             node = self._nodes[number] = Node(number, access, inode.ino, home)
+            node.via = via if inode.is_directory else None
         elif home != inode_key(inode.ino) or not node.home.startswith(b"g"):
             node.home = home
         node.n_lookups += 1
         return node
 
-    def number_of(self, access: Access, ino: int) -> int:
+    def number_of(self, access: Access, inode: Inode, via: SnapshotRoot | None) -> int:
         if access is self._now:
-            return ino
-        return self._number(access.at, ino, is_list=False)
+            return inode.ino
+        return self._number(access.at, inode.ino, via if inode.is_directory else None, is_list=False)
 
     def note_list(self, directory: Node) -> Node:
         """The snapshots in which a directory is looked for."""
-        number = self._number(directory.access.at, directory.ino, is_list=True)
+        number = self._number(directory.access.at, directory.ino, None, is_list=True)
         node = self._nodes.get(number)
         if node is None:
             node = Node(number, directory.access, directory.ino, b"", is_list=True)
@@ -78,8 +91,8 @@ class Nodes:
         node.n_lookups += 1
         return node
 
-    def _number(self, at: int, ino: int, *, is_list: bool) -> int:
-        key = (at, ino, is_list)
+    def _number(self, at: int, ino: int, via: SnapshotRoot | None, *, is_list: bool) -> int:
+        key = (at, ino, is_list, via)
         if key not in self._numbers:
             self._numbers[key] = self._next
             self._next += 1
@@ -96,7 +109,7 @@ class Nodes:
         if node.n_lookups <= 0 and node.file is None and node is not self.root:
             self._nodes.pop(node.id, None)
             if node.id >= _ELSEWHERE:
-                self._numbers.pop((node.access.at, node.ino, node.is_list), None)
+                self._numbers.pop((node.access.at, node.ino, node.is_list, node.via), None)
 
     def __iter__(self) -> Iterator[Node]:
         return iter(self._nodes.values())
