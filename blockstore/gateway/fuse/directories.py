@@ -8,7 +8,7 @@ import stat
 from blockstore.api.trees.file_tree import FileTree
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.known.access import PATIENCE_SECONDS, Access, Place
+from blockstore.gateway.fuse.known.access import PATIENCE_SECONDS, Access
 from blockstore.gateway.fuse.known.nodes import SNAPSHOTS, Node, SnapshotRoot
 from blockstore.gateway.fuse.known.open_file_shell import OpenFile
 from blockstore.gateway.fuse.mounted import (
@@ -72,8 +72,10 @@ class Directories:
                 [seen] = await access.fetch([inode_key(parent.ino)])
                 if seen is None:
                     break  # the directory was not there yet
-                place = Place(seen.inode, inode_key(parent.ino), seen.sequence, seen.sequence)
-                return self._m.entry(access, place, SnapshotRoot(parent.ino, name))
+                via = SnapshotRoot(parent.ino, name)
+                node = self._m.nodes.note(access, seen.inode, inode_key(parent.ino), via)
+                # The kernel must not cache this name: the snapshot may be deleted and its name reused.
+                return p.entry(seen.inode, node.id, 0)
         return refuse(errno.ENOENT, "it")
 
     async def _records(self) -> list[SnapshotRecord]:

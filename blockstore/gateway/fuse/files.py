@@ -12,7 +12,7 @@ from blockstore.api.trees.tree_nameless import clear_nameless
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.known.access import AWAY, PATIENCE_SECONDS
-from blockstore.gateway.fuse.known.nodes import Node
+from blockstore.gateway.fuse.known.nodes import Node, content_stamp
 from blockstore.gateway.fuse.known.open_file_shell import OpenFile
 from blockstore.gateway.fuse.locks_shell import Locks
 from blockstore.gateway.fuse.mounted import Handle, Mounted, Reply, Work
@@ -138,11 +138,11 @@ class Files:
         mode = 0
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's idea of the end may be old
-        elif node.access.at or self._m.is_alone or node.cached == file.inode.writes:
+        elif node.access.at or self._m.is_alone or node.cached == content_stamp(file.inode):
             mode = p.OPEN_KEEP_CACHE
         else:
             file.has_moved = False  # the kernel reads it anew
-        node.cached = file.inode.writes
+        node.cached = content_stamp(file.inode)
         return p.OPEN_OUT.pack(self._m.add_handle(Handle(node, file, flags)), mode, 0)
 
     async def _create(self, r: Request) -> bytes:
@@ -259,7 +259,7 @@ class Files:
         if has_name and (not file.is_clean or file.busy.locked()):
             await file.flush()
             is_known = file.inode.size <= SPAN_BYTES and not file.has_moved
-            file.node.cached = file.inode.writes if is_known else -1
+            file.node.cached = content_stamp(file.inode) if is_known else None
         if r.op == Op.FLUSH:
             await self._locks.leave(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
         return b""

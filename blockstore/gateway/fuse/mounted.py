@@ -15,7 +15,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.known.access import AWAY, Access, Place
 from blockstore.gateway.fuse.known.ahead_shell import Ahead, Reader
-from blockstore.gateway.fuse.known.nodes import Node, Nodes, SnapshotRoot
+from blockstore.gateway.fuse.known.nodes import Node, Nodes, SnapshotRoot, content_stamp
 from blockstore.gateway.fuse.known.open_file_shell import OpenFile
 from blockstore.gateway.fuse.protocol import Request
 from blockstore.kinds.tree import (
@@ -126,9 +126,9 @@ class Mounted:
         seen = None if found is None else found[1]
         if seen is not None and node.file is not None:
             node.file.take_in(seen)
-        if seen is None or seen.inode.writes != node.cached:
+        if seen is None or content_stamp(seen.inode) != node.cached:
             await self.forget_data(node.id)  # and its attributes
-            node.cached = -1 if seen is None else seen.inode.writes
+            node.cached = None if seen is None else content_stamp(seen.inode)
         else:
             self.forget_attributes(node.id)
 
@@ -147,7 +147,7 @@ class Mounted:
         forgets it too."""
         log.warning("not_stored file=%d", file.node.ino)
         await file.give_up()
-        file.node.cached = -1
+        file.node.cached = None
         await self.forget_data(file.node.id)
 
     async def settle(self, file: OpenFile) -> None:

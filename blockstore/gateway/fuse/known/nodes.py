@@ -27,6 +27,14 @@ _ELSEWHERE = 1 << 62
 """Numbers from here on are not those of files."""
 
 
+def content_stamp(inode: Inode) -> tuple[int, int]:
+    """Return a value that changes with the file's content.
+
+    The write counter alone is not enough: a rollback rewinds it, and later writes repeat its values.
+    """
+    return inode.writes, inode.ctime
+
+
 class SnapshotRoot(NamedTuple):
     """The path `DIRECTORY/.snapshots/NAME`."""
 
@@ -42,7 +50,7 @@ class Node:
         self.is_list = is_list  # the names in it are those of snapshots, in which `ino` is looked for
         self.via: SnapshotRoot | None = None  # set only for directories below a `.snapshots`
         self.n_lookups = 0
-        self.cached = -1  # how often it was written to when what the kernel has in its cache was read
+        self.cached: tuple[int, int] | None = None  # the `content_stamp` of the kernel's cached pages
         self.file: OpenFile | None = None
         self.gone: Inode | None = None  # what a directory was that this mount has removed
 
