@@ -145,7 +145,10 @@ class Store:
     ) -> Bucket:
         """Make a bucket under a policy: `replicated(3)`, `ec(4,2)`; without one, the store's default. Or say
         how durable it must be, `durability="9 nines"`: then the policy is chosen that reaches that on the
-        disks there are in the least space. AlreadyExists, unless `exist_ok` and policy or target agree."""
+        disks there are in the least space. AlreadyExists, unless `exist_ok` and policy or target agree.
+
+        A policy that names no failure domain uses zones if there are at least as many zones as fragments,
+        and nodes otherwise. The bucket's `policy` shows the choice."""
         check_bucket_name(name)
         message = self._creation(name, KIND, policy, durability, exist_ok)
         return self.bucket_of(told_volume(await self._control(message, timeout)))
@@ -348,9 +351,12 @@ class Store:
     ) -> VolumeView:
         """Protect a bucket or a block device in another way from now on: by a policy, or by how durable it
         must be. What it has already is written anew in the background, snapshots too; `facts()` of it say how
-        many `bytes_of_former_policy` are left. Chunks that clones need stay as they are. NotFound."""
+        many `bytes_of_former_policy` are left. Chunks that clones need stay as they are. NotFound.
+
+        The failure domain is chosen as in `create_bucket`, except that passing the volume's current `policy`
+        text keeps its domain."""
         target = 0 if durability is None else parse_target(durability)
-        message = ChangePolicy(name, policy or "", self._cluster.next_request(), target)
+        message = ChangePolicy(name, policy or "", self._cluster.next_request(), target, prefer_zones=True)
         return told_volume(await self._control(message, timeout))
 
     async def delete_block_device(
@@ -645,7 +651,8 @@ class Store:
         self, name: str, kind: str, policy: str | None, durability: str | None, exist_ok: bool
     ) -> CreateVolume:
         target = 0 if durability is None else parse_target(durability)
-        return CreateVolume(name, kind, policy or "", exist_ok, self._cluster.next_request(), target)
+        request = self._cluster.next_request()
+        return CreateVolume(name, kind, policy or "", exist_ok, request, target, prefer_zones=True)
 
     def session(self, name: str, kind: str = KIND, volume: VolumeId = BY_NAME) -> VolumeSession:
         """The one session with a volume; without its id, with the last that was known to have the name."""

@@ -70,6 +70,9 @@ class CreateVolume(Request[View], frozen=True, tag=62):
     exist_ok: bool
     request: RequestId
     target: int = 0
+    prefer_zones: bool = False
+    """If `policy` names no domain, use zones if there are enough. Nodes below level 5 ignore this. Clients
+    below level 5 omit it, so the stored policy text that they send in a restore keeps its meaning."""
 
 
 class DeleteVolume(Request[Ok], frozen=True, tag=63):
@@ -400,6 +403,7 @@ class ChangePolicy(Request[View], frozen=True, tag=81):
     policy: str
     request: RequestId
     target: int = 0
+    prefer_zones: bool = False  # as in `CreateVolume`
 
 
 class Protection(WireStruct, frozen=True):

@@ -561,6 +561,7 @@ class Calls:
                 request=message.request,
                 target=message.target,
                 assumptions=self._assumptions(),
+                prefer_zones=message.prefer_zones,
             )
 
         if await self._change(call, message.request, build):
@@ -597,6 +598,7 @@ class Calls:
                 target=message.target,
                 request=message.request,
                 assumptions=self._assumptions(),
+                prefer_zones=message.prefer_zones,
             )
 
         if await self._change(call, message.request, build):

@@ -99,6 +99,7 @@ def create_volume(
     request: RequestId,
     target: int = 0,
     assumptions: Assumptions = ASSUMED,
+    prefer_zones: bool = False,
 ) -> Transaction | None:
     """A new volume, owned at once by a live node. `policy` "": the cluster's default, or with a `target` the
     one that reaches so many nines on the disks there are."""
@@ -131,7 +132,7 @@ def create_volume(
             )
         return None
     draft = Draft(views)
-    text = _put_policy(draft, views, policy, target, assumptions)
+    text = _put_policy(draft, views, policy, target, assumptions, prefer_zones)
     volume = VolumeId(draft.take_ids("volume", 1)[0])
     owner = choose_owner(views, live, None, owner_load(views))
     draft.put(name_key(name), NameRecord(volume))
@@ -146,9 +147,14 @@ def _check_target(policy: str, target: int) -> None:
         raise InvalidRequest("Name a policy or a target in nines, not both: the target chooses the policy.")
 
 
-def _put_policy(draft: Draft, views: Views, policy: str, target: int, assumptions: Assumptions) -> str:
+def _put_policy(
+    draft: Draft, views: Views, policy: str, target: int, assumptions: Assumptions, prefer_zones: bool
+) -> str:
     """The policy's canonical text; its table of groups is there, and its journal's."""
-    text = choose(topology_of(views), target, assumptions).text if target else choose_policy(views, policy)
+    if target:
+        text = choose(topology_of(views), target, assumptions).text
+    else:
+        text = choose_policy(views, policy, prefer_zones=prefer_zones)
     for one in dict.fromkeys((text, Policy.parse(text).journal_policy().text)):
         if views.policy(one) is None:
             draft.put(policy_key(one), build_table(views, one))
@@ -163,13 +169,16 @@ def change_policy(
     request: RequestId,
     target: int = 0,
     assumptions: Assumptions = ASSUMED,
+    prefer_zones: bool = False,
 ) -> Transaction | None:
     """From its next epoch on the volume is under another policy, or the one that reaches so many nines. None:
     it is already."""
     _check_target(policy, target)
     volume = _find_volume(views, name)
+    if policy and Policy.parse(policy).text == volume.policy:
+        prefer_zones = False  # stored text keeps its meaning: repeating it must not move data
     draft = Draft(views)
-    text = _put_policy(draft, views, policy, target, assumptions)
+    text = _put_policy(draft, views, policy, target, assumptions, prefer_zones)
     if (text, target) == (volume.policy, volume.target):
         return None
     draft.put(volume_key(volume.volume), replace(volume, policy=text, target=target, epoch=volume.epoch + 1))

@@ -21,7 +21,7 @@ SHARDS_MAX = 32
 """k + m. Wide codes of warehouses end here, and so does a read that needs k nodes."""
 
 _FORM = re.compile(r"(replicated|ec)\(([0-9]{1,3})(?:,([0-9]{1,3}))?(?:,domain=(disk|node|zone))?\)")
-_HOW = "write replicated(3) or ec(4,2), and `,domain=disk|node|zone` before the bracket if it is not node"
+_HOW = "write replicated(3) or ec(4,2), and `,domain=disk|node|zone` before the bracket to choose one"
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +89,11 @@ class Policy:
     def over(self, domain: Domain) -> Policy:
         """The same scheme with another failure domain; a store of one node spreads over its disks."""
         return Policy(self.k, self.m, domain)
+
+
+def names_domain(text: str) -> bool:
+    """Return True if a policy text names its failure domain."""
+    return "domain" in text.lower()
 
 
 assert get_args(Domain) == ("disk", "node", "zone"), "the pattern above names them too"

@@ -25,7 +25,7 @@ configured = pytest.mark.usefixtures("configured")
 @configured
 def test_a_device_is_made_filled_read_and_deleted(command: Command, tmp_path: Path) -> None:
     made = command("block", "create", "vm1", "6M", "--policy", "replicated(3)", "--json").json()
-    assert made == {"name": "vm1", "size_bytes": 6 * MiB, "policy": "replicated(3)"}
+    assert made == {"name": "vm1", "size_bytes": 6 * MiB, "policy": "replicated(3,domain=zone)"}
     assert "already a block device 'vm1'" in command("block", "create", "vm1", "6M", code=73).err
     assert {**made, "clone_of": ""} in (command("block", "list", "--json").json()["devices"])
     image = random.Random(1).randbytes(3 * MiB + 5)

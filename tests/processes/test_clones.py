@@ -148,9 +148,14 @@ def test_a_bucket_and_a_device_are_cloned_and_flattened_by_command(command: Comm
     command("bucket", "create", "photos", "--policy", "replicated(3)")
     command("snapshot", "create", "photos", "s")
     made = command("snapshot", "clone", "photos@s", "copy", "--json").json()
-    assert made == {"name": "copy", "kind": "bucket", "policy": "replicated(3)", "clone_of": "photos@s"}
+    assert made == {
+        "name": "copy",
+        "kind": "bucket",
+        "policy": "replicated(3,domain=zone)",
+        "clone_of": "photos@s",
+    }
     listed = command("bucket", "list", "--json").json()["buckets"]
-    assert {"name": "copy", "policy": "replicated(3)", "clone_of": "photos@s"} in listed
+    assert {"name": "copy", "policy": "replicated(3,domain=zone)", "clone_of": "photos@s"} in listed
     assert "photos@s" in command("bucket", "list").out
     shown = command("bucket", "show", "copy", "--json").json()
     assert (shown["clone_of"], shown["is_flattening"]) == ("photos@s", False)

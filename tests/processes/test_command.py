@@ -69,13 +69,13 @@ def command(capfd: pytest.CaptureFixture[str]) -> Command:
 def test_buckets_are_made_listed_shown_and_deleted(command: Command) -> None:
     assert command("bucket", "create", "b1", "--policy", "replicated(3)", "--json").json() == {
         "name": "b1",
-        "policy": "replicated(3)",
+        "policy": "replicated(3,domain=zone)",
     }
-    assert {"name": "b1", "policy": "replicated(3)", "clone_of": ""} in command(
+    assert {"name": "b1", "policy": "replicated(3,domain=zone)", "clone_of": ""} in command(
         "bucket", "list", "--json"
     ).json()["buckets"]
     shown = command("bucket", "show", "b1", "--json").json()
-    assert (shown["name"], shown["policy"], shown["snapshots"]) == ("b1", "replicated(3)", [])
+    assert (shown["name"], shown["policy"], shown["snapshots"]) == ("b1", "replicated(3,domain=zone)", [])
     assert "already a bucket 'b1'" in command("bucket", "create", "b1", code=73).err
     command("bucket", "create", "b1", "--policy", "replicated(3)", "--exist-ok")
     refused = command("bucket", "delete", "b1", code=64)

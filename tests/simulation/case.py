@@ -9,6 +9,7 @@ import trio
 
 from blockstore import aio
 from blockstore.ids import KiB
+from blockstore.placement.policy import pin_stored_domain
 from blockstore.runtime.sim.scheduler import run_simulated
 from blockstore.runtime.sim.world import SimulatedWorld
 from tests.simulation import settings
@@ -76,7 +77,8 @@ def run(
 
             async def program() -> None:
                 async with cluster.open_store(world.machines["client 1"]) as store:
-                    bucket = await store.create_bucket("x", policy=policy, timeout=20.0)
+                    over_nodes = pin_stored_domain(policy, n_nodes)
+                    bucket = await store.create_bucket("x", policy=over_nodes, timeout=20.0)
                     for name, value in VALUES.items():
                         await bucket.put(name, value, timeout=20.0)
                     await script(Case(cluster, store, bucket))

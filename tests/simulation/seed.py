@@ -12,7 +12,7 @@ from blockstore import aio
 from blockstore.config import CONTROL_COPY_SECONDS_MIN
 from blockstore.errors import BlockStoreError
 from blockstore.kinds.block import BLOCK_BYTES
-from blockstore.placement.policy import Policy
+from blockstore.placement.policy import Policy, pin_stored_domain
 from blockstore.runtime.sim.bus import BusFaults
 from blockstore.runtime.sim.net import LinkFaults
 from blockstore.runtime.sim.scheduler import run_simulated
@@ -266,7 +266,8 @@ class _Seed:
             coded = "ec(4,2)"  # which bears its damage, and another node's absence
         books: list[BucketBook] = []
         for name, policy in (("copies", "replicated(3)"), ("coded", coded)):
-            await store.create_bucket(name, policy=self._first_policy(name, policy))
+            first = pin_stored_domain(self._first_policy(name, policy), self._n_nodes)
+            await store.create_bucket(name, policy=first)
             books.append(BucketBook(name, policy, History(self._seed)))
         return books
 

@@ -42,6 +42,7 @@ CODES: Mapping[str, str] = {
     "disk-full": "disk",
     "disk-nearly-full": "disk",
     "kept-once": "policy",
+    "zones-unused": "volume",
     "too-few-to-write": "policy",
     "not-as-policy": "volume",
     "data-lost": "volume",

@@ -23,6 +23,7 @@ from blockstore.control.health.machine_facts import (
 from blockstore.control.health.safety import NodeFacts, Safety
 from blockstore.control.health.schedule_facts import backup_facts, schedule_facts
 from blockstore.control.health.slow_disks import slow_disks
+from blockstore.control.health.zone_facts import zone_facts
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.control.state.voters import voters_wanted
@@ -89,6 +90,7 @@ def find_facts(
     yield from _voter_facts(observed, len(views.nodes()))
     yield from _space_facts(views, observed)
     yield from _policy_facts(views, parity)
+    yield from zone_facts(views)
     yield from _writing_facts(safety)
     yield from _promise_facts(views, safety)
     yield from schedule_facts(

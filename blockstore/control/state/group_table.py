@@ -1,12 +1,13 @@
 """The table of groups of each policy: from which disks new chunks choose, and whether a policy is possible
 at all.
 
-Pure; `placement/` does the drawing. A policy written without a failure domain spreads over nodes; in a store
-of one node over its disks, so that several directories protect as several machines would. Its canonical text
-says which (`ec(4,2,domain=disk)`) and is kept by its volumes for good: a store that grows does not silently
-change what it promised. Tables follow the disks: whenever those change, every table is drawn again, and
-members that stay keep their positions (`placement/groups.py`). A chunk already written does not move; its
-own placement travels with it.
+Pure; `placement/` does the drawing. A policy that a user writes without a failure domain spreads over zones
+if there are enough, otherwise over nodes; in a store of one node over its disks, so that several directories
+protect as several machines would. Its canonical text says which (`ec(4,2,domain=disk)`; no domain means
+nodes) and is kept by its volumes for good: a store that grows does not silently change what it promised.
+
+Tables follow the disks: whenever those change, every table is drawn again, and members that stay keep their
+positions (`placement/groups.py`). A chunk already written does not move; its own placement travels with it.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from blockstore.control.state.views import Views, policy_key
 from blockstore.errors import InvalidRequest
 from blockstore.ids import RequestId
 from blockstore.placement.groups import groups
-from blockstore.placement.policy import Domain, Policy
+from blockstore.placement.policy import Domain, Policy, names_domain
 from blockstore.placement.topology import Disk, DiskState, Topology
 
 REPLICAS_BY_DEFAULT = 3
@@ -54,9 +55,14 @@ def n_domains(topology: Topology, domain: Domain) -> int:
     return len(topology.domains(domain))
 
 
-def choose_policy(views: Views, text: str) -> str:
+def fits_zones(topology: Topology, policy: Policy) -> bool:
+    """Return True if a chunk has several fragments and each can have a zone of its own."""
+    return 1 < policy.n <= n_domains(topology, "zone")
+
+
+def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str:
     """The canonical text of a policy that is possible here. InvalidRequest says what it needs and what would
-    fit."""
+    fit. With `prefer_zones`, a text that names no domain gets zones if there are enough."""
     topology = topology_of(views)
     usual: Domain = "node" if n_domains(topology, "node") > 1 else "disk"
     if not text:
@@ -68,8 +74,8 @@ def choose_policy(views: Views, text: str) -> str:
             )
         return Policy(1, n_copies - 1, spread).text
     policy = Policy.parse(text)
-    if not _names_domain(text):
-        policy = policy.over(usual)
+    if not names_domain(text):
+        policy = policy.over("zone" if prefer_zones and fits_zones(topology, policy) else usual)
     available = n_domains(topology, policy.domain)
     if available < policy.n:
         fits = f"; replicated({min(REPLICAS_BY_DEFAULT, available)}) would fit" if available else ""
@@ -83,7 +89,7 @@ def choose_policy(views: Views, text: str) -> str:
 def is_same_policy(asked: str, canonical: str) -> bool:
     """Whether what somebody asked for is what a volume has; a domain that was not named may be any."""
     mine, theirs = Policy.parse(asked), Policy.parse(canonical)
-    return mine == theirs or (not _names_domain(asked) and mine.over(theirs.domain) == theirs)
+    return mine == theirs or (not names_domain(asked) and mine.over(theirs.domain) == theirs)
 
 
 def parity_of(text: str) -> int:
@@ -123,10 +129,6 @@ def table_transaction(views: Views, text: str, request: RequestId) -> Transactio
 
 def _digest(topology: Topology) -> int:
     return crc32c(repr(topology.disks).encode())
-
-
-def _names_domain(text: str) -> bool:
-    return "domain" in text.lower()
 
 
 def _counted(n: int, what: str) -> str:

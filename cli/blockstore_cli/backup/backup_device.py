@@ -10,6 +10,7 @@ from itertools import chain
 from pathlib import Path
 
 import click
+from blockstore.api.restore_policy import fetch_restore_policy
 
 from blockstore.backup.histories import Found
 from blockstore.backup.reading import Hole, device_size, device_spans
@@ -117,7 +118,7 @@ def _to_device(
             if device.size != n_bytes:
                 device.resize(n_bytes)
         else:
-            device = store.create_block_device(name, n_bytes, policy=policy)
+            device = store.create_block_device(name, n_bytes, policy=fetch_restore_policy(store, policy))
         at = 0
         for start, content in spans:
             device.write_zeroes(at, start - at)

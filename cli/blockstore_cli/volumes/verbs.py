@@ -38,7 +38,12 @@ def new_volume_options(command: Run) -> Run:
             "--exist-ok", is_flag=True, help="Succeed if it is there already, with the same policy."
         ),
         click.option("--durability", help="Instead: how durable it must be, like '9 nines'."),
-        click.option("--policy", default="", help="replicated(N) or ec(K,M); left out, the store's default."),
+        click.option(
+            "--policy",
+            default="",
+            help="replicated(N) or ec(K,M), in distinct zones if there are enough; "
+            "left out, the store's default.",
+        ),
     ):
         command = option(command)
     return command

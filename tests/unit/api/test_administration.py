@@ -42,18 +42,21 @@ def fields(message):
         (lambda store: store.note_backup(7, "s3://x", 5.0), (m.NoteBackup, 7, "s3://x", 5.0)),
         (lambda store: store.remove_schedule("photos"), (m.SetSchedule, "photos", "", "", 0)),
         (lambda store: store.revoke_credential("alice"), (m.RevokeCredential, "alice")),
-        (lambda store: store.change_policy("photos", "ec(2,1)"), (m.ChangePolicy, "photos", "ec(2,1)", 0)),
+        (
+            lambda store: store.change_policy("photos", "ec(2,1)"),
+            (m.ChangePolicy, "photos", "ec(2,1)", 0, True),
+        ),
         (
             lambda store: store.change_policy("photos", durability="9 nines"),
-            (m.ChangePolicy, "photos", "", 9),
+            (m.ChangePolicy, "photos", "", 9, True),
         ),
         (
             lambda store: store.create_bucket("new", durability="9 nines", exist_ok=True),
-            (m.CreateVolume, "new", "bucket", "", True, 9),
+            (m.CreateVolume, "new", "bucket", "", True, 9, True),
         ),
         (
             lambda store: store.create_bucket("new", policy="ec(2,1)"),
-            (m.CreateVolume, "new", "bucket", "ec(2,1)", False, 0),
+            (m.CreateVolume, "new", "bucket", "ec(2,1)", False, 0, True),
         ),
     ],
 )

@@ -440,6 +440,13 @@ def test_a_disk_that_was_put_back_is_not_called_rotten() -> None:
     assert rotten["3"].what.startswith("1 fragment on disk 3")
 
 
+def test_unused_zones_do_not_raise_the_severity() -> None:
+    cluster = Cluster(5, zones=(("a",), ("a",), ("b",), ("b",), ("c",)))
+    cluster.create("photos", "replicated(3)")
+    health = look(cluster, voters=ALL)
+    assert (of(health, "zones-unused").keys(), health.severity) == ({"photos"}, 0)
+
+
 def test_each_code_has_a_test_here() -> None:
     text = Path(__file__).read_text()
     assert [code for code in CODES if f'"{code}"' not in text] == []

@@ -1,0 +1,16 @@
+"""How to request a policy that was recorded earlier, as a restore does. Pure."""
+
+from __future__ import annotations
+
+from blockstore.placement.policy import names_domain
+
+
+def pin_stored_domain(stored: str, n_nodes: int) -> str:
+    """Return the policy to request so that a new volume is placed as the canonical text `stored` says.
+
+    Canonical text without a domain means nodes, but a request without one may get zones. A store with a
+    single node has no choice other than its disks, so the domain stays open there.
+    """
+    if not stored or names_domain(stored) or n_nodes < 2:
+        return stored
+    return f"{stored.removesuffix(')')},domain=node)"
