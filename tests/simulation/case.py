@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from blockstore import aio
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.ids import KiB
-from blockstore.placement.policy import pin_stored_domain
 from blockstore.runtime.sim.scheduler import run_simulated
 from blockstore.runtime.sim.world import SimulatedWorld
 from tests.simulation import settings

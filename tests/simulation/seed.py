@@ -9,10 +9,11 @@ from functools import partial
 import trio
 
 from blockstore import aio
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.config import CONTROL_COPY_SECONDS_MIN
 from blockstore.errors import BlockStoreError
 from blockstore.kinds.block import BLOCK_BYTES
-from blockstore.placement.policy import Policy, pin_stored_domain
+from blockstore.placement.policy import Policy
 from blockstore.runtime.sim.bus import BusFaults
 from blockstore.runtime.sim.net import LinkFaults
 from blockstore.runtime.sim.scheduler import run_simulated

@@ -10,8 +10,8 @@ from itertools import chain
 from pathlib import Path
 
 import click
-from blockstore.api.restore_policy import fetch_restore_policy
 
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.backup.histories import Found
 from blockstore.backup.reading import Hole, device_size, device_spans
 from blockstore.backup.repository import Repository
@@ -118,7 +118,9 @@ def _to_device(
             if device.size != n_bytes:
                 device.resize(n_bytes)
         else:
-            device = store.create_block_device(name, n_bytes, policy=fetch_restore_policy(store, policy))
+            device = store.create_block_device(
+                name, n_bytes, policy=pin_stored_domain(policy, len(store.nodes()))
+            )
         at = 0
         for start, content in spans:
             device.write_zeroes(at, start - at)

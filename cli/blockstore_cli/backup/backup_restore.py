@@ -13,8 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 
 import click
-from blockstore.api.restore_policy import fetch_restore_policy
 
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.backup.histories import Found, choose
 from blockstore.backup.objects import BackedUp, find_object, objects
 from blockstore.backup.reading import Part, read_values
@@ -270,7 +270,7 @@ def to_store(
             if dry_run:
                 answer({"creates": to.bucket}, f"Bucket {to.bucket} would be made, with all of it.")
                 return
-            store.create_bucket(to.bucket, policy=fetch_restore_policy(store, found.version.policy))
+            store.create_bucket(to.bucket, policy=pin_stored_domain(found.version.policy, len(store.nodes())))
             views = {view.name: view for view in store.buckets()}
         volume = Volume(store.bridge, views[to.bucket])
 

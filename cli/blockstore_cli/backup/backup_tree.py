@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import click
-from blockstore.api.restore_policy import fetch_restore_policy
 
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.api.copying.outward import copy_file_out, copy_out
 from blockstore.backup.histories import Found
 from blockstore.backup.repository import Repository
@@ -91,7 +91,7 @@ def _to_store(repository: Repository, found: Found, name: str, dry_run: bool, ye
             if dry_run:
                 answer({"creates": name}, f"File tree {name} would be made, with all of it.")
                 return
-            store.create_file_tree(name, policy=fetch_restore_policy(store, found.version.policy))
+            store.create_file_tree(name, policy=pin_stored_domain(found.version.policy, len(store.nodes())))
             views = {view.name: view for view in store.file_trees()}
         volume = Volume(store.bridge, views[name])
 

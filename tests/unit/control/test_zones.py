@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.control.health.zone_facts import zone_facts
 from blockstore.control.state.group_table import choose_policy
-from blockstore.placement.policy import pin_stored_domain
 from tests.unit.control.cluster_state import Cluster
 
 
