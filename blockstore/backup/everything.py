@@ -1,5 +1,5 @@
-"""All that a store has, into a repository, one volume after the other; which versions rules keep there; and
-what of a lost store can be had again."""
+"""All that a store has, into a repository, one volume after the other; and which versions rules keep
+there."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import dataclass
 from datetime import tzinfo
-
-from msgspec.structs import replace
 
 from blockstore.api.blocking import Store
 from blockstore.api.shared_bridge import SharedBridge
@@ -20,23 +17,17 @@ from blockstore.api.volumes.volume_backup import VolumeBackup
 from blockstore.backup.fetching import Done, OnProgress
 from blockstore.backup.histories import (
     Found,
-    History,
-    by_cluster,
-    end_of,
-    folder_of,
-    folders_of,
     histories,
-    is_of,
     newest_of,
-    several,
 )
 from blockstore.backup.places import place_of, read_key_file
 from blockstore.backup.planning import free_name, is_under_way
-from blockstore.backup.repository import Repository, open_repository, taken_of
+from blockstore.backup.rebuilding import list_deleted
+from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.run import Run
 from blockstore.backup.volume import Volume, check_may_back_up, take_at_once
 from blockstore.backup.ways import read_secret
-from blockstore.codec.files.backup_file import Credential, Former, Heir, Schedule, VersionSet
+from blockstore.codec.files.backup_file import Credential, Former, Schedule, VersionSet
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.errors import BlockStoreError, Corrupt, NotFound
 from blockstore.schedules.retention import Rules, remaining
@@ -90,6 +81,7 @@ def back_up(
     several that the store cannot read gives its error, and the set names its last version. NotFound.
     `is_alone`: this process does nothing else."""
     with leaving_a_processor(store) if is_alone else nullcontext():
+        earlier = [] if names else list(repository.versions("", {}))  # before the volumes are listed
         views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
         versions: list[str] = []
         in_set: list[str] = []  # their names
@@ -131,7 +123,7 @@ def back_up(
             except BlockStoreError as error:  # status does not know then; the version is there
                 log.info("backup_not_noted volume=%s why=%s", name, error)
             yield name, done
-        if versions and not names:
+        if wanted and not names:
             cluster = volumes[wanted[0]].cluster
             snapshots_by, backups_by = _schedules(store)
             found = VersionSet(
@@ -143,6 +135,8 @@ def back_up(
                 cluster,
                 tuple(in_set),
                 follows=(*follows, *repository.heir(cluster).follows.get("", ())),
+                deleted=list_deleted(earlier, views),
+                failed=tuple(name for name in failed if name not in in_set),
             )
             repository.put_set(found)
 
@@ -236,85 +230,3 @@ def why_kept(found: Iterable[Found], rules: Rules, zone: tzinfo | None = None) -
         kept = remaining(taken, rules, zone, in_order=True)
         why.update(zip((one.path for one in history.versions), map(tuple, kept), strict=True))
     return why
-
-
-def give_up(repository: Repository, dropped: Collection[str]) -> None:
-    """These versions go because somebody said so. Where a store has no other of their volume, its newest set
-    shall not name that: `verify` would miss it, and so would `rebuild`."""
-    there = histories(one for one in repository.versions("", {}) if one.path not in dropped)
-    meant = set(map(folder_of, dropped))
-    for clusters, those in by_cluster(enumerate(repository.sets({})), lambda one: one[1]):
-        newest, gone = max(those, key=_first)[1], meant - folders_of(there, clusters)
-        kept = [index for index, path in enumerate(newest.versions) if folder_of(path) not in gone]
-        if len(kept) < len(newest.versions):
-            versions = tuple(newest.versions[index] for index in kept)
-            names = tuple(newest.names[index] for index in kept if newest.names)
-            repository.put_set(replace(newest, versions=versions, names=names))
-
-
-@dataclass(frozen=True, slots=True)
-class Lost:
-    """What a store had, as far as the repository has it."""
-
-    had: VersionSet
-    volumes: Mapping[str, Sequence[Found]]  # by name: the version to take, then others, the best first
-    heir: Heir  # for the store that goes on with it
-    damaged: Mapping[str, str]  # files that cannot be read, and why
-
-
-def find_lost(repository: Repository, until: float = math.inf, cluster: str = "") -> Lost:
-    """All that a store had when it was last backed up as a whole, at or before `until`. Where a version is
-    gone since, the nearest stands in. Without any such backup, the newest version of each volume is meant.
-    NotFound; InvalidRequest when several stores are there, and no `cluster` says which is meant."""
-    damaged: dict[str, str] = {}
-    there = histories(repository.versions("", damaged))
-    numbered = by_cluster(enumerate(repository.sets(damaged)), lambda one: one[1])
-    groups = [(clusters, [one for _, one in sorted(those, key=_first)]) for clusters, those in numbered]
-    groups = [(clusters, sets) for clusters, sets in groups if sets[-1].versions]  # else it was given up
-    groups = [one for one in groups if is_of(one[0], cluster)] or [
-        ([one], []) for one in sorted({one.clusters[0] for one in there}) if is_of([one], cluster)
-    ]
-    if len(groups) > 1:
-        newest = {one.clusters[0]: one.newest.version.taken for one in there}
-        raise several("backups", [(one[0], newest.get(one[0], 0.0)) for one, _ in groups])
-    clusters, sets = groups[0] if groups else ([], [])
-    ours = [one for one in there if not {*one.clusters}.isdisjoint(clusters)]
-    had = next((one for one in reversed(sets) if one.taken <= until), None)
-    heir = Heir({one.name: end_of(one.clusters, [each.version for each in one.versions]) for one in ours})
-    if sets:
-        heir.follows[""] = end_of(clusters, sets)
-    if had is not None:
-        return Lost(had, _volumes_of(had, ours, repository, until), heir, damaged)
-    newest_of = {
-        one.name: [each for each in reversed(one.versions) if each.version.taken <= until] for one in ours
-    }
-    volumes = {name: versions for name, versions in newest_of.items() if versions}
-    if sets or not volumes:
-        so_old = " so old" if there and until < math.inf else ""
-        raise NotFound(f"backup of all that a store had{so_old}, in {repository.files}", "set", cluster)
-    taken = max(versions[0].version.taken for versions in volumes.values())
-    return Lost(VersionSet(taken, (), ()), volumes, heir, damaged)
-
-
-def _first(pair: tuple[int, object]) -> int:
-    return pair[0]
-
-
-def _volumes_of(
-    had: VersionSet, there: Iterable[History], repository: Repository, until: float
-) -> dict[str, Sequence[Found]]:
-    of_folder = {repository.folder_of(one.name): one for one in there}
-    names = had.names or had.versions  # early releases wrote no names
-    volumes: dict[str, Sequence[Found]] = {}
-    for path, name in zip(had.versions, names, strict=False):
-        history = of_folder.get(folder_of(path))
-        if history is None:
-            volumes[name] = ()
-            continue
-
-        def rank(one: Found, path: str = path) -> tuple[bool, bool, float]:
-            taken = one.version.taken
-            return one.path != path, taken > until, abs(taken - taken_of(path))
-
-        volumes[history.name] = sorted(history.versions, key=rank)
-    return volumes

@@ -204,11 +204,6 @@ def folder_of(path: str) -> str:
     return path.rpartition("/")[0]
 
 
-def folders_of(there: Iterable[History], clusters: Iterable[str]) -> set[str]:
-    """Where versions are that these clusters go on with."""
-    return {folder_of(one.newest.path) for one in there if not {*one.clusters}.isdisjoint(clusters)}
-
-
 # --- what people mean
 
 
@@ -236,9 +231,9 @@ def choose(
             f"backups of {volume!r}", [(one.clusters[0], one.newest.version.taken) for one in there]
         )
     versions = there[0].versions if there else ()
-    wanted = [one for one in versions if until is None or one.version.taken <= until]
-    if wanted:
-        return wanted[-1]
+    index = newest_until([one.version.taken for one in versions], math.inf if until is None else until)
+    if index is not None:
+        return versions[index]
     which, oldest = f" {name!r}" if name else "" if until is None else " so old", ""
     if versions and until is not None:
         oldest = f"; the oldest is of {_moment(min(one.version.taken for one in versions))}"
@@ -246,6 +241,11 @@ def choose(
     error = NotFound(f"backup{which} of {volume!r}{whose}{oldest}", "backup", name or volume)
     error.next_step = "`blockstore backup list` shows what there is."
     raise error
+
+
+def newest_until(taken: Sequence[float], until: float) -> int | None:
+    """Return the index of the newest version taken at or before `until`. `taken` is in order of creation."""
+    return max((index for index, when in enumerate(taken) if when <= until), default=None)
 
 
 def newest_of(found: Iterable[Found], volume: str, cluster: str) -> Found:

@@ -383,6 +383,11 @@ def taken_of(path: str) -> float:
         return 0.0
 
 
+def sequence_of(path: str) -> int:
+    """Return the sequence in the file name of a version, or 0 if the name has none."""
+    return _number(_name(path).partition("-")[2].partition("-")[0])
+
+
 def moment_of_set(path: str) -> Moment:
     """From its name alone; early releases wrote no number."""
     parts = _name(path).split("-")

@@ -13,9 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import zip_longest
 from typing import NamedTuple, TypeVar
 
-from blockstore.backup.histories import Found, by_cluster, folder_of, folders_of, histories
+from blockstore.backup.histories import Found, History, by_cluster, folder_of, histories
 from blockstore.backup.listing import Kept
 from blockstore.backup.reading import read_values
+from blockstore.backup.rebuilding import is_lost_version
 from blockstore.backup.repository import README, Repository, path_of
 from blockstore.backup.volume import Volume
 from blockstore.codec.files.backup_file import ListingRef, PackRef
@@ -96,15 +97,23 @@ def _changed(repository: Repository, stored: Stored) -> str:
 
 
 def _lost(repository: Repository, found: Iterable[Found], wrong: dict[str, str]) -> dict[str, str]:
-    """Versions that `rebuild` would take, and that none can stand in for. Sets that cannot be read go into
+    """Versions that `rebuild` would take, and that no newer one replaces. Sets that cannot be read go into
     `wrong`."""
     there = histories(found)
     lost: dict[str, str] = {}
     for clusters, those in by_cluster(enumerate(repository.sets(wrong)), lambda one: one[1]):
-        newest, folders = max(those, key=lambda one: one[0])[1], folders_of(there, clusters)
+        newest = max(those, key=lambda one: one[0])[1]
+        own = [history for history in there if not set(clusters).isdisjoint(history.clusters)]
+        by_folder: dict[str, list[History]] = {}
+        for history in own:
+            by_folder.setdefault(folder_of(history.newest.path), []).append(history)
         for path, name in zip_longest(newest.versions, newest.names, fillvalue=""):
-            if folder_of(path) not in folders and path not in wrong:
+            if path in wrong:
+                continue
+            if folder_of(path) not in by_folder:
                 lost[path] = f"it is missing, and so is every other version of {name or 'that volume'}"
+            elif all(is_lost_version(path, history) for history in by_folder[folder_of(path)]):
+                lost[path] = f"it is missing, and only older versions of {name or 'that volume'} remain"
     return lost
 
 

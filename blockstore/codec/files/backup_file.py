@@ -266,6 +266,10 @@ class VersionSet(msgspec.Struct, frozen=True):
     number: int = 0  # as in versions
     ahead: tuple[str, ...] = ()
     follows: tuple[Former, ...] = ()
+    deleted: tuple[str, ...] | None = None
+    """Files of the newest and the unfinished versions of volumes that the store did not have. None in sets
+    from before release 0.3.0."""
+    failed: tuple[str, ...] = ()  # names of volumes that could not be read and have no earlier version
 
 
 class Heir(msgspec.Struct, frozen=True):

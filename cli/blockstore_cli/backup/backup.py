@@ -8,11 +8,12 @@ from random import Random
 import click
 
 from blockstore.backup.copying import copy_repository
-from blockstore.backup.everything import back_up, give_up, step_back, valid_credentials, why_kept
+from blockstore.backup.everything import back_up, step_back, valid_credentials, why_kept
 from blockstore.backup.fetching import Done, OnProgress
 from blockstore.backup.histories import EARLY, histories, is_of, newest_of
 from blockstore.backup.objects import objects
 from blockstore.backup.prune import Pruned, prune
+from blockstore.backup.rebuilding import remove_from_sets
 from blockstore.backup.repository import Repository, create
 from blockstore.backup.verifying import drill, mend_later, verify_files, verify_values
 from blockstore.backup.volume import Volume
@@ -304,8 +305,8 @@ def prune_versions(
     progress = Progress("deleted", 0, 0)
     done = prune(files, dropped, now=now, dry_run=dry_run, on_progress=progress.advance)
     progress.end()
-    if versions and not dry_run:
-        give_up(files, dropped)
+    if dropped and not dry_run:
+        remove_from_sets(files, dropped)
     _tell_pruned(done, dry_run)
 
 

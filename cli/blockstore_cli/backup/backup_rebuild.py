@@ -12,10 +12,11 @@ import click
 from msgspec.structs import replace
 
 from blockstore.api.blocking import Store
-from blockstore.backup.everything import Lost, find_lost
 from blockstore.backup.histories import Found
+from blockstore.backup.rebuilding import RebuildPlan, plan_rebuild
 from blockstore.backup.repository import Repository
 from blockstore.backup.volume import Volume
+from blockstore.codec.files.backup_file import VersionSet
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
 from blockstore_cli.address import Place
 from blockstore_cli.backup.backup_device import restore_device
@@ -40,10 +41,12 @@ DOMAIN = re.compile(r",\s*domain=\w+")
 def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | None) -> None:
     """Make all that a lost store had anew, in one that was just made or in an empty directory.
 
-    Taken is what the last `backup run` without names found, or the last one before --at; where a version is
-    gone or damaged, the nearest. What cannot be brought back is named, and the rest is. Credentials cannot be
-    restored, since a new store has a new authority: those to issue again are listed. What had a policy that
-    is not possible here gets one that is.
+    Every volume gets its newest intact version, or the newest one before --at. Volumes that were deleted
+    before the last `backup run` without names are listed and not restored. If a volume is missing, damaged or
+    restored from an older version, it is listed and the exit code is 74.
+
+    Credentials cannot be restored, since a new store has a new authority: those to issue again are listed.
+    What had a policy that is not possible here gets one that is.
 
     Backups of the new store go on with those of the lost one.
     """
@@ -51,26 +54,31 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
     moments = parse_moments(at) if at else ()
     if at and not moments:
         raise InvalidRequest(f"{at!r} is no moment: {LIKE}.")
-    lost = find_lost(files, moments[-1].timestamp() if moments else math.inf, cluster)
-    for why in lost.damaged.values():
-        note(f"left out: {why}")
-    note(f"As of {when(lost.had.taken)}:")
+    until = moments[-1].timestamp() if moments else math.inf
+    plan = plan_rebuild(files, until, cluster)
+    full = plan.full_backup or VersionSet(0.0, (), ())
+    _print_plan(plan, repository)
     with settings().open(create=True) as store:
         there = {one.name for one in store.credentials()}
-    missing = [
-        name
-        for name, versions in lost.volumes.items()
-        if not _restore_nearest(files, name, versions, lost.had.versions, yes)
-    ]
+    missing, outdated = list(plan.unrestorable), []
+    restored: dict[str, Found] = {}
+    for name, candidates in plan.volumes.items():
+        found = _restore_first_readable(files, name, candidates, yes)
+        if found is None:
+            missing.append(name)
+            continue
+        restored[name] = found
+        if found is not candidates[0] or name in plan.outdated:
+            outdated.append(name)
     with settings().open() as store:
-        scheduled = _schedule(store, lost)
-        _follow(store, files, lost)
-    for backup in lost.had.backups:
+        scheduled = _schedule(store, full)
+        _follow(store, files, plan)
+    for backup in full.backups:
         note(
             "Nobody makes backups by schedule yet. Before: blockstore backup schedule "
             f"{shlex.quote(backup.of)} {backup.keep} --at {backup.at} --zone {backup.zone}"
         )
-    credentials = [one for one in lost.had.credentials if one.name not in there]
+    credentials = [one for one in full.credentials if one.name not in there]
     facts = [{"name": one.name, "role": one.role} for one in credentials]
     options = [" --s3" if one.is_access_key else "" for one in credentials]
     rows = [
@@ -79,57 +87,81 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
     ]
     if any(options):
         note("A backup does not say to which buckets an access key was limited: add --bucket as before.")
-    text = table(("CREDENTIAL", "ROLE", "MAKE IT ANEW"), rows)
+    lines = [table(("CREDENTIAL", "ROLE", "MAKE IT ANEW"), rows)] if rows else []
     if missing:
-        text = f"{text}\nNot all of this is there: {', '.join(missing)}. The rest is.".strip()
+        lines.append(f"Not all of this is there: {', '.join(sorted(missing))}. The rest is.")
+    if outdated:
+        lines.append(f"Restored from another version because the newest is lost: {', '.join(outdated)}.")
+    if not missing and not outdated:
+        lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
     answer(
         {
-            "restored": len(lost.volumes) - len(missing),
+            "restored": len(restored),
             "credentials": facts,
             "scheduled": scheduled,
-            "incomplete": missing,
+            "incomplete": sorted(missing),
+            "outdated": outdated,
+            "deleted": plan.deleted,
+            "versions": {name: found.name for name, found in restored.items()},
         },
-        text or "All that it had is there, but for its snapshots.",
+        "\n".join(lines),
     )
-    if missing:
+    if missing or outdated:
         click.get_current_context().exit(Corrupt.exit_code)
 
 
-def _restore_nearest(
-    files: Repository, name: str, versions: Sequence[Found], wanted: Sequence[str], yes: bool
-) -> bool:
-    """The first of these that can be read. Whether all of it is there now."""
+def _print_plan(plan: RebuildPlan, repository: str) -> None:
+    for why in plan.damaged.values():
+        note(f"left out: {why}")
+    if plan.full_backup is None:
+        note("There is no readable record of a full backup, so schedules and credentials are unknown.")
+    else:
+        note(f"Schedules and credentials are those of the full backup of {when(plan.full_backup.taken)}.")
+    for name, why in plan.unrestorable.items():
+        note(f"{name} cannot be restored: {why}.")
+    for name, path in plan.outdated.items():
+        note(f"The version {path} of {name} is missing or damaged.")
+    for name in plan.deleted:
+        note(
+            f"{name} is not restored: the store no longer had it at that full backup. To restore it, run: "
+            f"blockstore backup restore {shlex.quote(repository)} {name}: {name}:"
+        )
+
+
+def _restore_first_readable(
+    files: Repository, name: str, candidates: Sequence[Found], yes: bool
+) -> Found | None:
+    """Return the version that was restored, or None if the volume is missing or incomplete."""
     is_new = not _is_there(name)
-    for index, found in enumerate(versions):
+    for index, found in enumerate(candidates):
         taken = when(found.version.taken)
-        if wanted and found.path not in wanted:
-            note(f"{name} is as of {taken}: its version of that run is gone.")
         try:
             _restore(files, found, yes or (is_new and index > 0))  # over what the one before has left
         except click.exceptions.Exit:  # some of its values are damaged, and were named
-            return False
+            return None
         except (Corrupt, NotFound, UnknownFormat) as error:
             note(f"{name} as of {taken} cannot be restored: {error}")
         else:
-            return True
+            note(f"{name} is as of {taken}.")
+            return found
     note(f"{name} cannot be restored: no version of it can be read.")
-    return False
+    return None
 
 
-def _schedule(store: Store, lost: Lost) -> list[str]:
+def _schedule(store: Store, full: VersionSet) -> list[str]:
     """Snapshots, of what is there."""
     there = {one.name for one in (*store.buckets(), *store.file_trees(), *store.block_devices())}
-    scheduled = [one for one in lost.had.snapshots if one.of in there]
+    scheduled = [one for one in full.snapshots if one.of in there]
     for one in scheduled:
         store.set_schedule(one.of, one.keep, at=one.at, zone=one.zone)
     return [one.of for one in scheduled]
 
 
-def _follow(store: Store, files: Repository, lost: Lost) -> None:
+def _follow(store: Store, files: Repository, plan: RebuildPlan) -> None:
     """Its backups go on with those of the lost store."""
     for view in (*store.buckets(), *store.file_trees(), *store.block_devices())[:1]:
         try:
-            files.put_heir(Volume(store.bridge, view).cluster, lost.heir)
+            files.put_heir(Volume(store.bridge, view).cluster, plan.heir)
         except BlockStoreError as error:  # a repository that can only be read can be restored
             note(f"Backups of this store will not go on with those of the lost one, but beside them: {error}")
 
