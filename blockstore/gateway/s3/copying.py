@@ -30,7 +30,8 @@ def source_of(call: Call) -> tuple[str, str]:
     """The bucket and the name of what is to be copied."""
     path, _, version = call.headers[SOURCE].partition("?versionId=")
     check_version(version)
-    bucket, _, name = decoded(path.encode("latin-1")).removeprefix("/").partition("/")
+    # Amazon S3 form-decodes this header, and clients such as s5cmd rely on that: a literal plus is `%2B`.
+    bucket, _, name = decoded(path.replace("+", " ").encode("latin-1")).removeprefix("/").partition("/")
     if not (bucket and name):
         raise S3Error("InvalidArgument", f"{SOURCE} must be BUCKET/NAME.")
     check_name(name)
