@@ -12,6 +12,8 @@ from xml.etree import ElementTree
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.s3.errors import S3Error
 
+OWNER_ID: Final = "blockstore"
+
 _DECLARATION: Final = '<?xml version="1.0" encoding="UTF-8"?>\n'
 _NAMESPACE: Final = "http://s3.amazonaws.com/doc/2006-03-01/"
 _SPECIAL = re.compile('[&<>"\x00-\x1f\ufffe\uffff]')
@@ -35,7 +37,7 @@ def etag_leaf(etag: str) -> str:
 
 def owner(name: str = "Owner") -> str:
     """All that is in a store is the store's."""
-    return tag(name, leaf("ID", "blockstore"), leaf("DisplayName", "blockstore"))
+    return tag(name, leaf("ID", OWNER_ID), leaf("DisplayName", OWNER_ID))
 
 
 def document(root: str, *inside: str) -> Response:

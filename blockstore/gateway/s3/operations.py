@@ -8,6 +8,7 @@ from collections.abc import Collection
 from enum import Enum
 from typing import Final
 
+from blockstore.gateway.s3.allow_list import check_allow_list
 from blockstore.gateway.s3.buckets import ABSENT_SETTINGS, EMPTY_SETTINGS
 from blockstore.gateway.s3.call import Call
 from blockstore.gateway.s3.copying import SOURCE, source_of
@@ -80,19 +81,20 @@ _COPIES: Final = {Operation.PUT_OBJECT: Operation.COPY_OBJECT, Operation.PUT_PAR
 
 _CHOOSING: Final = {
     *(chooses for _, _, chooses in _OPERATIONS if chooses),
-    "abac", "accelerate", "analytics", "attributes", "intelligent-tiering", "inventory", "legal-hold",
-    "logging", "metadataConfiguration", "metadataInventoryTable", "metadataJournalTable", "metadataTable",
-    "metrics", "notification", "partNumber", "policyStatus", "renameObject", "requestPayment", "restore",
-    "retention", "select", "session", "torrent",
+    "abac", "accelerate", "analytics", "annotation", "attributes", "default-storage-class",
+    "intelligent-tiering", "inventory", "legal-hold", "logging", "metadataConfiguration",
+    "metadataInventoryTable", "metadataJournalTable", "metadataTable", "metrics", "notification",
+    "partNumber", "policyStatus", "renameObject", "requestPayment", "restore", "retention", "select",
+    "session", "torrent",
 }  # fmt: skip
-"""Parameters that make a request another operation. Passing over one would store a document as the object."""
+"""Parameters that select an operation. For mutating requests, `allow_list.py` refuses all others as well."""
 
 
 def chosen_by(call: Call) -> str:
     """The parameter that says which operation it is; "" if none does."""
     found = [name for name in call.query if name in _CHOOSING]
     if "uploadId" in found and "partNumber" in found:
-        found.remove("partNumber")
+        found.remove("uploadId" if call.request.method == "GET" else "partNumber")  # GetPart, not ListParts
     if len(found) > 1:
         raise S3Error("InvalidRequest", f"?{found[0]} and ?{found[1]} are different operations.")
     return found[0] if found else ""
@@ -121,6 +123,7 @@ def check_allowed(operation: Operation, call: Call, public: Collection[str]) -> 
     if operation.changes:
         check_may_change(call.name)
         check_nothing_is_promised(call.headers)
+        check_allow_list(operation.words, call)
     check_version(call.query.get("versionId"))
 
 

@@ -17,6 +17,7 @@ from blockstore.gateway.objects.buckets import Buckets, OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
 from blockstore.gateway.s3 import buckets as of_buckets
 from blockstore.gateway.s3 import copying, listing, multipart, objects
+from blockstore.gateway.s3.allow_list import is_presigned_header
 from blockstore.gateway.s3.body import CHECKSUMS_OF_NOTHING
 from blockstore.gateway.s3.call import Call, call_of
 from blockstore.gateway.s3.documents import error_document
@@ -114,6 +115,5 @@ class Service:
         call.key = key
         # A link has in its signed query what other requests have in headers.
         for name, value in {name.lower(): value for name, value in call.query.items()}.items():
-            is_header = name.startswith("x-amz-") or name in ("content-md5", "content-type")
-            if is_header and (name, value) not in CHECKSUMS_OF_NOTHING:
+            if is_presigned_header(name) and (name, value) not in CHECKSUMS_OF_NOTHING:
                 call.headers.setdefault(name, as_bytes(value))

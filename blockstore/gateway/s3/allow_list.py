@@ -1,0 +1,100 @@
+"""The query parameters and headers that a mutating request may carry.
+
+S3 selects operations and conditions by query parameter and header, and Amazon keeps adding new ones. If the
+gateway ignored one, it would execute a different request: `PUT /bucket/key?annotation` would replace the
+object. So a mutating request fails with 501 unless the gateway knows each query parameter, each `x-amz-`
+header and each `If-` header. Reads ignore unknown parameters, because browsers and caches append their own.
+
+Operations are identified by their names in the Amazon S3 API Reference."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from blockstore.gateway.objects.marks import KEPT_HEADERS
+from blockstore.gateway.s3.body import CHECKSUMS
+from blockstore.gateway.s3.call import Call
+from blockstore.gateway.s3.copying import SOURCE
+from blockstore.gateway.s3.documents import OWNER_ID
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.object_headers import OWN
+
+_COMMON_PARAMETERS: Final = {
+    "x-id",  # The JavaScript and Go SDKs append the operation's name.
+    "AWSAccessKeyId", "Expires", "Signature",  # signature version 2
+    *(f"response-{header}" for header in KEPT_HEADERS),
+}  # fmt: skip
+_OPERATION_PARAMETERS: Final = {
+    "DeleteObject": {"versionId"},
+    "DeleteObjects": {"delete"},
+    "CreateMultipartUpload": {"uploads"},
+    "UploadPart": {"uploadId", "partNumber"},
+    "UploadPartCopy": {"uploadId", "partNumber"},
+    "CompleteMultipartUpload": {"uploadId"},
+    "AbortMultipartUpload": {"uploadId"},
+}
+_PRESIGNED_HEADERS: Final = {"content-md5", *KEPT_HEADERS} - {"expires"}
+"""SDKs move these and all `x-amz-` headers into the query of a presigned URL."""
+
+_OWNER_HEADERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
+_COMMON_HEADERS: Final = {
+    # Signing and framing.
+    "x-amz-algorithm", "x-amz-content-sha256", "x-amz-credential", "x-amz-date", "x-amz-expires",
+    "x-amz-security-token", "x-amz-signature", "x-amz-signedheaders", "x-amz-decoded-content-length",
+    # The client describes itself.
+    "x-amz-api-version", "x-amz-te", "x-amz-user-agent",
+    # Their values are checked separately.
+    "x-amz-acl", "x-amz-bucket-object-lock-enabled", "x-amz-tagging", "x-amz-metadata-directive",
+    "x-amz-checksum-algorithm", "x-amz-sdk-checksum-algorithm", *_OWNER_HEADERS,
+    # They make no difference in a store without billing, storage classes, tags, annotations or locks.
+    "x-amz-bypass-governance-retention", "x-amz-checksum-mode", "x-amz-checksum-type", "x-amz-mfa",
+    "x-amz-object-annotation-directive", "x-amz-object-ownership", "x-amz-request-payer",
+    "x-amz-storage-class", "x-amz-tagging-directive",
+}  # fmt: skip
+_CONDITIONS: Final = {"if-match", "if-none-match", "if-unmodified-since"}
+_COPY_HEADERS: Final = {SOURCE, *(f"{SOURCE}-{name}" for name in (*_CONDITIONS, "if-modified-since"))}
+_BODY_HEADERS: Final = {"x-amz-trailer", "x-amz-checksum-crc64nvme", *CHECKSUMS}
+_OPERATION_HEADERS: Final = {
+    "CreateBucket": _BODY_HEADERS,
+    "PutObject": _CONDITIONS | _BODY_HEADERS,
+    "CopyObject": _CONDITIONS | _COPY_HEADERS,
+    "DeleteObject": _CONDITIONS | {"x-amz-if-match-size", "x-amz-if-match-last-modified-time"},
+    "DeleteObjects": _BODY_HEADERS,
+    "CreateMultipartUpload": _CONDITIONS,
+    "UploadPart": _BODY_HEADERS,
+    "UploadPartCopy": _COPY_HEADERS | {f"{SOURCE}-range"},
+    "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size"},
+}
+
+
+def is_presigned_header(parameter: str) -> bool:
+    """Return True if a query parameter, given in lower case, stands for the header of the same name."""
+    return parameter.startswith("x-amz-") or parameter in _PRESIGNED_HEADERS
+
+
+def check_allow_list(operation: str, call: Call) -> None:
+    """Raise S3Error if a mutating request carries a parameter or header that `operation` would ignore."""
+    parameters = _OPERATION_PARAMETERS.get(operation, ())
+    for name, value in call.query.items():
+        is_known = name in _COMMON_PARAMETERS or name in parameters or is_presigned_header(name.lower())
+        if not is_known and (name or value):  # A trailing `&` yields an empty parameter.
+            raise _unsupported(f"the query parameter {name[:64]!r}", operation)
+    if call.query.get("x-id", operation) != operation:
+        raise _unsupported(f"x-id={call.query['x-id'][:64]}", operation)
+    headers = _OPERATION_HEADERS.get(operation, ())
+    for name in call.headers:
+        is_significant = name.startswith(("x-amz-", "if-")) or name == "content-range"
+        if is_significant and not (name in _COMMON_HEADERS or name in headers or name.startswith(OWN)):
+            raise _unsupported(f"the header {name[:64]}", operation)
+    _check_owner(call.headers)
+
+
+def _check_owner(headers: Mapping[str, str]) -> None:
+    for name in _OWNER_HEADERS:
+        if headers.get(name, OWNER_ID) != OWNER_ID:
+            raise S3Error("AccessDenied", f"{name} does not match: every bucket's owner is {OWNER_ID!r}.")
+
+
+def _unsupported(what: str, operation: str) -> S3Error:
+    return S3Error("NotImplemented", f"{operation} does not support {what}. Nothing was changed.")
