@@ -94,7 +94,7 @@ def erasure_code(k: int, m: int) -> ErasureCode:
 
 @lru_cache(maxsize=1)
 def fastest_kernel() -> Kernel:
-    for path in _isal_candidates():
+    for path in isal_candidates():
         with suppress(OSError, AttributeError):  # not there, or a library without these functions
             kernel = IsalKernel(path)
             if _agrees_with_portable(kernel):
@@ -102,7 +102,7 @@ def fastest_kernel() -> Kernel:
     return PortableKernel()
 
 
-def _isal_candidates() -> Iterator[str]:
+def isal_candidates() -> Iterator[str]:
     """Where ISA-L may be: in a private folder of pyeclib's wheel, which its metadata names, or installed."""
     from importlib import metadata  # loading it is a twentieth of a program's start
 

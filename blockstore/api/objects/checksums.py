@@ -12,8 +12,7 @@ from blockstore.ids import MiB
 _PIECE_BYTES = 1 * MiB
 
 CRC32C, CRC32 = 0x82F63B78, 0xEDB88320
-_ONE = 0x80000000
-"""Polynomials are reflected, as CRC-32C has them: the highest bit is x to the 0."""
+"""Polynomials are reflected: the highest bit is x to the 0. It is always set, so it gives the CRC's width."""
 
 
 def checksum_in_etag(etag: str) -> str:
@@ -39,17 +38,18 @@ def joined_crc(first: int, second: int, second_bytes: int, polynomial: int = CRC
 def _shift(n_bytes: int, polynomial: int) -> int:
     """Return x to the 8 * `n_bytes`. Parts mostly have one length, and powers of two are used again."""
     if n_bytes <= 1:
-        return _ONE >> 8 * n_bytes
+        return 1 << polynomial.bit_length() - 1 - 8 * n_bytes
     lowest = n_bytes & -n_bytes
     part = lowest if lowest < n_bytes else n_bytes // 2
     return _times(_shift(part, polynomial), _shift(n_bytes - part, polynomial), polynomial)
 
 
 def _times(a: int, b: int, polynomial: int) -> int:
-    product = 0
+    product, one = 0, 1 << polynomial.bit_length() - 1
     while a:
-        if a & _ONE:
+        if a & one:
             product ^= b
-        a = a << 1 & 0xFFFFFFFF
+            a ^= one
+        a <<= 1
         b = b >> 1 ^ polynomial if b & 1 else b >> 1
     return product

@@ -38,6 +38,7 @@ _PRESIGNED_HEADERS: Final = {"content-md5", *KEPT_HEADERS} - {"expires"}
 """SDKs move these and all `x-amz-` headers into the query of a presigned URL."""
 
 _OWNER_HEADERS: Final = ("x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner")
+_ALGORITHM_HEADERS: Final = ("x-amz-checksum-algorithm", "x-amz-sdk-checksum-algorithm")
 _COMMON_HEADERS: Final = {
     # Signing and framing.
     "x-amz-algorithm", "x-amz-content-sha256", "x-amz-credential", "x-amz-date", "x-amz-expires",
@@ -46,7 +47,7 @@ _COMMON_HEADERS: Final = {
     "x-amz-api-version", "x-amz-te", "x-amz-user-agent",
     # Their values are checked separately.
     "x-amz-acl", "x-amz-bucket-object-lock-enabled", "x-amz-tagging", "x-amz-metadata-directive",
-    "x-amz-checksum-algorithm", "x-amz-sdk-checksum-algorithm", *_OWNER_HEADERS,
+    *_ALGORITHM_HEADERS, *_OWNER_HEADERS,
     # They make no difference in a store without billing, storage classes, tags, annotations or locks.
     "x-amz-bypass-governance-retention", "x-amz-checksum-mode", "x-amz-checksum-type", "x-amz-mfa",
     "x-amz-object-annotation-directive", "x-amz-object-ownership", "x-amz-request-payer",
@@ -54,7 +55,7 @@ _COMMON_HEADERS: Final = {
 }  # fmt: skip
 _CONDITIONS: Final = {"if-match", "if-none-match", "if-unmodified-since"}
 _COPY_HEADERS: Final = {SOURCE, *(f"{SOURCE}-{name}" for name in (*_CONDITIONS, "if-modified-since"))}
-_BODY_HEADERS: Final = {"x-amz-trailer", "x-amz-checksum-crc64nvme", *CHECKSUMS}
+_BODY_HEADERS: Final = {"x-amz-trailer", *CHECKSUMS}
 _OPERATION_HEADERS: Final = {
     "CreateBucket": _BODY_HEADERS,
     "PutObject": _CONDITIONS | _BODY_HEADERS,
@@ -88,6 +89,9 @@ def check_allow_list(operation: str, call: Call) -> None:
         if is_significant and not (name in _COMMON_HEADERS or name in headers or name.startswith(OWN)):
             raise _unsupported(f"the header {name[:64]}", operation)
     _check_owner(call.headers)
+    for name in _ALGORITHM_HEADERS:
+        if (algorithm := call.headers.get(name)) and f"x-amz-checksum-{algorithm.lower()}" not in CHECKSUMS:
+            raise _unsupported(f"the checksum algorithm {algorithm[:64]}", operation)
 
 
 def _check_owner(headers: Mapping[str, str]) -> None:

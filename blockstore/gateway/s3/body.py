@@ -11,7 +11,8 @@ from typing import Final, Protocol
 
 from blockstore.codec.checksum import crc32c
 from blockstore.gateway.s3.call import Call, whole_number
-from blockstore.gateway.s3.chunked import Chunks
+from blockstore.gateway.s3.chunked import TRAILER_SIGNATURE, Chunks
+from blockstore.gateway.s3.crc64 import crc64nvme
 from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.signature import CONTENT_SHA256, UNSIGNED
 from blockstore.ids import GiB, MiB
@@ -32,24 +33,26 @@ class Digest(Protocol):
 
 
 class _Crc:
-    def __init__(self, function: Callable[[bytes, int], int]) -> None:
-        self._function, self._value = function, 0
+    def __init__(self, function: Callable[[bytes, int], int], length_bytes: int = 4) -> None:
+        self._function, self._length_bytes, self._value = function, length_bytes, 0
 
     def update(self, data: bytes, /) -> None:
         self._value = self._function(data, self._value)
 
     def digest(self) -> bytes:
-        return self._value.to_bytes(4)
+        return self._value.to_bytes(self._length_bytes)
 
 
 CHECKSUMS: Final[dict[str, Callable[[], Digest]]] = {
     "x-amz-checksum-crc32": lambda: _Crc(zlib.crc32),
     "x-amz-checksum-crc32c": lambda: _Crc(crc32c),
+    "x-amz-checksum-crc64nvme": lambda: _Crc(crc64nvme, 8),
+    "x-amz-checksum-md5": lambda: hashlib.md5(usedforsecurity=False),
     "x-amz-checksum-sha1": hashlib.sha1,
     "x-amz-checksum-sha256": hashlib.sha256,
     "x-amz-checksum-sha512": hashlib.sha512,
 }
-"""By header. CRC64NVME is passed over."""
+"""The checksums that are verified, by header. A request with any other is refused."""
 CHECKSUMS_OF_NOTHING: Final = {
     (name, base64.b64encode(new().digest()).decode()) for name, new in CHECKSUMS.items()
 }
@@ -67,16 +70,20 @@ class Body:
         how = headers.get(CONTENT_SHA256, UNSIGNED)
         self._chunks = _chunks_for(how, call)
         self._sha256 = (hashlib.sha256(), how.lower()) if _is_sha256(how) else None
-        length = headers.get("content-length" if self._chunks is None else "x-amz-decoded-content-length")
+        # The decoded length always counts, so chunk framing that was not announced is never stored as data.
+        plain_length = headers.get("content-length") if self._chunks is None else None
+        length = headers.get("x-amz-decoded-content-length", plain_length)
         if "content-length" not in headers and "transfer-encoding" not in headers:
             raise S3Error("MissingContentLength", "The request needs the header Content-Length.")
         self._length = None if length is None else whole_number(length, "The length")
         self._n_bytes = 0
         self._check_size(self._length or 0)
         self._md5 = _promised_md5(headers.get("content-md5"))
-        trailing = headers.get("x-amz-trailer", "").lower().replace(" ", "").split(",")
-        promised = [name for name in CHECKSUMS if has_checksums and (name in headers or name in trailing)]
-        self._checksums = {name: CHECKSUMS[name]() for name in promised}
+        self._trailer_names = set(headers.get("x-amz-trailer", "").lower().replace(",", " ").split())
+        if unsupported := self._trailer_names - CHECKSUMS.keys():
+            raise not_implemented(f"support for the trailer {min(unsupported)[:64]}")
+        self._header_names = CHECKSUMS.keys() & headers.keys() if has_checksums else set[str]()
+        self._checksums = {name: CHECKSUMS[name]() for name in self._header_names | self._trailer_names}
 
     async def read(self) -> bytes:
         read, chunks = self._call.request.read, self._chunks
@@ -106,9 +113,14 @@ class Body:
         if self._md5 not in (None, md5):
             raise S3Error("BadDigest", "The body does not have the MD5 that Content-MD5 says.")
         trailers = {} if self._chunks is None else self._chunks.trailers
+        if undeclared := trailers.keys() - self._checksums.keys() - {TRAILER_SIGNATURE}:
+            raise S3Error("MalformedTrailerError", f"x-amz-trailer does not declare {min(undeclared)[:64]}.")
         for name, digest in self._checksums.items():
             found = base64.b64encode(digest.digest()).decode()
-            if found != trailers.get(name, self._call.headers.get(name)):
+            claimed = {trailers[name]} if name in trailers else set[str]()
+            if name in self._header_names:
+                claimed.add(self._call.headers[name])
+            if claimed != {found}:
                 raise S3Error("BadDigest", f"The body does not have the checksum that {name} says.")
             self._call.answered[name] = found
 

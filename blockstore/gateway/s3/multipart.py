@@ -23,8 +23,9 @@ from blockstore.gateway.s3.body import CHECKSUMS, PUT_BYTES_MAX, Body, read_docu
 from blockstore.gateway.s3.call import Call, whole_number
 from blockstore.gateway.s3.conditions import expected_version
 from blockstore.gateway.s3.copying import SOURCE, open_source
+from blockstore.gateway.s3.crc64 import CRC64NVME, load_native
 from blockstore.gateway.s3.documents import document, etag_leaf, iso_date, leaf, owner, parse, tag
-from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.listing import PAGE_NAMES_MAX, spelling
 from blockstore.gateway.s3.object_headers import metadata_from
 from blockstore.ids import MiB
@@ -36,7 +37,12 @@ PART_BYTES_MIN: Final = 5 * MiB
 
 _ELEMENTS: Final = {header: f"Checksum{header.rpartition('-')[2].upper()}" for header in CHECKSUMS}
 """A part's metadata has the checksums that came with it, under their headers' names."""
-_POLYNOMIALS: Final = {"x-amz-checksum-crc32": CRC32, "x-amz-checksum-crc32c": CRC32C}
+_CRC64_HEADER: Final = "x-amz-checksum-crc64nvme"
+_POLYNOMIALS: Final = {
+    "x-amz-checksum-crc32": CRC32,
+    "x-amz-checksum-crc32c": CRC32C,
+    _CRC64_HEADER: CRC64NVME,
+}
 
 
 def uploads_of(bucket: OpenBucket) -> Uploads:
@@ -152,10 +158,23 @@ async def _store(
     if not 1 <= number <= PARTS_MAX:
         raise S3Error("InvalidArgument", f"partNumber must be 1 to {PARTS_MAX}.")
     upload = await _find(call, bucket)
-    async with intake.gather(read, bucket.window, promises) as pieces:
-        return await uploads_of(bucket).put_part(
-            upload.id, number, pieces, lambda crc: marked(call.answered, pieces.md5, crc)
-        )
+    # A client may send the CRC64NVME of the complete object without having sent one for each part. Computing
+    # it for every part is cheap only with the native function.
+    crc64 = CHECKSUMS[_CRC64_HEADER]() if load_native() else None
+
+    async def read_with_crc64() -> bytes:
+        data = await read()
+        if crc64 is not None:
+            crc64.update(data)
+        return data
+
+    async with intake.gather(read_with_crc64, bucket.window, promises) as pieces:
+
+        def metadata(crc: int) -> dict[str, str]:
+            computed = {} if crc64 is None else {_CRC64_HEADER: _spelled(crc64.digest())}
+            return marked(computed | call.answered, pieces.md5, crc)
+
+        return await uploads_of(bucket).put_part(upload.id, number, pieces, metadata)
 
 
 async def _complete(call: Call, bucket: OpenBucket, wanted: Sequence[Element]) -> str:
@@ -190,6 +209,9 @@ def _chosen(wanted: Sequence[Element], there: Mapping[int, Part]) -> list[Part]:
         part = there.get(number)
         if part is None or _etag(part) != (one.findtext("ETag") or "").strip().strip('"'):
             raise S3Error("InvalidPart", f"There is no part {number} with that ETag.")
+        for child in one:
+            if child.tag.startswith("Checksum") and child.text and child.tag not in _ELEMENTS.values():
+                raise not_implemented(f"support for {child.tag[:64]}")
         for header, element in _ELEMENTS.items():
             if (promised := one.findtext(element)) and promised != _checksum(part, header):
                 raise S3Error("InvalidPart", f"Part {number} was not uploaded with that {element}.")
@@ -216,13 +238,15 @@ def _check_whole(headers: Mapping[str, str], parts: Sequence[Part]) -> None:
             crc = 0
             for part, one in zip(parts, sums, strict=True):
                 crc = joined_crc(crc, int.from_bytes(one), part.size, _POLYNOMIALS[header])
-            true.append(_spelled(crc.to_bytes(4)))
+            true.append(_spelled(crc.to_bytes(len(sums[0]))))
         if headers[header] not in true:
             raise S3Error("BadDigest", f"The object would not have the checksum that {header} says.")
 
 
 def _checksum(part: Part, header: str) -> str:
     """Empty if it is not known. The store itself keeps CRC-32C of everything."""
+    if header == "x-amz-checksum-md5":
+        return _spelled(bytes.fromhex(_etag(part)))
     return _spelled(part.crc.to_bytes(4)) if header.endswith("crc32c") else part.metadata.get(header, "")
 
 
