@@ -15,6 +15,7 @@ from typing import Final
 from blockstore.gateway.objects.marks import KEPT_HEADERS
 from blockstore.gateway.s3.body import CHECKSUMS
 from blockstore.gateway.s3.call import Call
+from blockstore.gateway.s3.conditions import IF_SIZE, IF_TIME
 from blockstore.gateway.s3.copying import SOURCE
 from blockstore.gateway.s3.documents import OWNER_ID
 from blockstore.gateway.s3.errors import S3Error
@@ -60,7 +61,7 @@ _OPERATION_HEADERS: Final = {
     "CreateBucket": _BODY_HEADERS,
     "PutObject": _CONDITIONS | _BODY_HEADERS,
     "CopyObject": _CONDITIONS | _COPY_HEADERS,
-    "DeleteObject": _CONDITIONS | {"x-amz-if-match-size", "x-amz-if-match-last-modified-time"},
+    "DeleteObject": _CONDITIONS | {IF_SIZE, IF_TIME},
     "DeleteObjects": _BODY_HEADERS,
     "CreateMultipartUpload": _CONDITIONS,
     "UploadPart": _BODY_HEADERS,

@@ -4,20 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from email.utils import mktime_tz, parsedate_tz
+from typing import Final
 
 from blockstore.codec.messages import ABSENT, ANY
 from blockstore.errors import NotFound
 from blockstore.gateway.http.messages import http_date
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.reading import Download, stat_object
-from blockstore.gateway.s3.call import Call
+from blockstore.gateway.s3.call import Call, whole_number
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.kinds.bucket import is_of_object
+
+IF_SIZE: Final = "x-amz-if-match-size"
+IF_TIME: Final = "x-amz-if-match-last-modified-time"
 
 
 def check_read(headers: Mapping[str, str], version: Download, prefix: str = "") -> None:
     """Raise NotModified or PreconditionFailed. `prefix` stands before the headers' names for the source of a
     copy, where every condition that does not hold is a failure."""
+    if prefix:
+        _require_date(headers, f"{prefix}if-modified-since")
+        _require_date(headers, f"{prefix}if-unmodified-since")
     if (wanted := headers.get(f"{prefix}if-match")) is not None:
         if not _names(wanted, version.etag):
             raise _failed("has another ETag")
@@ -42,17 +49,39 @@ def is_range_wanted(headers: Mapping[str, str], version: Download) -> bool:
 async def expected_version(call: Call, bucket: OpenBucket) -> int:
     """What a change must find in the journal for the request's conditions to hold, so that of racing writers
     one wins. It is looked up now, so that a put that is refused need not send its body."""
-    wanted, unwanted = call.headers.get("if-match"), call.headers.get("if-none-match")
-    if wanted is None and unwanted is None:
+    return await fetch_expected_version(bucket, call.name, call.headers)
+
+
+async def fetch_expected_version(bucket: OpenBucket, name: str, headers: Mapping[str, str]) -> int:
+    """Check the conditions in `headers`, and return ANY, ABSENT or the sequence of the matching version.
+
+    Raises:
+        S3Error: A condition is malformed or does not hold.
+        NotFound: A condition requires the object to exist, and it does not.
+    """
+    wanted, unwanted = headers.get("if-match"), headers.get("if-none-match")
+    size = whole_number(headers[IF_SIZE], IF_SIZE) if IF_SIZE in headers else None
+    modified, unmodified_since = (
+        _require_date(headers, IF_TIME),
+        _require_date(headers, "if-unmodified-since"),
+    )
+    must_exist = (wanted, size, modified) != (None, None, None)
+    if not must_exist and unwanted is None and unmodified_since is None:
         return ANY
     try:
-        version = await stat_object(bucket, call.name)
+        version = await stat_object(bucket, name)
     except NotFound as error:
-        if wanted is None and is_of_object(error):
+        if not must_exist and is_of_object(error):
             return ABSENT
         raise
     if wanted is not None and not _names(wanted, version.etag):
         raise _failed("has another ETag")
+    if wanted is None and unmodified_since is not None and int(version.modified) > unmodified_since:
+        raise _failed("was changed since then")
+    if size not in (None, version.entry.size):
+        raise _failed("has a different size")
+    if modified not in (None, int(version.modified)):
+        raise _failed("has a different modification time")
     if unwanted is not None and _names(unwanted, version.etag):
         raise _failed("is there already")
     return version.entry.sequence
@@ -64,9 +93,24 @@ def _names(text: str, etag: str) -> bool:
 
 def _is_later(modified: float, date: str | None) -> bool | None:
     """None without a date that can be read: then the condition does not count."""
+    seconds = _parse_date(date or "")
+    return None if seconds is None else int(modified) > seconds
+
+
+def _require_date(headers: Mapping[str, str], name: str) -> int | None:
+    """Return the header's date, or None without that header. A write must not ignore a malformed date."""
+    if name not in headers:
+        return None
+    seconds = _parse_date(headers[name])
+    if seconds is None:
+        raise S3Error("InvalidArgument", f"{name} must be an HTTP date, not {headers[name][:40]!r}.")
+    return seconds
+
+
+def _parse_date(text: str) -> int | None:
     try:
-        parsed = parsedate_tz(date) if date else None
-        return None if parsed is None else int(modified) > mktime_tz(parsed)
+        parsed = parsedate_tz(text)
+        return None if parsed is None else mktime_tz(parsed)
     except (ValueError, OverflowError):
         return None
 

@@ -50,6 +50,7 @@ def uploads_of(bucket: OpenBucket) -> Uploads:
 
 
 async def begin_upload(call: Call, bucket: OpenBucket) -> Response:
+    await expected_version(call, bucket)  # Fails early. Only a condition on completion is atomic.
     upload = await uploads_of(bucket).begin(call.name, metadata_from(call.headers))
     return document("InitiateMultipartUploadResult", *_names(call), leaf("UploadId", upload.id))
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import base64
+from collections.abc import Mapping
 from typing import Final
+from xml.etree.ElementTree import Element
 
-from blockstore.codec.messages import Delete
-from blockstore.errors import NotFound
+from blockstore.codec.messages import ABSENT, Delete
+from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
@@ -15,7 +17,14 @@ from blockstore.gateway.objects.reading import WHOLE, parse_range, read_object, 
 from blockstore.gateway.objects.writing import write_object
 from blockstore.gateway.s3.body import Body, read_document
 from blockstore.gateway.s3.call import Call, check_name
-from blockstore.gateway.s3.conditions import check_read, expected_version, is_range_wanted
+from blockstore.gateway.s3.conditions import (
+    IF_SIZE,
+    IF_TIME,
+    check_read,
+    expected_version,
+    fetch_expected_version,
+    is_range_wanted,
+)
 from blockstore.gateway.s3.documents import document, leaf, parse, tag
 from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.object_headers import header_value, headers_of, metadata_from
@@ -23,6 +32,9 @@ from blockstore.gateway.s3.snapshot_folder import check_may_change, locate
 from blockstore.kinds.bucket import is_of_object, key_of
 
 DELETED_MAX: Final = 1_000
+
+_CONDITION_HEADERS: Final = {"ETag": "if-match", "LastModifiedTime": IF_TIME, "Size": IF_SIZE}
+"""For each condition of DeleteObjects, the equivalent header of DeleteObject."""
 
 
 async def get_object(call: Call, bucket: OpenBucket) -> Response:
@@ -65,38 +77,58 @@ async def put_object(call: Call, bucket: OpenBucket, intake: Intake) -> Response
 
 
 async def delete_object(call: Call, bucket: OpenBucket) -> Response:
-    """What is not there is deleted already."""
-    try:
-        await bucket.session.ask(Delete(key_of(call.name), await expected_version(call, bucket)), None)
-    except NotFound as error:
-        if not is_of_object(error):
-            raise
+    await _delete_if(bucket, call.name, call.headers)
     return Response(204)
 
 
 async def delete_objects(call: Call, bucket: OpenBucket) -> Response:
+    """Delete the objects that have a condition one by one, and all others in one batch."""
     root = parse(await read_document(call), "Delete")
-    wanted = root.findall("Object")
-    if not 1 <= len(wanted) <= DELETED_MAX:
+    entries = [_fields_of(element) for element in root.findall("Object")]
+    if not 1 <= len(entries) <= DELETED_MAX:
         raise S3Error("MalformedXML", f"Name 1 to {DELETED_MAX} objects.")
-    names, refused = [], []
-    for one in wanted:
-        name = one.findtext("Key")
-        if not name:
-            raise S3Error("MalformedXML", "Each object needs a <Key>.")
+    names, unconditional, refused = [], [], []
+    for fields in entries:
+        name = fields.pop("Key")
         try:
             check_name(name)
             check_may_change(name)
-            check_version(one.findtext("VersionId"))
-            if any(one.find(condition) is not None for condition in ("ETag", "LastModifiedTime", "Size")):
-                raise not_implemented("conditions for deleting many objects; delete each with If-Match")
+            check_version(fields.pop("VersionId", None))
+            if unknown := fields.keys() - _CONDITION_HEADERS.keys():
+                raise not_implemented(f"support for the condition <{min(unknown)[:64]}>")
+            if fields:
+                headers = {_CONDITION_HEADERS[field]: text.strip() for field, text in fields.items()}
+                await _delete_if(bucket, name, headers)
+            else:
+                unconditional.append(name)
             names.append(name)
-        except S3Error as error:
-            refused.append(tag("Error", leaf("Key", name), leaf("Code", error.code), leaf("Message", error)))
-    await bucket.bucket.delete_many(names)
+        except (S3Error, PreconditionFailed) as error:
+            code = error.code if isinstance(error, S3Error) else "PreconditionFailed"
+            refused.append(tag("Error", leaf("Key", name), leaf("Code", code), leaf("Message", error)))
+    await bucket.bucket.delete_many(unconditional)
     is_quiet = (root.findtext("Quiet") or "").strip().lower() == "true"
     deleted = [] if is_quiet else [tag("Deleted", leaf("Key", name)) for name in names]
     return document("DeleteResult", *deleted, *refused)
+
+
+async def _delete_if(bucket: OpenBucket, name: str, headers: Mapping[str, str]) -> None:
+    """Delete the version for which the conditions in `headers` hold. A missing object is not an error."""
+    try:
+        expected = await fetch_expected_version(bucket, name, headers)
+        if expected != ABSENT:
+            await bucket.session.ask(Delete(key_of(name), expected), None)
+    except NotFound as error:
+        if not is_of_object(error):
+            raise
+
+
+def _fields_of(element: Element) -> dict[str, str]:
+    fields = {child.tag: child.text or "" for child in element}
+    if not fields.get("Key"):
+        raise S3Error("MalformedXML", "Each object needs a <Key>.")
+    if len(fields) < len(element) or any(len(child) for child in element):
+        raise S3Error("MalformedXML", "An <Object> must not have repeated or nested elements.")
+    return fields
 
 
 def check_version(version: str | None) -> None:
