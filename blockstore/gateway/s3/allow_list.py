@@ -18,7 +18,7 @@ from blockstore.gateway.s3.call import Call
 from blockstore.gateway.s3.conditions import IF_SIZE, IF_TIME
 from blockstore.gateway.s3.copying import SOURCE
 from blockstore.gateway.s3.documents import OWNER_ID
-from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
 from blockstore.gateway.s3.object_headers import OWN
 
 _COMMON_PARAMETERS: Final = {
@@ -102,4 +102,5 @@ def _check_owner(headers: Mapping[str, str]) -> None:
 
 
 def _unsupported(what: str, operation: str) -> S3Error:
-    return S3Error("NotImplemented", f"{operation} does not support {what}. Nothing was changed.")
+    hint = f" {DOMAIN_HINT}" if operation == "CreateBucket" else ""
+    return S3Error("NotImplemented", f"{operation} does not support {what}. Nothing was changed.{hint}")

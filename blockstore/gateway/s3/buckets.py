@@ -10,9 +10,11 @@ from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.objects.buckets import Buckets, OpenBucket
 from blockstore.gateway.objects.reading import stat_object
+from blockstore.gateway.s3.body import CHECKSUMS, read_document
 from blockstore.gateway.s3.call import Call
-from blockstore.gateway.s3.documents import document, iso_date, leaf, owner, tag
-from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.documents import document, iso_date, leaf, owner, parse, tag
+from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
+from blockstore.gateway.s3.object_headers import OWN
 from blockstore.gateway.s3.snapshot_folder import locate
 
 ABSENT_SETTINGS: Final = {
@@ -53,6 +55,7 @@ async def list_buckets(call: Call, store: Store) -> Response:
 
 async def create_bucket(call: Call, store: Store, buckets: Buckets) -> Response:
     """Under the store's default policy. A region in the body is passed over: every one is right."""
+    await _check_configuration(call)
     name = call.bucket
     if not await _is_there(name, buckets):
         if not _is_name(name):
@@ -93,6 +96,32 @@ async def get_object_setting(call: Call, bucket: OpenBucket) -> Response:
     if "acl" in call.query:
         return document("AccessControlPolicy", owner(), _EVERYTHING)
     return document("Tagging", tag("TagSet"))
+
+
+async def _check_configuration(call: Call) -> None:
+    """Raise S3Error unless the request is a CreateBucket that the gateway can honor.
+
+    A put to `BUCKET.HOST/KEY` has the same method and path if HOST is not a known domain. Only its body and
+    its headers tell it apart."""
+    headers = call.headers
+    has_body = "transfer-encoding" in headers or headers.get("content-length", "0") != "0"
+    try:
+        body = await read_document(call) if has_body else b""
+        settings = list(parse(body, "CreateBucketConfiguration")) if body else []
+    except S3Error as error:
+        if error.code not in ("MalformedXML", "MaxMessageLengthExceeded"):
+            raise
+        raise S3Error(
+            "MalformedXML", f"The body is not a <CreateBucketConfiguration>. {DOMAIN_HINT}"
+        ) from None
+    for name in headers:
+        if name.startswith(OWN) or (not body and (name in CHECKSUMS or name == "x-amz-trailer")):
+            raise S3Error(
+                "InvalidRequest", f"CreateBucket does not take the header {name[:64]}. {DOMAIN_HINT}"
+            )
+    for setting in settings:
+        if setting.tag != "LocationConstraint" and (len(setting) or (setting.text or "").strip()):
+            raise not_implemented(f"support for <{setting.tag[:64]}> in a bucket's configuration")
 
 
 async def _is_there(name: str, buckets: Buckets) -> bool:

@@ -35,8 +35,7 @@ def call_of(request: Request, domains: Sequence[str]) -> Call:
     """A host below one of the `domains` names a bucket."""
     query = dict(map(_parameter, request.query.split("&"))) if request.query else {}
     path = decoded(request.path[1:])
-    host = request.headers.get("host", "").partition(":")[0].lower()
-    hosted = next((host[: -len(one) - 1] for one in domains if host.endswith(f".{one}")), "")
+    hosted = _bucket_in_host(request.headers.get("host", ""), domains)
     bucket, _, name = (hosted, "", path) if hosted else path.partition("/")
     if name and not bucket:
         raise S3Error("InvalidURI", "The path names no bucket.")
@@ -64,6 +63,13 @@ def whole_number(text: str, what: str) -> int:
     if not (text.isascii() and text.isdigit() and len(text) <= 18):
         raise S3Error("InvalidArgument", f"{what} must be a whole number, not {text[:40]!r}.")
     return int(text)
+
+
+def _bucket_in_host(host: str, domains: Sequence[str]) -> str:
+    """Return the labels before the longest matching domain, or "" if there are none. Ports are ignored."""
+    host, *names = (text.partition(":")[0].lower().strip(".") for text in (host, *domains))
+    matching = [name for name in names if host == name or host.endswith(f".{name}")]
+    return host.removesuffix(max(matching, key=len)).removesuffix(".") if matching else ""
 
 
 def _parameter(part: str) -> tuple[str, str]:
