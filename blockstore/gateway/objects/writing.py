@@ -10,8 +10,8 @@ from blockstore.codec.messages import ANY
 from blockstore.gateway.http.messages import Read
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake, Promises
-from blockstore.gateway.objects.marks import marked
 from blockstore.kinds.bucket import encode_meta, key_of
+from blockstore.kinds.s3_metadata import marked
 
 
 async def write_object(

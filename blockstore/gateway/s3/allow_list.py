@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from blockstore.gateway.objects.marks import KEPT_HEADERS
 from blockstore.gateway.s3.body import CHECKSUMS
 from blockstore.gateway.s3.call import Call
 from blockstore.gateway.s3.conditions import IF_SIZE, IF_TIME
@@ -20,6 +19,7 @@ from blockstore.gateway.s3.copying import SOURCE
 from blockstore.gateway.s3.documents import OWNER_ID
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
 from blockstore.gateway.s3.object_headers import OWN
+from blockstore.kinds.s3_metadata import KEPT_HEADERS
 
 _COMMON_PARAMETERS: Final = {
     "x-id",  # The JavaScript and Go SDKs append the operation's name.

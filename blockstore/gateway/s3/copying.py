@@ -11,7 +11,6 @@ from blockstore.errors import PreconditionFailed, Unavailable
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.objects.buckets import Buckets, OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
-from blockstore.gateway.objects.marks import ETAG, UPLOAD, s3_etag
 from blockstore.gateway.objects.reading import WHOLE, Download, Span, read_object
 from blockstore.gateway.objects.writing import write_object
 from blockstore.gateway.s3.call import Call, check_name, decoded
@@ -22,6 +21,7 @@ from blockstore.gateway.s3.object_headers import metadata_from
 from blockstore.gateway.s3.objects import check_version
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.kinds.bucket import encode_meta, key_of
+from blockstore.kinds.s3_metadata import ETAG, UPLOAD, s3_etag
 
 SOURCE = "x-amz-copy-source"
 

@@ -17,7 +17,6 @@ from blockstore.errors import NotFound
 from blockstore.gateway.http.messages import Read, Response
 from blockstore.gateway.objects.buckets import Buckets, OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake, Promises
-from blockstore.gateway.objects.marks import UPLOAD, marked, s3_etag
 from blockstore.gateway.objects.reading import WHOLE, parse_range, stat_object
 from blockstore.gateway.s3.body import CHECKSUMS, PUT_BYTES_MAX, Body, read_document
 from blockstore.gateway.s3.call import Call, whole_number
@@ -30,6 +29,7 @@ from blockstore.gateway.s3.listing import PAGE_NAMES_MAX, spelling
 from blockstore.gateway.s3.object_headers import metadata_from
 from blockstore.ids import MiB
 from blockstore.kinds.bucket import is_of_object
+from blockstore.kinds.s3_metadata import UPLOAD, marked, s3_etag
 from blockstore.kinds.upload import PARTS_MAX
 
 PART_BYTES_MIN: Final = 5 * MiB

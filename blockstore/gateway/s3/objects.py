@@ -12,7 +12,6 @@ from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.http.messages import Response
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
-from blockstore.gateway.objects.marks import KEPT_HEADERS
 from blockstore.gateway.objects.reading import WHOLE, parse_range, read_object, stat_object
 from blockstore.gateway.objects.writing import write_object
 from blockstore.gateway.s3.body import Body, read_document
@@ -30,6 +29,7 @@ from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.object_headers import header_value, headers_of, metadata_from
 from blockstore.gateway.s3.snapshot_folder import check_may_change, locate
 from blockstore.kinds.bucket import is_of_object, key_of
+from blockstore.kinds.s3_metadata import KEPT_HEADERS
 
 DELETED_MAX: Final = 1_000
 

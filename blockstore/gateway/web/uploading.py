@@ -12,7 +12,6 @@ from blockstore.codec.messages import ABSENT, ANY
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.intake_shell import Intake
-from blockstore.gateway.objects.marks import CONTENT_TYPE
 from blockstore.gateway.objects.writing import write_object
 from blockstore.gateway.web import media
 from blockstore.gateway.web.failures import failure_of
@@ -21,6 +20,7 @@ from blockstore.gateway.web.form import BrokenForm, Form, Part
 from blockstore.gateway.web.layout import Viewer
 from blockstore.gateway.web.places import Place, text_of
 from blockstore.kinds.bucket import ObjectInfo, is_of_object
+from blockstore.kinds.s3_metadata import CONTENT_TYPE
 
 FILES_MAX = 5_000
 """Files in one form. Their outcomes are kept for the answer: a few megabytes."""
