@@ -22,7 +22,7 @@ from blockstore.backup.histories import (
 )
 from blockstore.backup.places import place_of, read_key_file
 from blockstore.backup.planning import free_name, is_under_way
-from blockstore.backup.rebuilding import list_deleted
+from blockstore.backup.rebuild.sets import list_deleted
 from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.run import Run
 from blockstore.backup.volume import Volume, check_may_back_up, take_at_once

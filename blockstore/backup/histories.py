@@ -204,6 +204,10 @@ def folder_of(path: str) -> str:
     return path.rpartition("/")[0]
 
 
+def written_by(clusters: Collection[str], all_histories: Iterable[History]) -> list[History]:
+    return [history for history in all_histories if not set(clusters).isdisjoint(history.clusters)]
+
+
 # --- what people mean
 
 

@@ -13,10 +13,10 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import zip_longest
 from typing import NamedTuple, TypeVar
 
-from blockstore.backup.histories import Found, History, by_cluster, folder_of, histories
+from blockstore.backup.histories import Found, History, by_cluster, folder_of, histories, written_by
 from blockstore.backup.listing import Kept
 from blockstore.backup.reading import read_values
-from blockstore.backup.rebuilding import is_lost_version
+from blockstore.backup.rebuild.sets import is_lost_version
 from blockstore.backup.repository import README, Repository, path_of
 from blockstore.backup.volume import Volume
 from blockstore.codec.files.backup_file import ListingRef, PackRef
@@ -103,9 +103,8 @@ def _lost(repository: Repository, found: Iterable[Found], wrong: dict[str, str])
     lost: dict[str, str] = {}
     for clusters, those in by_cluster(enumerate(repository.sets(wrong)), lambda one: one[1]):
         newest = max(those, key=lambda one: one[0])[1]
-        own = [history for history in there if not set(clusters).isdisjoint(history.clusters)]
         by_folder: dict[str, list[History]] = {}
-        for history in own:
+        for history in written_by(clusters, there):
             by_folder.setdefault(folder_of(history.newest.path), []).append(history)
         for path, name in zip_longest(newest.versions, newest.names, fillvalue=""):
             if path in wrong:

@@ -13,7 +13,7 @@ from blockstore.backup.fetching import Done, OnProgress
 from blockstore.backup.histories import EARLY, histories, is_of, newest_of
 from blockstore.backup.objects import objects
 from blockstore.backup.prune import Pruned, prune
-from blockstore.backup.rebuilding import remove_from_sets
+from blockstore.backup.rebuild.sets import remove_from_sets
 from blockstore.backup.repository import Repository, create
 from blockstore.backup.verifying import drill, mend_later, verify_files, verify_values
 from blockstore.backup.volume import Volume

@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from blockstore.api.blocking import Store
 from blockstore.backup.histories import Found
-from blockstore.backup.rebuilding import RebuildPlan, plan_rebuild
+from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.repository import Repository
 from blockstore.backup.volume import Volume
-from blockstore.codec.files.backup_file import VersionSet
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
 from blockstore_cli.address import Place
 from blockstore_cli.backup.backup_device import restore_device
@@ -56,7 +55,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
         raise InvalidRequest(f"{at!r} is no moment: {LIKE}.")
     until = moments[-1].timestamp() if moments else math.inf
     plan = plan_rebuild(files, until, cluster)
-    full = plan.full_backup or VersionSet(0.0, (), ())
+    full = plan.full_backup
     _print_plan(plan, repository)
     with settings().open(create=True) as store:
         there = {one.name for one in store.credentials()}
@@ -71,7 +70,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
         if found is not candidates[0] or name in plan.outdated:
             outdated.append(name)
     with settings().open() as store:
-        scheduled = _schedule(store, full)
+        scheduled = _schedule(store, plan)
         _follow(store, files, plan)
     for backup in full.backups:
         note(
@@ -113,7 +112,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
 def _print_plan(plan: RebuildPlan, repository: str) -> None:
     for why in plan.damaged.values():
         note(f"left out: {why}")
-    if plan.full_backup is None:
+    if not plan.full_backup.taken:
         note("There is no readable record of a full backup, so schedules and credentials are unknown.")
     else:
         note(f"Schedules and credentials are those of the full backup of {when(plan.full_backup.taken)}.")
@@ -148,10 +147,10 @@ def _restore_first_readable(
     return None
 
 
-def _schedule(store: Store, full: VersionSet) -> list[str]:
+def _schedule(store: Store, plan: RebuildPlan) -> list[str]:
     """Snapshots, of what is there."""
     there = {one.name for one in (*store.buckets(), *store.file_trees(), *store.block_devices())}
-    scheduled = [one for one in full.snapshots if one.of in there]
+    scheduled = [one for one in plan.full_backup.snapshots if one.of in there]
     for one in scheduled:
         store.set_schedule(one.of, one.keep, at=one.at, zone=one.zone)
     return [one.of for one in scheduled]

@@ -1,0 +1,98 @@
+"""Which of the clusters in a repository make up one store: a cluster and those it was rebuilt from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from blockstore.backup.histories import (
+    History,
+    Record,
+    by_cluster,
+    is_of,
+    several,
+    written_by,
+)
+from blockstore.backup.rebuild.sets import was_deleted
+from blockstore.backup.repository import Repository
+from blockstore.codec.files.backup_file import VersionSet
+
+
+@dataclass(frozen=True, slots=True)
+class Lineage:
+    """A store and the lost stores that it was rebuilt from."""
+
+    clusters: Sequence[str]  # the present one first
+    sets: Sequence[VersionSet]  # oldest first
+
+
+def choose_lineage(
+    repository: Repository, all_histories: Sequence[History], sets: Sequence[VersionSet], cluster: str
+) -> Lineage:
+    lineages = [one for one in _lineages(repository, all_histories, sets) if is_of(one.clusters, cluster)]
+    lineages = [one for one in lineages if not _is_abandoned(one, all_histories)] or lineages
+    if len(lineages) > 1:
+        newest = {one.clusters[0]: one.newest.version.taken for one in all_histories}
+        raise several("backups", [(one.clusters[0], newest.get(one.clusters[0], 0.0)) for one in lineages])
+    return lineages[0] if lineages else Lineage((), ())
+
+
+def _is_abandoned(lineage: Lineage, all_histories: Iterable[History]) -> bool:
+    """Return True if the user has pruned all versions of the store by name."""
+    if not lineage.sets or lineage.sets[-1].versions or lineage.sets[-1].failed:
+        return False
+    own = written_by(lineage.clusters, all_histories)
+    return all(was_deleted(history.newest, history, lineage.sets) for history in own)
+
+
+def _lineages(
+    repository: Repository, all_histories: Sequence[History], sets: Sequence[VersionSet]
+) -> list[Lineage]:
+    """Group clusters into stores. Sets decide where they exist, otherwise versions and heir files do."""
+    groups = [
+        Lineage(clusters, [one for _, one in sorted(numbered, key=lambda pair: pair[0])])
+        for clusters, numbered in by_cluster(enumerate(sets), lambda pair: pair[1])
+    ]
+    versions = [found.version for history in all_histories for found in history.versions]
+    without_sets = {version.cluster for version in versions}.difference(*(one.clusters for one in groups))
+    groups += [Lineage([cluster], ()) for cluster in sorted(without_sets)]
+
+    records: list[Record] = [*versions, *sets]
+    ancestors: dict[str, set[str]] = {}
+    for cluster in (group.clusters[0] for group in groups):
+        follows = [record.follows for record in records if record.cluster == cluster]
+        follows += repository.heir(cluster).follows.values()
+        ancestors[cluster] = {former.cluster for formers in follows for former in formers}
+
+    lineages: list[Lineage] = []
+    for group in sorted(groups, key=lambda one: len(ancestors[one.clusters[0]])):  # ancestors first
+        for parent in [one for one in lineages if one.clusters[0] in ancestors[group.clusters[0]]]:
+            clusters = [*group.clusters, *parent.clusters]
+            names = [history.name for history in written_by(clusters, all_histories)]
+            has_diverged = bool(group.sets and parent.sets) or len(set(names)) < len(names)
+            if not has_diverged:
+                lineages.remove(parent)
+                group = Lineage(clusters, group.sets or parent.sets)
+        lineages.append(group)
+    return lineages
+
+
+def histories_of(lineage: Lineage, all_histories: Iterable[History], cluster: str) -> dict[str, History]:
+    """Return the store's history of each volume, without versions that a separate store added to it."""
+    by_name: dict[str, list[History]] = {}
+    for history in written_by(lineage.clusters, all_histories):
+        if history.clusters[0] not in lineage.clusters:
+            clusters = [one for one in history.clusters if one in lineage.clusters]
+            versions = [found for found in history.versions if found.version.cluster in clusters]
+            history = History(history.name, clusters, versions)
+        by_name.setdefault(history.name, []).append(history)
+    own: dict[str, History] = {}
+    for name, rivals in by_name.items():  # several if a store lives on beside the one rebuilt from it
+        rivals = [one for one in rivals if is_of(one.clusters, cluster)] or rivals
+        rivals = [one for one in rivals if one.clusters[0]] or rivals
+        if len(rivals) > 1:
+            raise several(
+                f"backups of {name!r}", [(one.clusters[0], one.newest.version.taken) for one in rivals]
+            )
+        own[name] = rivals[0]
+    return own

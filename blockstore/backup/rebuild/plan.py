@@ -1,0 +1,135 @@
+"""Selection of the versions that `backup rebuild` restores.
+
+Every volume gets its newest readable version, whether a full run or a run with names wrote it. The newest
+set (the record of a full run) adds what versions cannot tell: schedules, credentials, volumes whose versions
+are all lost, and volumes that were deleted. A volume is left out only if a set proves that it was deleted.
+Whatever else cannot be restored is reported."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence, Set
+from dataclasses import dataclass, field
+
+from blockstore.backup.histories import (
+    Found,
+    History,
+    end_of,
+    folder_of,
+    histories,
+    newest_until,
+)
+from blockstore.backup.rebuild.lineage import choose_lineage, histories_of
+from blockstore.backup.rebuild.sets import is_lost_version, is_older, was_deleted
+from blockstore.backup.repository import Repository, sequence_of, taken_of
+from blockstore.codec.files.backup_file import Heir, VersionSet
+from blockstore.errors import NotFound
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildPlan:
+    full_backup: VersionSet  # the newest readable set; without one, an empty set with `taken` 0
+    heir: Heir  # lets the new store continue these histories
+    damaged: Mapping[str, str]  # unreadable files, with the reason
+    volumes: dict[str, Sequence[Found]] = field(default_factory=dict)
+    """By name: the version to restore, then its fallbacks."""
+    unrestorable: dict[str, str] = field(default_factory=dict)
+    """Volumes without a usable version, with the reason. The folder stands in for an unknown name."""
+    outdated: dict[str, str] = field(default_factory=dict)
+    """Volumes whose newest version is lost, with the path of that version."""
+    deleted: list[str] = field(default_factory=list)
+    """Volumes that have versions, but that the store no longer had at the full backup."""
+
+
+def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str = "") -> RebuildPlan:
+    """Select the newest version of every volume that was taken at or before `until`.
+
+    Raises:
+        NotFound: The repository has no such backup.
+        InvalidRequest: Several stores have backups, and `cluster` does not select one.
+    """
+    damaged: dict[str, str] = {}
+    all_sets = repository.sets(damaged)  # first, because a run publishes its set after its versions
+    found = list(repository.versions("", damaged))
+    all_histories = histories(found)
+    lineage = choose_lineage(repository, all_histories, all_sets, cluster)
+    own = histories_of(lineage, all_histories, cluster)
+    sets = _sets_until(lineage.sets, until)
+    heir = Heir({name: end_of(one.clusters, [v.version for v in one.versions]) for name, one in own.items()})
+    if lineage.sets:
+        heir.follows[""] = end_of(lineage.clusters, lineage.sets)
+    plan = RebuildPlan(sets[-1] if sets else VersionSet(0.0, (), ()), heir, damaged)
+
+    full = plan.full_backup
+    names = {repository.folder_of(name): name for name in (*own, *full.names)}
+    expected = {names.get(folder_of(path), path): path for path in full.versions}
+    for name, history in own.items():
+        candidates = _candidates(history, until, is_expected=name in expected)
+        if candidates and name not in expected and was_deleted(candidates[0], history, sets):
+            plan.deleted.append(name)
+        elif candidates:
+            plan.volumes[name] = candidates
+    for name, path in expected.items():
+        if name not in own:
+            plan.unrestorable[name] = "no version of it can be read"
+        elif is_lost_version(path, own[name]):
+            plan.outdated[name] = path
+
+    irrelevant = {path for one in sets[:-1] for path in one.versions}  # superseded by the newest set
+    irrelevant.update(
+        path for one in all_sets if one.cluster not in lineage.clusters for path in one.versions
+    )
+    irrelevant = (irrelevant - set(full.versions)) | set(full.deleted or ())
+    _report_damaged_versions(plan, names, irrelevant, until)
+    unfinished = [
+        one.version.name
+        for one in found
+        if one.version.until is not None
+        and one.version.cluster in lineage.clusters
+        and one.version.taken <= until
+        and one.path not in irrelevant
+    ]
+    for name in (*full.failed, *unfinished):
+        if name not in plan.volumes:
+            plan.unrestorable.setdefault(name, "no backup of it has completed")
+    plan.deleted[:] = [name for name in plan.deleted if name not in plan.unrestorable]
+
+    if not plan.volumes and not plan.unrestorable:
+        so_old = " so old" if found and until < math.inf else ""
+        raise NotFound(f"backup of all that a store had{so_old}, in {repository.files}", "set", cluster)
+    return plan
+
+
+def _report_damaged_versions(
+    plan: RebuildPlan, names: Mapping[str, str], irrelevant: Set[str], until: float
+) -> None:
+    """Report every unreadable version file that may be newer than the version that is restored."""
+    for path in plan.damaged:
+        if not path.startswith("versions/") or path in irrelevant or not 0 < taken_of(path) <= until:
+            continue
+        name = names.get(folder_of(path), folder_of(path))
+        if name not in plan.volumes:
+            plan.unrestorable.setdefault(name, f"{path} cannot be read")
+            continue
+        restored = plan.volumes[name][0]
+        # A higher sequence with an earlier time may be a newer version from a clock that was behind.
+        is_superseded = is_older(path, restored) and sequence_of(path) <= restored.version.sequence
+        if not is_superseded and "-part-" not in path:
+            plan.outdated[name] = path
+
+
+def _candidates(history: History, until: float, *, is_expected: bool) -> list[Found]:
+    """Return the version to restore, followed by older ones.
+
+    For a volume that existed at `until`, later versions are the last resort: prune may have removed the
+    earlier ones."""
+    versions = history.versions
+    index = newest_until([found.version.taken for found in versions], until)
+    n_earlier = 0 if index is None else index + 1
+    candidates = [*reversed(versions[:n_earlier]), *(versions[n_earlier:] if is_expected else ())]
+    return [found for found in candidates if found.version.kind == candidates[0].version.kind]
+
+
+def _sets_until(sets: Sequence[VersionSet], until: float) -> Sequence[VersionSet]:
+    index = newest_until([one.taken for one in sets], until)
+    return () if index is None else sets[: index + 1]

@@ -1,0 +1,89 @@
+"""What a set, the record of a full backup, says about deleted volumes and lost versions."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from itertools import zip_longest
+
+from msgspec.structs import replace
+
+from blockstore.backup.histories import (
+    Found,
+    History,
+    by_cluster,
+    folder_of,
+    histories,
+    written_by,
+)
+from blockstore.backup.repository import Repository, sequence_of, taken_of
+from blockstore.codec.files.backup_file import VersionSet
+
+
+def is_lost_version(path: str, history: History) -> bool:
+    """Return True if the version at `path` is gone, and no newer one replaces it."""
+    if any(found.path == path for found in history.versions):
+        return False
+    return not is_older(path, history.newest)
+
+
+def is_older(path: str, found: Found) -> bool:
+    """Judge a version that cannot be read by its file name, which holds its time and sequence.
+
+    Within a second the sequence decides. It cannot decide otherwise: it restarts in a recreated volume."""
+    return (taken_of(path), sequence_of(path)) <= (int(found.version.taken), found.version.sequence)
+
+
+def was_deleted(newest: Found, history: History, sets: Sequence[VersionSet]) -> bool:
+    """Return True if the last set, which does not list the volume, was taken after `newest`."""
+    if not sets:
+        return False
+    last = sets[-1]
+    if last.deleted is not None:
+        later = history.versions[history.versions.index(newest) :]
+        return any(found.path in last.deleted for found in later)
+    # Older releases did not record deletions. An earlier set must list this very volume, not a namesake.
+    identity = newest.version.cluster, newest.version.volume
+    paths = {one.path for one in history.versions if (one.version.cluster, one.version.volume) == identity}
+    was_listed = any(not paths.isdisjoint(earlier.versions) for earlier in sets[:-1])
+    return was_listed and taken_of(newest.path) <= max(map(taken_of, last.versions), default=math.inf)
+
+
+def list_deleted(found: Sequence[Found], existing: Collection[str]) -> tuple[str, ...]:
+    """Return the value of `VersionSet.deleted` for a store that has the volumes `existing`.
+
+    `found` must be read before the volumes are listed. Otherwise a volume that is created and backed up in
+    between would count as deleted."""
+    absent = [one for one in found if one.version.name not in existing]
+    unfinished = [one.path for one in absent if one.version.until is not None]
+    return (*(history.newest.path for history in histories(absent)), *unfinished)
+
+
+def remove_from_sets(repository: Repository, dropped: Collection[str]) -> None:
+    """Update each store's newest set for versions that the user prunes.
+
+    Otherwise `verify` and `rebuild` would report these versions as lost. The set names the newest remaining
+    version instead, or counts the volume as deleted if none remains."""
+    remaining = histories(one for one in repository.versions("", {}) if one.path not in dropped)
+    dropped_folders = set(map(folder_of, dropped))
+    for clusters, numbered in by_cluster(enumerate(repository.sets({})), lambda pair: pair[1]):
+        old = max(numbered, key=lambda pair: pair[0])[1]
+        own = {folder_of(one.newest.path): one for one in written_by(clusters, remaining)}
+        entries: list[tuple[str, str]] = []
+        for path, name in zip_longest(old.versions, old.names, fillvalue=""):
+            history = own.get(folder_of(path))
+            if folder_of(path) not in dropped_folders:
+                entries.append((path, name))
+            elif history is not None:
+                is_replaced = path in dropped and is_lost_version(path, history)
+                entries.append((history.newest.path if is_replaced else path, name))
+        deleted = old.deleted
+        if deleted is not None:
+            # Dropped versions stay visible until the next prune deletes them.
+            emptied = set(map(folder_of, old.versions)) - own.keys()
+            pending = [path for path in dropped if folder_of(path) in emptied]
+            deleted = (*deleted, *sorted(pending))
+        names = tuple(name for _, name in entries if old.names)
+        new = replace(old, versions=tuple(path for path, _ in entries), names=names, deleted=deleted)
+        if new != old:
+            repository.put_set(new)
