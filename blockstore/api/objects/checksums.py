@@ -1,5 +1,4 @@
-"""The checksum that a store keeps of every object, so that a program can tell without reading the object
-whether a file of its own is the same."""
+"""The checksum that a store keeps of every object. It detects damage, but never proves equal content."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 Pure. As rsync and rclone do, two of one name are equal when size and time of change are. The time of a file
 travels in its object's metadata, under the key and in the form that rclone uses. Where one side has no such
-time, checksums decide; one of a file is read only then.
+time, and between objects, the bytes decide. Checksums only show that two objects differ.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class LeftOut:
 @dataclass(slots=True)
 class Differences:
     changes: list[Change] = field(default_factory=list)
-    unsure: list[Change] = field(default_factory=list)  # changed, unless their checksums agree
+    unsure: list[Change] = field(default_factory=list)  # changed, unless their bytes are equal
     n_equal: int = 0
 
 
@@ -68,11 +68,15 @@ def compare(sources: Mapping[str, Facts], targets: Mapping[str, Facts], *, by_ch
         if source.size != target.size:
             found.changes.append(change)
         elif source.checksum and target.checksum:
-            _sort(found, change, source.checksum == target.checksum)
+            (found.unsure if source.checksum == target.checksum else found.changes).append(change)
         elif by_checksum or source.mtime_ns is None or target.mtime_ns is None:
             found.unsure.append(change)
+        elif not is_same_time(source.mtime_ns, target.mtime_ns):
+            found.changes.append(change)
+        elif source.mtime_ns == target.mtime_ns or _may_have_rounded_time(target):
+            found.n_equal += 1
         else:
-            _sort(found, change, is_same_time(source.mtime_ns, target.mtime_ns))
+            found.unsure.append(change)
     return found
 
 
@@ -121,11 +125,9 @@ def parse_mtime(metadata: Mapping[str, str]) -> int | None:
     return -ns if sign else ns
 
 
-def _sort(found: Differences, change: Change, is_equal: bool) -> None:
-    if is_equal:
-        found.n_equal += 1
-    else:
-        found.changes.append(change)
+def _may_have_rounded_time(target: Facts) -> bool:
+    """Only a file system rounds the time that a copy sets; an object stores it exactly."""
+    return not target.checksum and target.mtime_ns is not None and target.mtime_ns % SECOND_NS == 0
 
 
 def _with_folders(name: str) -> Iterable[str]:

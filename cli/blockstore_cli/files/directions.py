@@ -13,12 +13,13 @@ from typing import BinaryIO, Protocol, cast
 import trio
 
 from blockstore import aio
-from blockstore.api.objects.checksums import checksum_in_etag, checksum_of
+from blockstore.api.objects.checksums import checksum_in_etag
 from blockstore.api.objects.selection import EVERYTHING, Selection
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore_cli.address import Place
 from blockstore_cli.files import source_tree
 from blockstore_cli.files.comparing import MTIME, Change, Facts, LeftOut, mtime_text, parse_mtime
+from blockstore_cli.files.content_comparison import files_of, find_different, objects_of
 from blockstore_cli.files.copying import (
     copy_object,
     delete_names,
@@ -58,8 +59,10 @@ class Direction(Protocol):
     ) -> dict[str, Facts]:
         """What the target has of these names, or with `everything` all that is there."""
 
-    def read_checksum(self, name: str, progress: Progress) -> str:
-        """The checksum of the file among the two; InvalidRequest when it cannot be read. Blocks."""
+    async def find_different(
+        self, store: aio.Store, candidates: Sequence[Change], progress: Progress
+    ) -> list[Change]:
+        """Return the candidates whose bytes differ between source and target, or cannot be read."""
 
     async def copy(
         self, store: aio.Store, changes: Sequence[Change], progress: Progress, leave_out: LeaveOut
@@ -98,12 +101,14 @@ class Inward:
     ) -> dict[str, Facts]:
         return await _find_objects(await store.bucket(self._bucket), self._lead, names, everything)
 
-    def _open(self, name: str, progress: Progress) -> source_tree.SourceFile:
+    def _open(self, name: str, progress: Progress | None = None) -> source_tree.SourceFile:
         return source_tree.open_source(self._directory / name, progress, follow=name in self._followed)
 
-    def read_checksum(self, name: str, progress: Progress) -> str:
-        with self._open(name, progress) as file:
-            return checksum_of(cast("BinaryIO", file))
+    async def find_different(
+        self, store: aio.Store, candidates: Sequence[Change], progress: Progress
+    ) -> list[Change]:
+        objects = objects_of(await store.bucket(self._bucket), self._bucket, self._lead)
+        return await find_different(candidates, files_of(self._open), objects, progress)
 
     async def copy(
         self, store: aio.Store, changes: Sequence[Change], progress: Progress, leave_out: LeaveOut
@@ -158,9 +163,12 @@ class Outward:
             return source_tree.scan(self._directory)[0]
         return source_tree.find(self._directory, names)
 
-    def read_checksum(self, name: str, progress: Progress) -> str:
-        with source_tree.open_source(self._directory / name, progress, follow=False) as file:
-            return checksum_of(cast("BinaryIO", file))
+    async def find_different(
+        self, store: aio.Store, candidates: Sequence[Change], progress: Progress
+    ) -> list[Change]:
+        objects = objects_of(await reading(store, self._place), self._place.bucket, self._lead)
+        files = files_of(lambda name: source_tree.open_source(self._directory / name, follow=False))
+        return await find_different(candidates, objects, files, progress)
 
     async def copy(
         self, store: aio.Store, changes: Sequence[Change], progress: Progress, leave_out: LeaveOut
@@ -206,8 +214,12 @@ class Across:
     ) -> dict[str, Facts]:
         return await _find_objects(await store.bucket(self._bucket), self._lead, names, everything)
 
-    def read_checksum(self, name: str, progress: Progress) -> str:
-        raise AssertionError("both sides have their checksums")
+    async def find_different(
+        self, store: aio.Store, candidates: Sequence[Change], progress: Progress
+    ) -> list[Change]:
+        sources = objects_of(await reading(store, self._source), self._source.bucket, self._source_lead)
+        targets = objects_of(await store.bucket(self._bucket), self._bucket, self._lead)
+        return await find_different(candidates, sources, targets, progress)
 
     async def copy(
         self, store: aio.Store, changes: Sequence[Change], progress: Progress, leave_out: LeaveOut

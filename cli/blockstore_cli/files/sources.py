@@ -165,8 +165,15 @@ class Several:
     ) -> dict[str, Facts]:
         return await self._parts[0].list_targets(store, names, everything)
 
-    def read_checksum(self, name: str, progress: Progress) -> str:
-        return self._part_of[name].read_checksum(name, progress)
+    async def find_different(
+        self, store: aio.Store, candidates: Sequence[Change], progress: Progress
+    ) -> list[Change]:
+        different: list[Change] = []
+        for part in self._parts:
+            own = [change for change in candidates if self._part_of[change.name] is part]
+            if own:
+                different += await part.find_different(store, own, progress)
+        return different
 
     async def copy(
         self, store: aio.Store, changes: Sequence[Change], progress: Progress, leave_out: LeaveOut

@@ -6,21 +6,14 @@ thinks. Interrupted, it may be repeated: what is equal by now is passed over.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 
-import trio
-
 from blockstore.api.copying.surplus import nothing_to_copy
-from blockstore.errors import InvalidRequest
-from blockstore_cli.files.comparing import Change, Facts, LeftOut, compare, in_the_way, surplus
-from blockstore_cli.files.copying import in_flight, opened
+from blockstore_cli.files.comparing import Change, LeftOut, compare, in_the_way, surplus
+from blockstore_cli.files.copying import opened
 from blockstore_cli.files.directions import Direction
 from blockstore_cli.output import Progress
 from blockstore_cli.settings import Settings
-
-READ_AT_ONCE = 4
-"""Files whose checksums are computed: that keeps a disk and the processors busy."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +35,7 @@ async def plan(direction: Direction, settings: Settings, *, by_checksum: bool, d
     if removed and not sources and not left_out:
         raise nothing_to_copy(direction.source)
     found = compare(sources, targets, by_checksum=by_checksum)
-    changed = await _compare_contents(direction, found.unsure, sources, targets)
+    changed = await _compare_contents(direction, settings, found.unsure) if found.unsure else []
     return Plan(
         sorted(found.changes + changed, key=lambda change: change.name),
         removed,
@@ -71,23 +64,9 @@ async def carry_out(direction: Direction, settings: Settings, plan: Plan) -> tup
     return copied, sorted(left_out)
 
 
-async def _compare_contents(
-    direction: Direction, unsure: list[Change], sources: Mapping[str, Facts], targets: Mapping[str, Facts]
-) -> list[Change]:
-    """Those that differ. A file that cannot be read counts as one: copying it says why."""
+async def _compare_contents(direction: Direction, settings: Settings, unsure: list[Change]) -> list[Change]:
     progress = Progress("compared", len(unsure), sum(change.size for change in unsure))
-    changed: list[Change] = []
-
-    async def read(change: Change) -> None:
-        known = sources[change.name].checksum or targets[change.name].checksum
-        try:
-            checksum = await trio.to_thread.run_sync(direction.read_checksum, change.name, progress)
-        except InvalidRequest:
-            checksum = ""
-        if checksum != known:
-            changed.append(change)
-        progress.advance(1, 0)
-
-    await in_flight(unsure, read, READ_AT_ONCE)
+    async with opened(settings) as store:
+        changed = await direction.find_different(store, unsure, progress)
     progress.end()
     return changed

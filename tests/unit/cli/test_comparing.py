@@ -42,13 +42,13 @@ def test_with_checksum_no_time_counts() -> None:
     assert [one.name for one in found.unsure] == ["a"]
 
 
-def test_two_checksums_that_are_known_decide_alone() -> None:
+def test_checksums_prove_only_that_objects_differ() -> None:
     found = compare(
         {"a": Facts(5, 1, "c"), "b": Facts(5, 1, "c")},
         {"a": Facts(5, 9, "c"), "b": Facts(5, 1, "d")},
         by_checksum=False,
     )
-    assert ([one.name for one in found.changes], found.n_equal) == (["b"], 1)
+    assert ([one.name for one in found.changes], [one.name for one in found.unsure]) == (["b"], ["a"])
 
 
 def test_what_may_be_the_copy_of_something_left_out_is_not_deleted() -> None:

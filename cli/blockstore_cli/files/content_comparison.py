@@ -1,0 +1,91 @@
+"""Byte-for-byte comparison of files and objects, for `cp -r`.
+
+An object's CRC-32C can prove that two values differ, but never that they are equal: all data that ends in its
+own CRC has the same one, as do ext4 images that differ only in their superblock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from functools import partial
+from typing import NamedTuple
+
+import trio
+
+from blockstore import aio
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore_cli.files.comparing import Change
+from blockstore_cli.files.copying import PIECE_BYTES, in_flight, is_object
+from blockstore_cli.files.source_tree import SourceFile
+from blockstore_cli.output import Progress
+
+COMPARISONS_MAX = 8
+"""Concurrent comparisons. Each holds two pieces in memory."""
+
+
+class Content(NamedTuple):
+    """An open file or object."""
+
+    read: Callable[[int], Awaitable[bytes]]
+    version: tuple[str, str, str] | None = None
+    """Bucket, name and etag. The etag holds the sequence, so equal versions have equal bytes."""
+
+
+OpenContent = Callable[[str], AbstractAsyncContextManager[Content]]
+
+
+def files_of(open_file: Callable[[str], SourceFile]) -> OpenContent:
+    @asynccontextmanager
+    async def open_content(name: str) -> AsyncGenerator[Content]:
+        with open_file(name) as file:
+            yield Content(partial(trio.to_thread.run_sync, file.read))
+
+    return open_content
+
+
+def objects_of(source: aio.Bucket | aio.Snapshot, bucket_name: str, prefix: str) -> OpenContent:
+    @asynccontextmanager
+    async def open_content(name: str) -> AsyncGenerator[Content]:
+        async with await source.open(prefix + name) as reader:
+            yield Content(reader.read, (bucket_name, prefix + name, reader.info.etag))
+
+    return open_content
+
+
+async def find_different(
+    candidates: Sequence[Change], open_source: OpenContent, open_target: OpenContent, progress: Progress
+) -> list[Change]:
+    """Return the candidates whose source and target differ.
+
+    A pair that cannot be read counts as different: copying replaces a damaged target, and reports an
+    unreadable source.
+    """
+    different: list[Change] = []
+
+    async def compare(change: Change) -> None:
+        try:
+            async with open_source(change.name) as source, open_target(change.name) as target:
+                is_equal = await _is_equal(source, target, progress)
+        except (InvalidRequest, PreconditionFailed, Corrupt, NotFound) as error:
+            if isinstance(error, NotFound) and not is_object(error):
+                raise
+            is_equal = False
+        if not is_equal:
+            different.append(change)
+        progress.advance(1, 0)
+
+    await in_flight(candidates, compare, COMPARISONS_MAX)
+    return different
+
+
+async def _is_equal(source: Content, target: Content, progress: Progress) -> bool:
+    if source.version is not None and source.version == target.version:
+        return True
+    while True:
+        piece = await source.read(PIECE_BYTES)
+        if piece != await target.read(PIECE_BYTES):  # a short read only causes a needless copy
+            return False
+        if not piece:
+            return True
+        progress.advance(0, len(piece))
