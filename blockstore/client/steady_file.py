@@ -7,8 +7,11 @@ Otherwise a program that rewrites a file while it is stored would leave an objec
   was read is in doubt as well.
 - In doubt, the same bytes are read once more. If both readings agree, the file had them at the moment between
   the two, whatever was written before and after.
-- If they differ, the file was rewritten, and is read anew. From then on it must not grow either, for whoever
-  writes it from the beginning has not come to the end yet.
+- Only SHA-256 shows that two readings agree: pages that end in their own CRC can be mixed without changing
+  the CRC of the file. Hashing is slow, so a file that has been idle is read without it. If such a file
+  changes and the CRCs agree, it is read again from the start, this time with the hash.
+- If the readings differ, the file was rewritten, and is read anew. From then on it must not grow either, for
+  whoever writes it from the beginning has not come to the end yet.
 
 A file is read up to the size that it had at the start, so a log that only grows is taken as it was then. One
 that is renamed, replaced or deleted meanwhile is taken as it was opened. Pipes, sockets and devices have each
@@ -19,6 +22,7 @@ Not noticed: writes through a shared mapping that was written to before. The sys
 
 from __future__ import annotations
 
+import hashlib
 import io
 import os
 import stat
@@ -41,6 +45,8 @@ STEP_NS = 20_000_000
 LONG_STEP_NS = 2_000_000_000
 """The step of file systems that keep whole seconds, or even ones."""
 SECOND_NS = 1_000_000_000
+ACTIVE_NS = 5 * SECOND_NS
+"""A file that changed this recently is likely to change again, so its first reading is hashed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +62,10 @@ class Look:
         step = STEP_NS if self.changed_ns % SECOND_NS else LONG_STEP_NS
         return time.time_ns() - self.changed_ns < step
 
+    def is_active(self) -> bool:
+        """Return True if a program is probably still writing the file."""
+        return time.time_ns() - self.changed_ns < ACTIVE_NS
+
 
 class SteadyFile:
     """A binary file object, from where it stands. Whoever opened it closes it."""
@@ -70,6 +80,9 @@ class SteadyFile:
         self._n_read = 0
         self._again: tuple[int, int] | None = None  # bytes read once more, and their checksum
         self._n_refuted = 0
+        self._has_been_in_doubt = False
+        self._digest: hashlib._Hash | None = None  # of the first reading
+        self._digest_again = hashlib.sha256()
 
     def read(self, n_bytes: int) -> bytes:
         """The next `n_bytes`; fewer only at the end. Raw files and pipes may give less than was asked."""
@@ -79,6 +92,8 @@ class SteadyFile:
             n_bytes = min(n_bytes, self._limit - self._n_read)
         data = self._fill(n_bytes)
         self._n_read += len(data)
+        if self._digest is not None:
+            self._digest.update(data)
         self._after = self._look()
         return data
 
@@ -111,11 +126,13 @@ class SteadyFile:
         if self._start < 0:
             raise self._has_changed()
         if self._again is None:
-            self._again = 0, 0
+            self._again, self._digest_again, self._has_been_in_doubt = (0, 0), hashlib.sha256(), True
             self._seek(self._start)
         n_bytes, crc_again = self._again
         piece = self._fill(min(PIECE_BYTES, size - n_bytes))
         n_bytes, crc_again = n_bytes + len(piece), crc32c(piece, crc_again)
+        if self._digest is not None:
+            self._digest_again.update(piece)
         if piece and n_bytes < size:
             self._again = n_bytes, crc_again
             return None
@@ -123,7 +140,11 @@ class SteadyFile:
         before, now = self._before, self._look()
         has_grown = before is not None and now is not None and now.size > before.size
         if (n_bytes, crc_again) == (size, crc) and not (has_grown and self._n_refuted):
-            return True
+            if self._digest is None:  # neither proven nor refuted
+                self.rewind()
+                return False
+            if self._digest.digest() == self._digest_again.digest():
+                return True
         self._n_refuted += 1
         if self._n_refuted == READINGS_MAX:
             raise self._has_changed()
@@ -138,6 +159,8 @@ class SteadyFile:
             self._seek(self._start)
         self._before = before = self._look()
         self._is_fresh = before is not None and before.is_fresh()
+        is_active = before is not None and before.is_active()
+        self._digest = hashlib.sha256() if is_active or self._has_been_in_doubt else None
         if before is not None and _is_plain(file) and before.size > self._start:
             self._limit = before.size - self._start
 

@@ -5,6 +5,7 @@ neither the first time nor to compare."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import time
 from collections.abc import Callable
@@ -32,7 +33,7 @@ def read_small(file: BinaryIO) -> tuple[os.stat_result, bytes] | None:
         data = fill(file, size or MiB + 1)  # in /proc, files of no size have something in them
         return None if len(data) > MiB else data
 
-    facts, data = _read_steadily(file, read, read, lambda: None)
+    facts, data = _read_steadily(file, read, read, lambda: None, lambda data: True)
     return None if data is None else (facts, data)
 
 
@@ -45,16 +46,21 @@ def copy_steadily(
     """All of a file that was just opened, as `read_spans` gives it. What was taken before `start_anew` is
     called is void."""
     n_told = 0
+    uses_hash = _look(os.fstat(file.fileno())).is_active()
 
     def read(size: int, take: Callable[[int, bytes], object], advance: Callable[[int], object]) -> Sum:
-        crc = 0
+        crc, digest = 0, hashlib.sha256()
 
         def add(at: int, piece: bytes) -> None:
             nonlocal crc
             crc = crc32c(piece, crc ^ at // MiB)
+            if uses_hash:
+                digest.update(b"%d %d " % (at, len(piece)))
+                digest.update(piece)
             take(at, piece)
 
-        return Sum(read_spans(file, size, add, advance), crc)
+        n_bytes = read_spans(file, size, add, advance)
+        return Sum(n_bytes, crc, digest.digest() if uses_hash else None)
 
     def tell(n_bytes: int) -> None:
         nonlocal n_told
@@ -62,11 +68,17 @@ def copy_steadily(
         advance(n_bytes)
 
     def begin_again() -> None:
+        nonlocal uses_hash
+        uses_hash = True
         tell(-n_told)
         start_anew()
 
     facts, found = _read_steadily(
-        file, lambda size: read(size, take, tell), lambda size: read(size, _ignore, _ignore), begin_again
+        file,
+        lambda size: read(size, take, tell),
+        lambda size: read(size, _ignore, _ignore),
+        begin_again,
+        lambda reading: reading.digest is not None,
     )
     return facts, found.size
 
@@ -74,6 +86,7 @@ def copy_steadily(
 class Sum(NamedTuple):
     size: int
     crc: int
+    digest: bytes | None
 
 
 def _ignore(*_: object) -> None:
@@ -81,9 +94,17 @@ def _ignore(*_: object) -> None:
 
 
 def _read_steadily(
-    file: BinaryIO, read: Callable[[int], T], read_again: Callable[[int], T], start_anew: Callable[[], object]
+    file: BinaryIO,
+    read: Callable[[int], T],
+    read_again: Callable[[int], T],
+    start_anew: Callable[[], object],
+    is_conclusive: Callable[[T], bool],
 ) -> tuple[os.stat_result, T]:
-    """`read` is told how long the file was, 0 if it does not say so."""
+    """`read` is told how long the file was, 0 if it does not say so.
+
+    `is_conclusive` returns whether an equal result proves equal bytes. That must hold for every reading
+    after `start_anew`.
+    """
     n_refuted = 0
     while True:
         before = os.fstat(file.fileno())
@@ -97,7 +118,10 @@ def _read_steadily(
         now = os.fstat(file.fileno())
         is_written_from_start = n_refuted > 0 and now.st_size > before.st_size
         if is_same and now.st_size >= before.st_size and not is_written_from_start:
-            return before, found
+            if is_conclusive(found):
+                return before, found
+            start_anew()
+            continue
         n_refuted += 1
         if n_refuted == READINGS_MAX:
             raise FileChanged(str(file.name))

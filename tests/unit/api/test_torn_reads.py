@@ -1,0 +1,52 @@
+"""A file that is rewritten while it is read is never stored as a mixture, even if all CRCs agree."""
+
+from __future__ import annotations
+
+import io
+from pathlib import Path
+
+import pytest
+
+from blockstore.api.copying.steady import copy_steadily as copy_to_tree
+from blockstore.client import steady_file
+from blockstore.client.steady_file import Look
+from blockstore.ids import MiB
+from tests.unit.api.test_changing_files import rewrite
+from tests.unit.cli.embedded_cli import with_own_crc
+
+OLD, NEW = (with_own_crc(byte * (MiB - 4)) * 2 for byte in (b"o", b"n"))
+"""Pages that end in their own CRC, as in a database: every mixture of pages has the same CRC."""
+
+
+class RewrittenFile(io.FileIO):
+    """A file that gets the content NEW after its first page has been read."""
+
+    is_rewritten = False
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        if self.is_rewritten:
+            return super().read(size)
+        self.is_rewritten = True
+        page = super().read(MiB)
+        rewrite(Path(str(self.name)), NEW)
+        return page
+
+
+@pytest.mark.parametrize("is_active", [True, False])
+@pytest.mark.parametrize("reader", ["objects and devices", "trees"])
+def test_rewritten_pages_are_not_mixed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reader: str, is_active: bool
+) -> None:
+    monkeypatch.setattr(Look, "is_active", lambda look: is_active, raising=False)
+    rewrite(tmp_path / "file", OLD)
+    stored = bytearray(len(OLD))
+
+    def write(offset: int, data: bytes) -> None:
+        stored[offset : offset + len(data)] = data
+
+    with RewrittenFile(tmp_path / "file") as file:
+        if reader == "trees":
+            copy_to_tree(file, write, lambda: None, lambda n_bytes: None)
+        else:
+            steady_file.copy_steadily(file, write, 0, MiB)
+    assert (stored[0], stored[MiB]) == (NEW[0], NEW[MiB])
