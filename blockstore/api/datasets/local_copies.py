@@ -57,7 +57,9 @@ class LocalCopies:
             n_bytes = -(-one.size // BLOCK_BYTES) * BLOCK_BYTES
             if n_bytes <= left:
                 left -= n_bytes
-                name = hashlib.sha256(f"{one.etag} {one.name}".encode()).hexdigest()[:32]
+                # A store restored from a disk image reuses sequences, so the etag alone is not unique.
+                version = f"{one.etag} {one.modified!r} {one.name}"
+                name = hashlib.sha256(version.encode()).hexdigest()[:32]
                 self._kept[one.name] = name, one.size, crc_of_etag(one.etag)
         try:
             make_folders(self._folder, 0o700)

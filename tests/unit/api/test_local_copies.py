@@ -5,6 +5,7 @@ import pytest
 import blockstore
 from blockstore.api.datasets.local_copies import LocalCopies
 from blockstore.errors import InvalidRequest, NoAccess
+from tests.unit.cli.embedded_cli import with_own_crc
 
 NAMES = [f"{number:02}" for number in range(20)]
 BLOCK = 4_096
@@ -85,3 +86,12 @@ def test_a_disk_that_refuses_stops_no_training(snapshot, tmp_path, caplog):
     (tmp_path / "file").touch()
     with pytest.raises((InvalidRequest, NoAccess)):
         keep(snapshot, tmp_path / "file")
+
+
+def test_a_repeated_etag_does_not_select_the_old_copy(tmp_path):
+    """A store that is restored from a disk image reuses sequences, and different values can share a CRC."""
+    for name, data in (("first", with_own_crc(b"old")), ("second", with_own_crc(b"new"))):
+        with blockstore.open(tmp_path / name) as store:
+            bucket = store.create_bucket("samples")
+            bucket.put("x", data)
+            assert keep(bucket.snapshot("v1"), tmp_path / "cache")[1](["x"]) == [data]
