@@ -61,6 +61,8 @@ class Tree(Protocol):
 
     def link(self, source: str, path: str) -> None: ...
 
+    def readlink(self, path: str) -> str: ...
+
     def unlink(self, path: str) -> None: ...
 
     def rename(self, source: str, target: str) -> None: ...
@@ -183,7 +185,7 @@ class _CopyingIn:
         identity, former = (facts.st_dev, facts.st_ino), there.get(entry.name)
         first = self._first.get(identity)
         if former is not None:
-            if not self._is_there(former, facts, first):
+            if not self._is_there(former, facts, first) or self._is_retargeted(entry, path):
                 names.make()
                 if not self._replaces:
                     raise exists(path)
@@ -246,6 +248,9 @@ class _CopyingIn:
     def _special(self, entry: os.DirEntry[str], facts: os.stat_result) -> NewName:
         data = os.fsencode(os.readlink(entry.path)) if entry.is_symlink() else b""
         return _described(entry.path, entry.path, facts, data, self._on_left_out)
+
+    def _is_retargeted(self, entry: os.DirEntry[str], path: str) -> bool:
+        return entry.is_symlink() and os.readlink(entry.path) != self._tree.readlink(path)
 
     def _is_there(self, former: TreeEntry, facts: os.stat_result, first: str | None) -> bool:
         """Whether a name of the tree has what it would get. `first`: of the file's names, the one that it has

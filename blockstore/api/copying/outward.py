@@ -171,7 +171,7 @@ class _CopyingOut:
     def _copy(self, entry: Entry, into: str, small: SmallFiles) -> None:
         path, facts, n_bytes = entry.path, entry.stat(), 0
         first = self._first.get(facts.st_ino, into)
-        if self._is_begun and _is_copied(into, first, facts):
+        if self._is_begun and _is_copied(into, first, facts) and not self._is_retargeted(entry, into):
             if self._replaces and not _has_attributes(into, facts, entry.xattrs):
                 take_attributes(self._tree, path, into, facts, self._on_left_out)
         elif first != into:
@@ -185,6 +185,9 @@ class _CopyingOut:
         if facts.st_nlink > 1:
             self._first[facts.st_ino] = first
         self._advance(1, n_bytes)
+
+    def _is_retargeted(self, entry: Entry, into: str) -> bool:
+        return stat.S_ISLNK(entry.stat().st_mode) and os.readlink(into) != self._tree.readlink(entry.path)
 
     def _copy_alone(self, path: str, into: str, facts: os.stat_result) -> int:
         return copy_file_out(
