@@ -7,6 +7,7 @@ Their names begin with a colon, which no header's name has: so they meet nothing
 | --- | --- |
 | `:etag` | `MD5/CRC32C`, or `MD5-PARTS/CRC32C`. It counts only while the CRC is the object's. |
 | `:upload` | the upload in parts that made the object |
+| `:import` | `SOURCE/CRC32C`, where SOURCE is a hash of the S3 object version that was imported |
 | `:content-type` and the others of `KEPT_HEADERS` | as the header was sent |
 """
 
@@ -20,6 +21,7 @@ from blockstore.kinds.bucket import etag_of
 
 ETAG: Final = ":etag"
 UPLOAD: Final = ":upload"
+IMPORT: Final = ":import"
 CONTENT_TYPE: Final = ":content-type"
 KEPT_HEADERS: Final = (
     "content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
@@ -31,6 +33,11 @@ _is_etag = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?").fullmatch
 def marked(metadata: Mapping[str, str], etag: str, crc: int) -> dict[str, str]:
     """`metadata` of an object with that ETag, whose bytes have that checksum."""
     return {**metadata, ETAG: f"{etag}/{crc:08x}"}
+
+
+def without_content_entries(metadata: Mapping[str, str]) -> dict[str, str]:
+    """Return the metadata to keep when an object's bytes change. The CRC alone cannot detect every change."""
+    return {name: value for name, value in metadata.items() if name not in (ETAG, UPLOAD, IMPORT)}
 
 
 def s3_etag(metadata: Mapping[str, str], sequence: int, crc: int) -> str:

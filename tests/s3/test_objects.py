@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 import trio
 
+from blockstore.codec.checksum import crc32c
 from blockstore.errors import Unavailable
 from blockstore.gateway.objects import buckets
 from blockstore.ids import KiB, MiB
@@ -92,9 +93,22 @@ def test_nothing_ends_a_header(ask, bucket):
 
 def test_an_md5_does_not_outlive_its_bytes(s3, bucket):
     s3.put_object(Bucket=bucket.name, Key="x", Body=b"1")
-    with bucket.open("x", "ab") as file:
-        file.write(b"2")
+    bucket.put("x", b"2", metadata=bucket.stat("x").metadata)
     assert s3.head_object(Bucket=bucket.name, Key="x")["ETag"] == f'"{bucket.stat("x").etag}"'
+
+
+@pytest.mark.parametrize("mode", ["r+b", "ab"])
+def test_an_edit_that_keeps_the_crc_changes_the_etag(s3, bucket, mode):
+    def with_own_crc(data):
+        return data + crc32c(data).to_bytes(4, "little")
+
+    old = with_own_crc(b"old")
+    etag = s3.put_object(Bucket=bucket.name, Key="x", Body=old, ContentType="a/b")["ETag"]
+    with bucket.open("x", mode) as file:
+        file.write(with_own_crc(b"new") if mode == "r+b" else with_own_crc(old)[len(old) :])
+    assert crc32c(bucket.get("x")) == crc32c(old)
+    head = s3.head_object(Bucket=bucket.name, Key="x")
+    assert (head["ETag"] != etag, head["ContentType"]) == (True, "a/b")
 
 
 def test_conditions_of_reads(s3, bucket):

@@ -20,6 +20,7 @@ from blockstore.client.value_source import Offload
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.ids import MiB
 from blockstore.kinds.bucket import ObjectInfo, is_of_object, key_of, object_words
+from blockstore.kinds.s3_metadata import without_content_entries
 
 MEMORY_BYTES = 16 * MiB
 """What one draft has in memory before it goes to a temporary file: one piece of a transfer, which is there
@@ -101,7 +102,7 @@ async def put(bucket: Objects, draft: Draft, timeout: Limit) -> ObjectInfo:
         return await bucket.put(
             draft.name,
             draft.file,
-            metadata=None if former is None else former.metadata,
+            metadata=None if former is None else without_content_entries(former.metadata),
             if_absent=former is None and draft.mode.begins != "w",
             if_etag=None if former is None else former.etag,
             timeout=timeout,
