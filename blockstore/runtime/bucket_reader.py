@@ -13,10 +13,28 @@ from blockstore.errors import InvalidRequest
 from blockstore.runtime.s3_connection import S3Connection
 from blockstore.runtime.s3_listing import IGNORED, Listed, listed
 
+_STANDARD_ATTRIBUTES = (
+    "Cache-Control",
+    "Content-Disposition",
+    "Content-Encoding",
+    "Content-Language",
+    "Content-Type",
+)
+"""The library capitalizes these and "Storage-Class". The names of user metadata are in lower case."""
+
+
+class ObjectHeaders(NamedTuple):
+    """What a response says about the complete object."""
+
+    size: int
+    etag: str
+    standard: dict[str, str]  # by header name, in lower case
+    user_metadata: dict[str, str]  # without the prefix `x-amz-meta-`
+
 
 class Piece(NamedTuple):
     data: bytes
-    etag: str  # of the object that it is of
+    headers: ObjectHeaders
 
 
 class BucketReader:
@@ -42,7 +60,11 @@ class BucketReader:
         return listed(self._s3, self.prefix)
 
     def read(self, key: str, start: int, length: int) -> Piece:
-        """InvalidRequest for a key that no URL can have."""
+        """Read a range of an object. With a `length` of 0, only the headers are read.
+
+        Raises:
+            InvalidRequest: No URL can address the key, or the library cannot decode the object's headers.
+        """
         parts = key.split("/")
         if {".", ".."} & set(parts):
             raise InvalidRequest(f"{key!r} has a part '.' or '..', which S3 cannot be asked for by a URL.")
@@ -53,7 +75,25 @@ class BucketReader:
             if not is_path:
                 name = "-"
                 store = self._s3.store_at(f"{self._s3.address()}/{quote(key)}?{IGNORED}", length)
-            found = self._s3.library.get(store, name, options={"range": (start, start + length)})
-            return Piece(bytes(found.bytes()), str(found.meta.get("e_tag") or "").strip('"'))
+            try:
+                options = {"range": (start, start + length)} if length else {}
+                response = self._s3.library.get(store, name, options=options)
+            except self._s3.exceptions.GenericError as error:
+                if "contained non UTF-8 characters" in str(error):  # Retrying would not help.
+                    raise InvalidRequest(
+                        f"{key!r} has a header that is not ASCII, which obstore cannot read. "
+                        "Copy this object with another S3 client."
+                    ) from error
+                raise
+            headers = _headers_of(response)
+            return Piece(bytes(response.bytes()) if length else b"", headers)
 
         return self._s3.ask(key, read, length)
+
+
+def _headers_of(response: Any) -> ObjectHeaders:
+    attributes = dict(response.attributes)
+    attributes.pop("Storage-Class", None)
+    standard = {name.lower(): attributes.pop(name) for name in _STANDARD_ATTRIBUTES if name in attributes}
+    etag = str(response.meta.get("e_tag") or "").strip('"')
+    return ObjectHeaders(response.meta["size"], etag, standard, attributes)

@@ -3,22 +3,28 @@
 The etag of an object is often the MD5 of its bytes, and looks like one where it is not: under SSE-KMS and
 SSE-C. If it differs, a protected line still vouches for the bytes; over another, they are read twice.
 
-What has the same size and time of change already is passed over, so it may be interrupted and repeated. The
-time goes along as `mtime`, as `cp -r` and rclone keep it."""
+Headers, user metadata and the ETag are stored as the S3 gateway stores them (`kinds/s3_metadata.py`). Unless
+the source has an `mtime` entry, its modification time becomes one, as `cp -r` and rclone expect.
+
+Each copy records which version of the source it holds. An object is skipped only if the listing still shows
+that version, so an import may be interrupted and repeated."""
 
 from __future__ import annotations
 
 import hashlib
+import json
 import re
 import tempfile
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from typing import IO, Any, NamedTuple, Protocol
 
+from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied
 from blockstore.ids import MiB
-from blockstore.kinds.bucket import key_of
-from blockstore.runtime.bucket_reader import BucketReader
+from blockstore.kinds.bucket import crc_of_etag, key_of
+from blockstore.kinds.s3_metadata import IMPORT, marked
+from blockstore.runtime.bucket_reader import BucketReader, ObjectHeaders
 from blockstore.runtime.s3_connection import S3Connection
 from blockstore.runtime.s3_listing import Listed
 
@@ -28,6 +34,7 @@ MTIME = "mtime"
 
 _MD5 = re.compile("[0-9a-f]{32}")
 """What the etag of an object is that was put in one piece."""
+_MULTIPART_ETAG = re.compile("[0-9a-f]{32}-[0-9]{1,5}")
 
 
 class Bucket(Protocol):
@@ -57,20 +64,23 @@ def import_objects(
     waits; `settings` go before the environment's AWS_ variables."""
     whole, _, path = url.removeprefix("s3://").strip("/").partition("/")
     source = BucketReader(S3Connection(f"s3://{whole}", tell, settings), path)
-    there = {one.name: (one.size, one.metadata.get(MTIME)) for one in bucket.list(prefix)}
+    existing = {
+        info.name: (info.size, crc_of_etag(info.etag), info.metadata.get(IMPORT, ""))
+        for info in bucket.list(prefix)
+    }
     counts = [0, 0, 0]
     left_out: dict[str, str] = {}
 
     def copy(one: Listed) -> None:
         below = one.key.removeprefix(source.prefix)
-        name, mtime = prefix + below, f"{one.modified:.9f}"
-        if there.get(name) == (one.size, mtime):
+        name = prefix + below
+        if _is_imported(source, one, existing.get(name)):
             counts[2] += 1
             on_progress(1, 0)
             return
         try:
             key_of(name)
-            _copy_one(source, one, bucket, name, mtime)
+            _copy_one(source, one, bucket, name)
         except (InvalidRequest, Corrupt, NotFound) as error:
             left_out[below] = str(error)
             return
@@ -95,32 +105,54 @@ def _marks_folder(one: Listed) -> bool:
     return one.key.endswith("/") and not one.size
 
 
-def _copy_one(source: BucketReader, one: Listed, bucket: Bucket, name: str, mtime: str) -> None:
+def _is_imported(source: BucketReader, entry: Listed, existing: tuple[int, int, str] | None) -> bool:
+    """Return True if the target, given as size, CRC and `:import` entry, is a copy of this very version."""
+    if existing is None or not entry.etag:
+        return False
+    size, crc, mark = existing
+    return size == entry.size and mark == _import_mark(source, entry, crc)
+
+
+def _import_mark(source: BucketReader, entry: Listed, crc: int) -> str:
+    # An ETag identifies a version only among those of one key. The time reveals a change of metadata.
+    version = json.dumps([str(source), entry.key, entry.size, entry.modified, entry.etag])
+    return f"{hashlib.sha256(version.encode()).hexdigest()[:32]}/{crc:08x}"
+
+
+def _copy_one(source: BucketReader, entry: Listed, bucket: Bucket, name: str) -> None:
     with tempfile.SpooledTemporaryFile(PIECE_BYTES) as file:  # put only when all of it is known to be right
-        digest, etag = _fetch(source, one, file)
-        is_vouched_for = source.is_protected or not _MD5.fullmatch(etag) or etag == digest
-        if not is_vouched_for and _fetch(source, one, None) != (digest, etag):
-            raise Corrupt(f"{one.key} of {source}", "it was read twice, and was not the same")
+        fetched = md5, crc, headers = _fetch(source, entry, file)
+        is_vouched_for = source.is_protected or not _MD5.fullmatch(headers.etag) or headers.etag == md5
+        if not is_vouched_for and _fetch(source, entry, None) != fetched:
+            raise Corrupt(f"{entry.key} of {source}", "it was read twice, and was not the same")
+        metadata = {MTIME: f"{entry.modified:.9f}", **headers.user_metadata}
+        metadata |= {f":{header}": value for header, value in headers.standard.items()}
+        # The ETag of the response names the version that was read, which may be newer than the listing.
+        metadata[IMPORT] = _import_mark(source, entry._replace(etag=headers.etag), crc)
+        # Clients verify downloads against an ETag that looks like an MD5, so that one must be the real MD5.
+        etag = headers.etag if _MULTIPART_ETAG.fullmatch(headers.etag) else md5
         file.seek(0)
-        content = file.read() if one.size <= PIECE_BYTES else file
-        bucket.put(name, content, metadata={MTIME: mtime})
+        content = file.read() if entry.size <= PIECE_BYTES else file
+        bucket.put(name, content, metadata=marked(metadata, etag, crc))
 
 
-def _fetch(source: BucketReader, one: Listed, into: IO[bytes] | None) -> tuple[str, str]:
-    """The MD5 of all its bytes, and its etag. Corrupt if it changes meanwhile."""
-    digest = hashlib.md5(usedforsecurity=False)
-    n_bytes, etag = 0, one.etag
-    for start in range(0, one.size, PIECE_BYTES):
+def _fetch(source: BucketReader, entry: Listed, into: IO[bytes] | None) -> tuple[str, int, ObjectHeaders]:
+    """Read the object and return its MD5, its CRC-32C and its headers. Raise Corrupt if it changes."""
+    what, md5 = f"{entry.key} of {source}", hashlib.md5(usedforsecurity=False)
+    n_bytes, crc, headers = 0, 0, None
+    for start in range(0, max(1, entry.size), PIECE_BYTES):  # An empty object has headers too.
         try:
-            piece = source.read(one.key, start, min(PIECE_BYTES, one.size - start))
+            piece = source.read(entry.key, start, min(PIECE_BYTES, entry.size - start))
         except PermissionDenied as error:  # it is archived, or has a key of its own: others may be read
             raise InvalidRequest(str(error)) from error
-        if start and piece.etag != etag:
-            raise Corrupt(f"{one.key} of {source}", "it was changed while it was read")
-        digest.update(piece.data)
-        n_bytes, etag = n_bytes + len(piece.data), piece.etag
+        headers = headers or piece.headers
+        if (piece.headers.size, piece.headers.etag) != (entry.size, headers.etag):
+            raise Corrupt(what, "it changed after it was listed; run the import again")
+        md5.update(piece.data)
+        n_bytes, crc = n_bytes + len(piece.data), crc32c(piece.data, crc)
         if into is not None:
             into.write(piece.data)
-    if n_bytes != one.size:
-        raise Corrupt(f"{one.key} of {source}", f"it has {n_bytes:,} bytes, not {one.size:,} as was listed")
-    return digest.hexdigest(), etag
+    if n_bytes != entry.size:
+        raise Corrupt(what, f"it has {n_bytes:,} bytes, not {entry.size:,} as was listed")
+    assert headers is not None
+    return md5.hexdigest(), crc, headers

@@ -18,8 +18,9 @@ from blockstore_cli.settings import Command, example, settings
 def import_from_s3(source: str, target: str) -> None:
     """Copy the objects of a bucket of S3, or below a prefix there, into BUCKET.
 
-    What is equal already is passed over, so it may be interrupted and repeated. So are empty objects that
-    only mark a folder. The usual AWS_ variables say where S3 is and who asks.
+    Objects keep their content headers, user metadata and ETag. Versions that were already imported are
+    skipped, so the command may be interrupted and repeated. Empty objects that only mark a folder are
+    skipped too. The usual AWS_ variables say where S3 is and who asks.
     """
     if not source.startswith("s3://"):
         raise InvalidRequest(f"{source!r} is not s3://BUCKET/PREFIX; `blockstore cp -r` copies directories.")
