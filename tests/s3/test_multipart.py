@@ -82,6 +82,16 @@ def test_completing_is_refused_until_all_is_as_said(s3, bucket):
     assert bucket.get("x") == b"2"
 
 
+def test_repeated_completion_with_other_parts_fails(s3, bucket, small_parts):
+    upload = Upload(s3, bucket)
+    first, second = upload.put(1, b"1"), upload.put(2, b"2")
+    upload.complete(first)
+    for parts in ([first, second], [second], [{**first, "ETag": "not hexadecimal"}]):
+        with refused("NoSuchUpload"):
+            upload.complete(*parts)
+    assert bucket.get("x") == b"1"
+
+
 def test_a_checksum_of_the_whole_is_checked(s3, bucket, small_parts):
     upload = Upload(s3, bucket, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
     parts = upload.put(1, b"hello "), upload.put(2, b"world")

@@ -80,7 +80,7 @@ async def complete_upload(call: Call, bucket: OpenBucket) -> Response:
     try:
         etag = await _complete(call, bucket, wanted)
     except NotFound as error:
-        if error.kind != "upload" or (before := await _completed_before(call, bucket)) is None:
+        if error.kind != "upload" or (before := await _completed_before(call, bucket, wanted)) is None:
             raise
         etag = before
     place = leaf("Location", quote(f"/{call.bucket}/{call.name}"))
@@ -182,22 +182,36 @@ async def _complete(call: Call, bucket: OpenBucket, wanted: Sequence[Element]) -
     uploads, upload = uploads_of(bucket), await _find(call, bucket)
     parts = _chosen(wanted, {part.number: part for part in await uploads.parts(upload.id)})
     _check_whole(call.headers, parts)
-    md5 = hashlib.md5(b"".join(bytes.fromhex(_etag(part)) for part in parts), usedforsecurity=False)
-    etag, metadata = f"{md5.hexdigest()}-{len(parts)}", {**upload.metadata, UPLOAD: upload.id}
+    etag, metadata = _multipart_etag([_etag(part) for part in parts]), {**upload.metadata, UPLOAD: upload.id}
     expected = await expected_version(call, bucket)
     await uploads.complete(upload, parts, lambda crc: marked(metadata, etag, crc), expected=expected)
     return etag
 
 
-async def _completed_before(call: Call, bucket: OpenBucket) -> str | None:
-    """The ETag of the object that this upload made: whoever lost the answer asks again."""
+async def _completed_before(call: Call, bucket: OpenBucket, requested: Sequence[Element]) -> str | None:
+    """Return the object's ETag if this upload already created it from the requested parts.
+
+    A client that lost the response repeats its request."""
+    try:
+        etag = _multipart_etag([_requested_etag(element) for element in requested])
+    except ValueError:
+        return None
     try:
         version = await stat_object(bucket, call.name)
     except NotFound as error:
         if not is_of_object(error):
             raise
         return None
-    return version.etag if version.metadata.get(UPLOAD) == call.query["uploadId"] else None
+    return etag if (version.etag, version.metadata.get(UPLOAD)) == (etag, call.query["uploadId"]) else None
+
+
+def _multipart_etag(part_etags: Sequence[str]) -> str:
+    md5 = hashlib.md5(b"".join(map(bytes.fromhex, part_etags)), usedforsecurity=False)
+    return f"{md5.hexdigest()}-{len(part_etags)}"
+
+
+def _requested_etag(element: Element) -> str:
+    return (element.findtext("ETag") or "").strip().strip('"')
 
 
 def _chosen(wanted: Sequence[Element], there: Mapping[int, Part]) -> list[Part]:
@@ -208,7 +222,7 @@ def _chosen(wanted: Sequence[Element], there: Mapping[int, Part]) -> list[Part]:
         raise S3Error("InvalidPartOrder", "Name the parts in the order of their numbers, each once.")
     for number, one in zip(numbers, wanted, strict=True):
         part = there.get(number)
-        if part is None or _etag(part) != (one.findtext("ETag") or "").strip().strip('"'):
+        if part is None or _etag(part) != _requested_etag(one):
             raise S3Error("InvalidPart", f"There is no part {number} with that ETag.")
         for child in one:
             if child.tag.startswith("Checksum") and child.text and child.tag not in _ELEMENTS.values():
