@@ -41,6 +41,13 @@ def test_a_file_replaces_another_only_when_that_is_asked_for(served, editor, nam
     assert served.contents(bucket)["there"] == b"newer"
 
 
+@pytest.mark.parametrize("value", ["false", "0", ""])
+def test_negative_replace_field_does_not_replace(served, editor, name, value):
+    bucket = served.bucket(name, {"file": b"old"})
+    assert editor.upload(f"/b/{name}/", {"file": b"new"}, replace=value).status == 409
+    assert served.contents(bucket) == {"file": b"old"}
+
+
 def test_a_file_that_appears_meanwhile_is_not_replaced(served, editor, name, monkeypatch):
     bucket, write_object = served.bucket(name), uploading.write_object
 

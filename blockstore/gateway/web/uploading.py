@@ -25,6 +25,9 @@ from blockstore.kinds.s3_metadata import CONTENT_TYPE
 FILES_MAX = 5_000
 """Files in one form. Their outcomes are kept for the answer: a few megabytes."""
 
+_CHECKED = (b"on", b"1", b"true", b"yes")
+"""Values of the field `replace` that allow replacing. A browser sends "on"; scripts may send the others."""
+
 
 @dataclass(frozen=True, slots=True)
 class Upload:
@@ -53,7 +56,7 @@ class Upload:
         folder, may_replace = self.place.name.encode(), False
         while part := await self.form.next_part():
             if part.file_name is None and part.field == b"replace":
-                may_replace = True
+                may_replace = (await self.form.read_field()).lower() in _CHECKED
             elif part.file_name is None and part.field == b"into":
                 into = (await self.form.read_field()).strip(b" /")
                 folder = self.place.name.encode() + (into + b"/" if into else b"")
