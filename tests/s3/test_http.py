@@ -94,8 +94,9 @@ async def test_only_a_body_that_is_wanted_is_asked_for():
         (b"GET / HTTP/1.1\r\nA: " + b"a" * 33 * KiB, 431),
         (b"GET /" + b"a" * 33 * KiB + b" HTTP/1.1\r\n\r\n", 431),
         (b"GET /mistake HTTP/1.0\r\n\r\n", 500),
+        (b"PUT / HTTP/1.1\r\nTransfer-Encoding: gzip, chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n", 501),
     ],
-    ids=range(7),
+    ids=range(8),
 )
 async def test_what_is_no_request_gets_one_answer(sent, status):
     async with connected() as stream:

@@ -81,6 +81,9 @@ class Parser:
         if self._n_head + len(self._target) > HEAD_BYTES_MAX:
             self.events.append(_TOO_LONG)
             return
+        if headers.get("transfer-encoding", "chunked").lower() != "chunked":  # It would be stored undecoded.
+            self.events.append(Malformed(501, "The only supported transfer encoding is `chunked`."))
+            return
         path, _, query = self._target.partition(b"?")
         if not path.startswith(b"/"):  # the form for proxies names the host too
             path = b"/" + path.partition(b"://")[2].partition(b"/")[2]
