@@ -48,9 +48,12 @@ def listed(s3: S3Connection, prefix: str, after: str = "") -> Iterator[Listed]:
                 datetime.fromisoformat(one.findtext("LastModified", "")).timestamp(),
                 one.findtext("ETag", "").strip('"'),
             )
-        if page.findtext("IsTruncated") != "true":
+        token = page.findtext("NextContinuationToken", "")
+        if page.findtext("IsTruncated", "true" if token else "false").strip().lower() != "true":
             return
-        asked["continuation-token"] = page.findtext("NextContinuationToken", "")
+        if not token:
+            raise Unavailable(f"{s3.url} sent an incomplete listing without a continuation token.")
+        asked["continuation-token"] = token
 
 
 def _page(s3: S3Connection, asked: Mapping[str, str]) -> ElementTree.Element:

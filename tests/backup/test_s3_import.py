@@ -11,6 +11,7 @@ import pytest
 
 import blockstore
 from blockstore.api.objects.s3_import import Imported, import_objects
+from blockstore.errors import Unavailable
 from tests.backup.s3_proxy import Answer, Proxy, Request, listing, refusal
 from tests.backup.s3_server import needs_server
 
@@ -105,3 +106,24 @@ def test_markers_of_folders_are_no_objects(proxy: Proxy, bucket: blockstore.Buck
     )
     assert bring() == (0, 0, 0, {})
     assert not list(bucket.list())
+
+
+def test_listing_continues_when_only_the_token_marks_it_incomplete(proxy: Proxy, bring: Import) -> None:
+    serve(proxy, {"in/a": b"1", "in/b": b"2"})
+    rule = proxy.rule
+    first = Answer(200, listing(["in/a"], "next").body.replace(b"<IsTruncated>true</IsTruncated>", b""))
+
+    def answer(request: Request) -> Answer | None:
+        if "list-type" not in request.path:
+            return rule(request)
+        return listing(["in/b"]) if "continuation-token=next" in request.path else first
+
+    proxy.rule = answer
+    assert bring().copied == 2
+
+
+def test_incomplete_listing_without_a_token_fails(proxy: Proxy, bring: Import) -> None:
+    pages = [listing([]), Answer(200, listing([]).body.replace(b">false<", b">true<"))]
+    proxy.rule = lambda request: pages.pop()
+    with pytest.raises(Unavailable):
+        bring()
