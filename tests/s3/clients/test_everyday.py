@@ -115,6 +115,20 @@ def test_rclone_works_from_making_a_bucket_to_removing_it(door, store, name, hom
     assert name not in [one.name for one in store.buckets()]
 
 
+def test_rclone_copies_in_parts_and_moves_names_with_spaces_and_plus_signs(
+    door, bucket, name, home, tmp_path
+):
+    rclone, file = Rclone(door, home), fill(tmp_path, {"file": 6 * MiB}) / "file"
+    bucket.put("a+b", b"plus")
+    rclone.upload(file, f"{name}/a b")
+    rclone("moveto", f"store:{name}/a+b", f"store:{name}/plus")
+    rclone("moveto", "--s3-copy-cutoff=5M", f"store:{name}/a b", f"store:{name}/space")
+    assert {info.name: bucket.get(info.name) for info in bucket.list()} == {
+        "plus": b"plus",
+        "space": file.read_bytes(),
+    }
+
+
 def test_s3cmd_works_from_making_a_bucket_to_removing_it(door, store, name, home, tmp_path):
     s3cmd, file = S3cmd(door, home), fill(tmp_path, {"file": 1000}) / "file"
     s3cmd("mb", f"s3://{name}")
