@@ -129,6 +129,15 @@ def parse_moment(volume: HasSnapshots, text: str) -> str | datetime:
 LIKE = "a date and time is written like '2026-11-23 18:30'"
 
 
+def check_unambiguous(text: str, moments: Sequence[datetime], taken: float) -> None:
+    """Raise InvalidRequest if the readings of `text` select different versions.
+
+    `taken` is the time of the version that the last reading selects.
+    """
+    if len(moments) > 1 and taken > moments[0].timestamp():
+        raise ask_which(text, moments)
+
+
 def ask_which(text: str, moments: Sequence[datetime]) -> InvalidRequest:
     first, second = (_spelled(moment.astimezone()) for moment in moments)
     return InvalidRequest(

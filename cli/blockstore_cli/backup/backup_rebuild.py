@@ -22,7 +22,7 @@ from blockstore_cli.backup.backup_device import restore_device
 from blockstore_cli.backup.backup_key import key_option, opened
 from blockstore_cli.backup.backup_restore import at_option, cluster_option, repository_argument, to_store
 from blockstore_cli.backup.backup_tree import restore_tree
-from blockstore_cli.moment import LIKE, parse_moments, when
+from blockstore_cli.moment import LIKE, ask_which, parse_moments, when
 from blockstore_cli.output import answer, note, table
 from blockstore_cli.settings import Command, example, settings
 
@@ -53,6 +53,8 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
     moments = parse_moments(at) if at else ()
     if at and not moments:
         raise InvalidRequest(f"{at!r} is no moment: {LIKE}.")
+    if len(moments) > 1:
+        raise ask_which(at, moments)
     until = moments[-1].timestamp() if moments else math.inf
     plan = plan_rebuild(files, until, cluster)
     full = plan.full_backup

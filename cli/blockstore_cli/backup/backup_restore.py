@@ -29,7 +29,7 @@ from blockstore_cli.backup.backup_tree import restore_tree
 from blockstore_cli.files.comparing import parse_mtime
 from blockstore_cli.files.history import undo_command
 from blockstore_cli.files.tree import TargetTree, as_folder, why_no_path
-from blockstore_cli.moment import LIKE, parse_moments, when
+from blockstore_cli.moment import LIKE, check_unambiguous, parse_moments, when
 from blockstore_cli.output import Progress, answer, confirm, note, shown, size
 from blockstore_cli.settings import Command, example, settings
 
@@ -111,7 +111,9 @@ def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -
         note(f"left out: {why}")
     moments = parse_moments(at) if at else ()
     if moments and not any(at in (one.name, one.version.snapshot) for one in found):
-        return choose(found, bucket, until=moments[-1].timestamp(), cluster=cluster)
+        chosen = choose(found, bucket, until=moments[-1].timestamp(), cluster=cluster)
+        check_unambiguous(at, moments, chosen.version.taken)
+        return chosen
     try:
         return choose(found, bucket, at, cluster=cluster)
     except NotFound as error:

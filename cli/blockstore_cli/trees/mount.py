@@ -20,7 +20,7 @@ from blockstore.gateway.fuse.mount_options import READ_ONLY, REMOUNT, flags_of
 from blockstore.gateway.fuse.mounting_shell import is_ours, remount, unmount
 from blockstore.gateway.fuse.serving_shell import serve
 from blockstore_cli.files.copying import opened
-from blockstore_cli.moment import parse_moments
+from blockstore_cli.moment import check_unambiguous, parse_moments
 from blockstore_cli.output import answer, note, say, shown
 from blockstore_cli.settings import Command, LocalCommand, Settings, example, settings
 
@@ -127,7 +127,10 @@ async def _as_of(tree: aio.FileTree, text: str) -> aio.FileTree:
         moments = parse_moments(text)
         if not moments:
             raise
-        return await tree.at(moments[0])
+        snapshot = await tree.at(moments[-1])
+        assert snapshot.record is not None
+        check_unambiguous(text, moments, snapshot.record.created)
+        return snapshot
 
 
 class MountPoint(click.Path):
