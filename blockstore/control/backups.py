@@ -5,6 +5,8 @@ Pure, like `commands.py`."""
 
 from __future__ import annotations
 
+import math
+
 from blockstore.codec.files.control_record import BackupRecord, BackupScheduleRecord, Transaction
 from blockstore.codec.messages import BackupScheduleView, BackupView, NoteBackup, SetBackupSchedule
 from blockstore.control.scheduling import check_level
@@ -18,6 +20,7 @@ from blockstore.control.state.views import (
     volume_key,
 )
 from blockstore.errors import InvalidRequest, NotFound
+from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
 
 REPOSITORIES_MAX = 16
@@ -61,10 +64,13 @@ def set_backup_schedule(views: Views, message: SetBackupSchedule, now: float) ->
     return draft.finish(message.request)
 
 
-def note_backup(views: Views, message: NoteBackup) -> Transaction | None:
-    """None: a newer one is known, or the volume is gone."""
+def note_backup(views: Views, message: NoteBackup, now: float = math.inf) -> Transaction | None:
+    """None: a newer one is known, or the volume is gone.
+
+    A date in the future is stored as `now`. One that is already stored yields to any backup."""
     known = views.backup(message.volume)
-    is_older = known is not None and known.taken >= message.taken
+    taken = now if is_in_future(message.taken, now) else message.taken
+    is_older = known is not None and known.taken >= taken and not is_in_future(known.taken, now)
     if is_older or views.volume(message.volume) is None:
         return None
     check_level(views)
@@ -72,7 +78,7 @@ def note_backup(views: Views, message: NoteBackup) -> Transaction | None:
     draft.rely_on(volume_key(message.volume))
     draft.put(
         backup_key(message.volume),
-        BackupRecord(message.volume, message.place[:PLACE_CHARS_MAX], message.taken),
+        BackupRecord(message.volume, message.place[:PLACE_CHARS_MAX], taken),
     )
     return draft.finish(message.request)
 

@@ -629,7 +629,10 @@ class Calls:
         return Ok(), ()
 
     async def _note_backup(self, call: IncomingCall, message: NoteBackup) -> _Answered:
-        await self._change(call, message.request, lambda: backups.note_backup(self._replica.views, message))
+        now = self._clock.wall()
+        await self._change(
+            call, message.request, lambda: backups.note_backup(self._replica.views, message, now)
+        )
         return Ok(), ()
 
     async def _join(self, call: IncomingCall, message: JoinNode) -> _Answered:

@@ -24,6 +24,7 @@ from blockstore.control.control_shell import Control
 from blockstore.control.state.views import backup_run_key
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.interfaces import Clock
+from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
 
 log = logging.getLogger("blockstore.daemon")
@@ -65,7 +66,9 @@ class Backups:
             log.warning("schedule_not_understood repository=%s why=%s", record.place, error)
             return None
         last = control.views.backup_run(record.place)
-        if last is not None and last.slot == slot and (not last.error or now - last.finished < RETRY_SECONDS):
+        if last is None or is_in_future(last.finished, now):
+            return slot
+        if last.slot == slot and (not last.error or now - last.finished < RETRY_SECONDS):
             return None
         return slot
 

@@ -10,6 +10,7 @@ from blockstore.codec.messages import Fact
 from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest
 from blockstore.ids import VolumeId
+from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
 
 NAMED_MAX = 3
@@ -39,7 +40,9 @@ def schedule_facts(views: Views, missed: Iterable[tuple[VolumeId, tuple[float, .
 
 
 def backup_facts(views: Views, now: float) -> Iterable[Fact]:
-    """What failed, and volumes whose newest version is older than the slot before the present one."""
+    """What failed, and volumes whose newest version is older than the slot before the present one.
+
+    A stored date in the future comes from a wrong clock, and excuses nothing."""
     since: float | None = None
     for one in views.backup_schedules():
         last = views.backup_run(one.place)
@@ -69,19 +72,25 @@ def backup_facts(views: Views, now: float) -> Iterable[Fact]:
         except InvalidRequest:  # this machine does not know the zone
             continue
         wanted = next(schedule.former_slots(now))
-        if wanted >= one.since:
+        if wanted >= one.since or is_in_future(one.since, now):
             since = wanted if since is None else max(since, wanted)
     if since is None:
         return
     for volume in views.volumes():
         newest = views.backup(volume.volume)
-        if volume.kind != DELETED and volume.created < since and (newest is None or newest.taken < since):
-            which = f"{volume.kind.capitalize()} {volume.name!r}"
+        is_too_new = volume.created >= since and not is_in_future(volume.created, now)
+        if volume.kind == DELETED or is_too_new:
+            continue
+        is_misdated = newest is not None and is_in_future(newest.taken, now)
+        if newest is None or is_misdated or newest.taken < since:
+            problem = "has no backup yet" if newest is None else "has no recent backup"
+            if is_misdated:
+                problem = "has a backup dated in the future, so its age is unknown"
             yield Fact(
                 "backup-late",
                 "warning",
-                f"{which} has no backup yet." if newest is None else f"{which} has no recent backup.",
-                0.0 if newest is None else newest.taken,
+                f"{volume.kind.capitalize()} {volume.name!r} {problem}.",
+                0.0 if newest is None or is_misdated else newest.taken,
                 "What changed since its newest version is in this cluster alone.",
                 "It is backed up when its repository can be reached.",
                 "See `blockstore schedule show`, and the log of the node that makes the backups.",

@@ -310,8 +310,7 @@ def test_backups_that_failed_or_are_late() -> None:
     cluster, day = five(), 86_400.0
     message = SetBackupSchedule("s3://x", "daily=3", "UTC", 0, NodeId(0), "s", (), cluster.requests.next())
     cluster.apply(set_backup_schedule(cluster.views, message, 0.5 * day))
-    noted = NoteBackup(V, "s3://x", 9 * day + 5, cluster.requests.next())
-    cluster.apply(note_backup(cluster.views, noted))
+    cluster.apply(note_backup(cluster.views, NoteBackup(V, "s3://x", day + 5, cluster.requests.next())))
 
     def late(now: float) -> dict[str, str]:
         seen = replace(observed(frozenset(map(NodeId, ALL)), {}, voters=ALL), wall=now)
@@ -322,6 +321,7 @@ def test_backups_that_failed_or_are_late() -> None:
 
     assert late(1.9 * day) == {}, "the first one has time until the next is due"
     assert late(2.1 * day) == {"w": "Bucket 'w' has no backup yet."}
+    cluster.apply(note_backup(cluster.views, NoteBackup(V, "s3://x", 9 * day + 5, cluster.requests.next())))
     assert late(10.9 * day).keys() == {"w"}
     assert late(11.1 * day)["v"] == "Bucket 'v' has no recent backup."
 

@@ -24,6 +24,7 @@ SLOT = parse_schedule("weekly=8", "UTC", 0).slot(NOW)
         (10, "no answer", False),
         (RETRY_SECONDS + 1, "", False),
         (RETRY_SECONDS + 1, "no answer", True),
+        (-86_400, "no answer", True),  # the clock was ahead when it ended
     ],
 )
 def test_one_that_failed_is_tried_again_within_its_slot(ended: float, error: str, is_due: bool) -> None:
