@@ -14,7 +14,8 @@ latest mark before it publishes, and after: if what it builds on is marked, it b
 
 A damaged mark allows no deletion: the next prune takes it for none, and makes a new one. Who made it may be
 deleting still what the mark before it names as well, so runs go by that one; if neither can be read, they
-build on nothing.
+build on nothing. A mark dated in the future allows no deletion either: its age is unknown, and the versions
+that it drops were chosen by a wrong clock.
 
 **Beside marks** some files go at once. Nobody can need them, however long a run or another prune has slept:
 
@@ -44,8 +45,9 @@ from blockstore.backup.copies import tidy
 from blockstore.backup.histories import Found, histories
 from blockstore.backup.repository import MARKS_KEPT, Repository, moment_of_set, path_of
 from blockstore.codec.files.backup_file import Mark, PackRef, Version
-from blockstore.errors import Busy, Corrupt, NoSpace
+from blockstore.errors import Busy, Corrupt, NoSpace, NotFound, UnknownFormat
 from blockstore.runtime.object_store import Stored
+from blockstore.schedules.clock_skew import is_in_future
 
 MARK_SECONDS = 20 * 3_600.0
 """Between a mark and the deletions that it allows. Less than a day: a daily prune begins some seconds
@@ -102,12 +104,15 @@ def prune(
     files = repository.files
     number, _, marked_at = repository.latest_mark()
     former = repository.mark(number)
-    if number and not now and not dry_run and files.clock() - marked_at < MARK_SECONDS:
-        hours = (MARK_SECONDS - (files.clock() - marked_at)) / 3600
+    clock = math.inf if now or dry_run else files.clock()
+    if is_in_future(marked_at, clock):
+        former = None
+    elif number and clock - marked_at < MARK_SECONDS:
+        hours = (MARK_SECONDS - (clock - marked_at)) / 3600
         raise Busy(f"What was marked last may be deleted in {math.ceil(hours)} h")
     held = repository.held()
     if former is not None:
-        former = Mark(tuple(repository.marked(former, marked_at)), former.dead)
+        former = Mark(tuple(repository.marked(former, marked_at, clock)), former.dead)
     dropped = [path for path in dropped if path not in held]
     there = {one.name: one for folder in ("packs", "listings") for one in files.list(folder)}
     damaged: dict[str, str] = {}
@@ -116,7 +121,6 @@ def prune(
         if path not in dropped:
             raise Corrupt(f"Version {path}", f"{why} Say its name to drop it")
     if not dry_run:
-        clock = math.inf if now else files.clock()
         files.drop_unfinished(clock - UNFINISHED_SECONDS)
         outlived = {*_outlived(repository, found), *repository.older_marks(MARKS_KEPT, clock - MARKS_SECONDS)}
         for name in outlived:
@@ -136,6 +140,11 @@ def prune(
     if judged.files:
         come = [one for one in repository.versions("", {}) if one.path not in needed]
         alive = set[str]().union(*_needed(repository, come, ()).values())
+        # A dropped version that an import brought back stays until the next prune, and so must its files.
+        waiting = set(dropped).difference(judged.versions)
+        for one in (one for one in found if one.path in waiting):
+            with suppress(Corrupt, NotFound, UnknownFormat):  # it may have been dropped because it is damaged
+                alive |= _needed(repository, [one], ())[one.path]
         judged = replace(judged, files=[name for name in judged.files if name not in alive])
     freed = _delete(repository, judged, there, on_progress)
     tidy(repository, frozenset(judged.files))

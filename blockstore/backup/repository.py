@@ -20,6 +20,7 @@ from __future__ import annotations
 import calendar
 import hashlib
 import hmac
+import math
 import secrets
 import time
 from collections.abc import Iterator, Sequence
@@ -65,6 +66,7 @@ from blockstore.errors import (
 )
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.object_store import ObjectStore, Stored
+from blockstore.schedules.clock_skew import is_in_future
 
 MOMENT = "%Y%m%dT%H%M%SZ"
 N_READERS = 8
@@ -287,12 +289,14 @@ class Repository:
         """False if there is one of the number."""
         return self._create_one("mark", _mark_path(number), mark)
 
-    def marked(self, mark: Mark | None, marked_at: float) -> frozenset[str]:
+    def marked(self, mark: Mark | None, marked_at: float, now: float = math.inf) -> frozenset[str]:
         """Versions that the latest mark drops, by the paths of their files: but for those that are held, or
-        were brought back since by an import."""
+        were brought back since by an import. A file dated after `now`, by the repository's clock, was written
+        while that clock was ahead and does not count as brought back."""
         if mark is None or not mark.dropped:
             return frozenset()
-        back = {one.name for one in self.files.list("versions") if one.modified >= marked_at}
+        dates = ((one.name, one.modified) for one in self.files.list("versions"))
+        back = {name for name, modified in dates if modified >= marked_at and not is_in_future(modified, now)}
         return frozenset(mark.dropped) - back - self.held()
 
     def leave(self, volume: str, packs: Sequence[bytes]) -> None:
