@@ -222,11 +222,13 @@ def own_versions(found: Iterable[Found], store: Store) -> list[Found]:
     return [each for one in there if is_alone or one.clusters[0] == cluster for each in one.versions]
 
 
-def why_kept(found: Iterable[Found], rules: Rules, zone: tzinfo | None = None) -> dict[str, Collection[str]]:
+def why_kept(
+    found: Iterable[Found], rules: Rules, zone: tzinfo | None = None, now: float | None = None
+) -> dict[str, Collection[str]]:
     """For each whole version, by its file's name, within its history."""
     why: dict[str, Collection[str]] = {}
     for history in histories(found):
         taken = [one.version.taken for one in history.versions]
-        kept = remaining(taken, rules, zone, in_order=True)
+        kept = remaining(taken, rules, zone, in_order=True, now=time.time() if now is None else now)
         why.update(zip((one.path for one in history.versions), map(tuple, kept), strict=True))
     return why

@@ -248,8 +248,18 @@ def choose(
 
 
 def newest_until(taken: Sequence[float], until: float) -> int | None:
-    """Return the index of the newest version taken at or before `until`. `taken` is in order of creation."""
-    return max((index for index, when in enumerate(taken) if when <= until), default=None)
+    """Return the index of the newest version taken at or before `until`. `taken` is in order of creation.
+
+    A version that was created after one dated later than `until`, and whose date is earlier than that of the
+    best match, comes from a clock that was behind. It is skipped."""
+    newest: int | None = None
+    has_passed = False
+    for index, when in enumerate(taken):
+        if when > until:
+            has_passed = True
+        elif newest is None or not has_passed or when >= taken[newest]:
+            newest = index
+    return newest
 
 
 def newest_of(found: Iterable[Found], volume: str, cluster: str) -> Found:

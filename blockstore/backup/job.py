@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
@@ -50,7 +51,10 @@ def carry_out(job: Job) -> None:
             if (error := why_incomplete(name, done)) is not None:
                 failed.append(error)
         ours = own_versions(repository.versions("", {}), store)
-    dropped = [path for path, why in why_kept(ours, schedule.rules, schedule.zone).items() if not why]
+    now = time.time()
+    with suppress(BlockStoreError):  # the repository's clock may be right when this machine's is ahead
+        now = min(now, repository.files.clock())
+    dropped = [path for path, why in why_kept(ours, schedule.rules, schedule.zone, now).items() if not why]
     with suppress(Busy):  # what was marked last is younger than a day: the next run looks again
         prune(repository, dropped)
     damaged = verify_files(

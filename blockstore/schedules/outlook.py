@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime
 from typing import NamedTuple
 
+from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.retention import period_of, remaining
 from blockstore.schedules.slots import Schedule, first_day, moment, next_first_day
 
@@ -21,10 +22,10 @@ class Fate(NamedTuple):
 
 def fates(taken: Sequence[float], schedule: Schedule, now: float) -> list[Fate]:
     """The fates of versions that were taken at these times, one after the other."""
-    newest = max(taken, default=now)
+    newest = max((when for when in taken if not is_in_future(when, now)), default=now)
     begins = _Begins(schedule, newest, now)
     found: list[Fate] = []
-    for why in remaining(taken, schedule.rules, schedule.zone, in_order=True):
+    for why in remaining(taken, schedule.rules, schedule.zone, in_order=True, now=now):
         ends = [begins.of(name, n) for name, n in why.items()]
         found.append(Fate(tuple(why), max(ends, default=begins.of("last", 1))))
     return found

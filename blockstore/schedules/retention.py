@@ -4,7 +4,10 @@ and 14 days that have one.
 Pure. The first of a period is kept and not the last, so that a version's reasons are known when it is made
 and nothing that comes later takes them away. Hours and days without a version do not count: an outage empties
 nothing. Periods are those of the clock on the wall, in the time zone given. The newest version is always
-kept."""
+kept.
+
+A version with a wrong date must not use up the period of a correct one. The rules are therefore applied to
+all versions and to each plausible subset (`clock_skew.py`), and a version stays if any of these keeps it."""
 
 from __future__ import annotations
 
@@ -14,6 +17,7 @@ from datetime import datetime, tzinfo
 from typing import Final
 
 from blockstore.errors import InvalidRequest
+from blockstore.schedules.clock_skew import plausible_histories
 
 PERIODS: Final[dict[str, str]] = {
     "hourly": "%Y-%m-%d %H %z",  # the hour that comes twice a year is two
@@ -58,24 +62,36 @@ def reasons(taken: Sequence[float], rules: Rules, zone: tzinfo | None = None) ->
 
 
 def remaining(
-    taken: Sequence[float], rules: Rules, zone: tzinfo | None = None, *, in_order: bool = False
+    taken: Sequence[float],
+    rules: Rules,
+    zone: tzinfo | None = None,
+    *,
+    in_order: bool = False,
+    now: float | None = None,
 ) -> list[dict[str, int]]:
     """The same, and for how long: when so many further periods of a rule have a version, it is no reason any
     more. For `last` and `newest` it is so many versions. `in_order`: they were taken one after the other as
-    they are given, whatever a clock said that was wrong for a while."""
+    they are given, whatever a clock said that was wrong for a while. `now` tells which dates are in the
+    future; the default is the date of the newest version."""
     kept: list[dict[str, int]] = [{} for _ in taken]
     order = sorted(range(len(taken)), key=lambda index: (0.0 if in_order else taken[index], index))
 
     def keep(name: str, candidates: Sequence[int], n: int) -> None:
         """The newest n of them, which are in the order of time."""
         for n_newer, index in enumerate(reversed(candidates[-n:] if n else ())):
-            kept[index][name] = n - n_newer
+            kept[index][name] = max(n - n_newer, kept[index].get(name, 0))
 
+    histories = [order]
+    if in_order and taken:
+        histories += [
+            one for one in plausible_histories(taken, taken[-1] if now is None else now) if one != order
+        ]
     for name in PERIODS:
-        firsts: dict[str, int] = {}
-        for index in order:
-            firsts.setdefault(period_of(name, taken[index], zone), index)
-        keep(name, list(firsts.values()), rules.get(name, 0))
+        for history in histories:
+            firsts: dict[str, int] = {}
+            for index in history:
+                firsts.setdefault(period_of(name, taken[index], zone), index)
+            keep(name, list(firsts.values()), rules.get(name, 0))
     keep("last", order, rules.get("last", 0))
     keep("newest", order, 1)
     return kept

@@ -106,9 +106,12 @@ class ScheduleShell:
         assert record is not None
         self._slot, self._due_at = schedule.slot(now), schedule.next_slot(now)
         name = slot_name(record.since if self._slot < record.since <= now else self._slot)
+        premature = self._find_premature()
+        while name in premature:
+            name += "-2"
         if name in self._tenure.state.snapshots:
             return
-        if any(self._slot <= one.created <= now for one in self._taken()):
+        if any(self._slot <= one.created <= now for one in self._taken() if one.name not in premature):
             return  # under the schedule before
         request = self._tenure.core.journal.own_request()
 
@@ -126,7 +129,8 @@ class ScheduleShell:
         if self._schedule is None:
             return
         taken, schedule = self._taken(), self._schedule
-        why = remaining([one.created for one in taken], schedule.rules, schedule.zone, in_order=True)
+        dates = [one.created for one in taken]
+        why = remaining(dates, schedule.rules, schedule.zone, in_order=True, now=self._wall())
         for snapshot in [one for one, reason in zip(taken, why, strict=True) if not reason and not one.held]:
             request = self._tenure.core.journal.own_request()
             try:
@@ -141,6 +145,14 @@ class ScheduleShell:
         """The oldest first, whatever the clocks said."""
         found = [one for one in self._tenure.state.snapshots.values() if one.scheduled]
         return sorted(found, key=lambda one: one.sequence)
+
+    def _find_premature(self) -> set[str]:
+        """Return the snapshots that are dated within the present slot, but were taken with the clock ahead.
+
+        A snapshot that was taken after them has a date before the slot."""
+        taken = self._taken()
+        last_earlier = max((one.sequence for one in taken if one.created < self._slot), default=-1)
+        return {one.name for one in taken if one.sequence < last_earlier and one.created >= self._slot}
 
     def _look_back(self) -> None:
         schedule, record, now = self._schedule, self._record, self._wall()
