@@ -17,7 +17,6 @@ from blockstore.client.cluster import (
     ClusterSession,
     may_retry,
 )
-from blockstore.client.gathered import Gathered
 from blockstore.client.many_values import (
     Looked,
     Remote,
@@ -60,6 +59,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import BY_NAME, ChunkId, DiskId, MiB, VolumeId
 from blockstore.kinds.bucket import is_of_object
+from blockstore.runtime.gathered import Gathered
 from blockstore.runtime.interfaces import Buffer
 
 TRANSFER_PIECE_BYTES = 16 * MiB

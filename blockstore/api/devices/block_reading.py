@@ -12,7 +12,6 @@ from typing import Protocol
 
 from blockstore.chunk.chunk_shell import Want
 from blockstore.client.cluster import Backoff, may_retry
-from blockstore.client.gathered import Gathered
 from blockstore.client.history import Moment, choose_snapshot, fetch_snapshots
 from blockstore.client.many_values import Looked
 from blockstore.client.session import VolumeSession
@@ -30,6 +29,7 @@ from blockstore.kinds import block
 from blockstore.kinds.block import Part, Shown, Version
 from blockstore.kinds.block_map import ZEROED, BlockMap, Known, Load, Run, State, runs_of
 from blockstore.kinds.bucket import is_of_object
+from blockstore.runtime.gathered import Gathered
 from blockstore.runtime.interfaces import Buffer
 
 READ_PIECE_BYTES = 16 * MiB

@@ -19,10 +19,10 @@ from typing import Any, cast
 from blockstore.api.objects.drafts import Draft, PutDraft
 from blockstore.api.objects.file_mode import FileMode
 from blockstore.api.objects.object_reader import OpenVersion, fetch_block, seek_position
-from blockstore.client.gathered import Gathered
 from blockstore.client.known_versions import Versions
 from blockstore.ids import KiB
 from blockstore.kinds.bucket import ObjectInfo
+from blockstore.runtime.gathered import Gathered
 from blockstore.runtime.machine.process_id import process_id
 
 log = logging.getLogger("blockstore.api")

@@ -11,13 +11,13 @@ import io
 from types import TracebackType
 from typing import Self
 
-from blockstore.client.gathered import Gathered
 from blockstore.client.known_versions import Versions
 from blockstore.client.time_limit import Limit
 from blockstore.codec.messages import Found
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import KiB, MiB
 from blockstore.kinds.bucket import ObjectInfo, object_words
+from blockstore.runtime.gathered import Gathered
 
 READ_AHEAD_BYTES_MIN = 128 * KiB
 READ_AHEAD_BYTES_MAX = 8 * MiB
