@@ -8,8 +8,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from datetime import datetime
+from itertools import compress
 from typing import Self
 
+from blockstore.client.equality import compare_values, may_be_equal
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit
 from blockstore.codec.messages import (
@@ -123,7 +125,7 @@ class ChangeCursor:
                 0 if until is None else choose_snapshot(session.name, records, until).sequence,
             )
         while self._more:
-            page = await fetch_changes(session, *self._between, self._start, self._end, timeout)
+            page = await fetch_real_changes(session, *self._between, self._start, self._end, timeout)
             self._more, self._start = bool(page.next), page.next
             if page.changes:
                 return [change_of(change) for change in page.changes]
@@ -154,11 +156,29 @@ class Changes:
 async def fetch_changes(
     session: VolumeSession, since: int, until: int, start: bytes, end: bytes, timeout: Limit
 ) -> ChangePage:
-    """A page of the keys in [start, end) that differ between two sequences (0: now)."""
+    """Fetch a page of the keys in [start, end) that may differ between two sequences (0: now).
+
+    The page includes keys that were written again with the same bytes and metadata."""
     page = await session.ask(ListChanges(since, until, start, end, PAGE_CHANGES), timeout)
     if page.next and page.next <= start:
         raise ProtocolViolation("the owner answered with a page that ends where it began")
     return page
+
+
+async def fetch_real_changes(
+    session: VolumeSession, since: int, until: int, start: bytes, end: bytes, timeout: Limit
+) -> ChangePage:
+    """Fetch a page as `fetch_changes` does, and drop the keys whose bytes and metadata prove to be equal."""
+    page = await fetch_changes(session, since, until, start, end, timeout)
+    keys = [
+        change.key
+        for change in page.changes
+        if change.old is not None and change.new is not None and may_be_equal(change.old, change.new)
+    ]
+    verdicts = await compare_values(session, [(key, key) for key in keys], since, until, timeout)
+    equal = set(compress(keys, verdicts))
+    changes = tuple(change for change in page.changes if change.key not in equal)
+    return ChangePage(changes, page.next, page.exact)
 
 
 async def fetch_log(session: VolumeSession, name: str, timeout: Limit) -> Sequence[ObjectVersion]:

@@ -24,3 +24,5 @@ LEVELS: Final = {
 
 LEVEL: Final = max(LEVELS)
 """What this release understands."""
+
+LEVEL_WITH_EXACT_DIFFS: Final = 5

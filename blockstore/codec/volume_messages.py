@@ -270,6 +270,7 @@ class KeyChange(WireStruct, frozen=True):
     key: bytes
     old: Entry | None
     new: Entry | None
+    same_value: bool = False  # both refer to the same stored bytes, so only the metadata changed
 
 
 class ChangePage(WireStruct, frozen=True, tag=50):
@@ -277,6 +278,9 @@ class ChangePage(WireStruct, frozen=True, tag=50):
 
     changes: tuple[KeyChange, ...]
     next: bytes = b""  # where the rest starts; empty: this was all
+    exact: bool = False
+    """Only keys that are proven unchanged were omitted. Below level 5 the owner also omits keys with equal
+    size, CRC-32C and metadata."""
 
 
 class ListChanges(VolumeRequest[ChangePage], frozen=True, tag=49):

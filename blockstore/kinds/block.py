@@ -10,8 +10,8 @@ written has no key at all, and reads as zeros.
     b SPAN BLOCK   a block, 4 KiB; or nothing: the block was zeroed
 
 BLOCK is one byte, SPAN four, big endian, so keys are in the order of the device. The metadata of a span or a
-block are 8 bytes that no other write of the device has: the engine compares versions by checksum and
-metadata, and 32 bits of checksum alone would let a change pass unseen once in a while.
+block are 8 bytes that no other write of the device has: diffs of devices compare these bytes, because
+equal checksums do not prove equal content.
 
 What shows: a block that has a key, otherwise what the base has there, otherwise zeros. For whoever puts a
 base deletes the keys of its blocks in the same batch."""

@@ -330,6 +330,14 @@ def test_a_restore_has_the_bytes_that_it_always_had() -> None:
     assert decode_records(header, data[64:], "here") == (restore,)
 
 
+def test_an_exact_restore_differs_from_a_restore_only_in_its_tag() -> None:
+    restore = journal_record.ExactRestoreRecord(RequestId(SessionId(1), 4), 1, (b"k", b"l"), 8, (b"m", b"n"))
+    built = build_batch(9, [(restore, None)])
+    assert built.body.hex() == GOLDEN_RESTORE.replace("919609", "919614")
+    data = memoryview(encode_header(built, CHUNK, 0, 17) + built.body)
+    assert decode_records(decode_header(data, CHUNK, 0), data[64:], "here") == (restore,)
+
+
 def test_a_join_has_the_bytes_that_it_always_had() -> None:
     request, sources = RequestId(SessionId(1), 4), ((b"p", 5), (b"q", 6))
     join = JoinRecord(request, 1, b"k", b"m", 3, 9, sources, -1, ((b"u", 2),), (b"u",))

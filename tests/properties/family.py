@@ -373,4 +373,5 @@ class Volume:
             assert self.read(sequence) == was
             changes, _ = self.runs.asked(lambda: self.state.map.changes(sequence, 0, b"", b"", 100))  # noqa: B023
             differ = [key for key in sorted(was.keys() | self.head) if was.get(key) != self.head.get(key)]
-            assert [key for key, _, _ in changes] == differ
+            assert [key for key, _, _ in changes if key in differ] == differ
+            assert all(old.extents != new.extents for key, old, new in changes if key not in differ)

@@ -19,6 +19,7 @@ from blockstore.codec.files.journal_record import (
     ChunkOpenedRecord,
     DeleteRecord,
     EpochRecord,
+    ExactRestoreRecord,
     JoinRecord,
     JournalRecord,
     MovedRecord,
@@ -257,7 +258,7 @@ class VolumeMachine(RuleBasedStateMachine):
         at = self.sequences[data.draw(st.sampled_from(sorted(self.snapshots)))]
         targets = keys[1:] + keys[:1] if data.draw(st.booleans()) else []
         request = self.request(("restore", b"", b""))
-        self.restores[request] = RestoreRecord(request, 0, tuple(keys), at, tuple(targets))
+        self.restores[request] = ExactRestoreRecord(request, 0, tuple(keys), at, tuple(targets))
         self.add(self.restores[request], None, request)
 
     @rule()
@@ -477,7 +478,10 @@ class VolumeMachine(RuleBasedStateMachine):
         for since, old in moments:
             for until, new in moments:
                 expected = [key for key in sorted(old.keys() | new.keys()) if old.get(key) != new.get(key)]
-                assert self.changed(since, until) == expected
+                changed = self.changed(since, until)
+                assert [key for key in changed if key in expected] == expected
+                for key in set(changed) - set(expected):  # equal bytes that were stored twice
+                    assert self.find(key, since).extents != self.find(key, until).extents
 
     def changed(self, since: int, until: int) -> list[bytes]:
         """By pages of two."""

@@ -11,13 +11,15 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from itertools import compress
 from typing import NamedTuple
 
 from blockstore.api.objects.reading import KeyPages
+from blockstore.client.equality import compare_values, may_be_equal
 from blockstore.client.history import (
     Moment,
     choose_snapshot,
-    fetch_changes,
+    fetch_real_changes,
     fetch_snapshots,
     successor,
     take_safety,
@@ -67,6 +69,15 @@ class _Step(NamedTuple):
     key: bytes
     target: bytes
     change: Change
+
+
+class _Candidate(NamedTuple):
+    """An object to restore under another name. `old` is what that name has now."""
+
+    key: bytes
+    target: bytes
+    old: Entry | None
+    new: Entry
 
 
 async def restore(
@@ -143,7 +154,7 @@ async def _range_in_place(
     session: VolumeSession, start: bytes, end: bytes, since: int, until: int, timeout: Limit
 ) -> AsyncGenerator[list[_Step]]:
     while True:
-        page = await fetch_changes(session, since, until, start, end, timeout)
+        page = await fetch_real_changes(session, since, until, start, end, timeout)
         if page.changes:
             yield [_Step(change.key, change.key, change_of(change)) for change in page.changes]
         if not page.next:
@@ -157,7 +168,7 @@ async def _names_in_place(
     """NotFound for a name that is there neither now nor then, before anything is done."""
     steps: list[_Step] = []
     for key in dict.fromkeys(key_of(name) for name in names):
-        page = await fetch_changes(session, since, then.sequence, key, key + b"\0", timeout)
+        page = await fetch_real_changes(session, since, then.sequence, key, key + b"\0", timeout)
         steps += [_Step(key, key, change_of(change)) for change in page.changes]
         if not page.changes:
             await _fetch_then(session, key, then, timeout, "neither now nor in")
@@ -176,8 +187,10 @@ async def _name_elsewhere(
         if not is_of_object(error):
             raise
         old = None
-    if old is None or not _are_alike(old, new):
-        yield [_step(key, target, old, new)]
+    for step in await _without_equal(
+        session, [_Candidate(key, target, old, new)], since, then.sequence, timeout
+    ):
+        yield [step]
 
 
 async def _fetch_then(
@@ -197,7 +210,7 @@ async def _prefix_elsewhere(
 ) -> AsyncGenerator[list[_Step]]:
     """Both listings in step: a prefix replaced, names keep their order. Under the target, what has no
     counterpart stays."""
-    steps: list[_Step] = []
+    candidates: list[_Candidate] = []
     async with (
         aclosing(_entries(session, target, since, timeout)) as present,
         aclosing(_entries(session, source, until, timeout)) as wanted,
@@ -208,13 +221,12 @@ async def _prefix_elsewhere(
             while old is not None and old.key < key:
                 old = await anext(present, None)
             replaced = old if old is not None and old.key == key else None
-            if replaced is not None and _are_alike(replaced, new):
-                continue
-            steps.append(_step(new.key, key, replaced, new))
-            if len(steps) == PAGE_KEYS:
-                yield steps
-                steps = []
-    if steps:
+            candidates.append(_Candidate(new.key, key, replaced, new))
+            if len(candidates) == PAGE_KEYS:
+                if steps := await _without_equal(session, candidates, since, until, timeout):
+                    yield steps
+                candidates = []
+    if steps := await _without_equal(session, candidates, since, until, timeout):
         yield steps
 
 
@@ -225,8 +237,13 @@ async def _entries(session: VolumeSession, prefix: bytes, at: int, timeout: Limi
             yield entry
 
 
-def _are_alike(old: Entry, new: Entry) -> bool:
-    return (old.crc, old.size, old.meta) == (new.crc, new.size, new.meta)
+async def _without_equal(
+    session: VolumeSession, candidates: Sequence[_Candidate], since: int, until: int, timeout: Limit
+) -> list[_Step]:
+    """Return a step for each candidate whose target is not proven equal to its source."""
+    pairs = [(target, key) for key, target, old, new in candidates if old and may_be_equal(old, new)]
+    equal = set(compress(pairs, await compare_values(session, pairs, since, until, timeout)))
+    return [_step(*candidate) for candidate in candidates if (candidate.target, candidate.key) not in equal]
 
 
 def _step(key: bytes, target: bytes, old: Entry | None, new: Entry) -> _Step:

@@ -9,14 +9,16 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
+from itertools import compress
 from typing import Literal, NamedTuple
 
 from blockstore.api.trees.tree_file import stat_of
+from blockstore.client.equality import compare_values, iterate_entries, may_be_equal
 from blockstore.client.history import fetch_changes
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit
-from blockstore.codec.messages import Entry, KeyChange, ListKeys
-from blockstore.kinds.tree import ROOT, Inode, decode_inode, directory_prefix, inode_key
+from blockstore.codec.messages import Entry, KeyChange
+from blockstore.kinds.tree import ROOT, Inode, decode_inode, directory_prefix, inode_key, span_prefix
 
 INODES_AT_ONCE = 250
 NAMES, AFTER_NAMES = b"e", b"f"
@@ -36,10 +38,11 @@ class TreeChange(NamedTuple):
 
 
 class State(NamedTuple):
-    """What a name leads to, with the checksum of its first data."""
+    """The inode behind a name, the key that holds it, and the checksum of its first MiB."""
 
     inode: Inode
     crc: int
+    home: bytes
 
 
 class Name(NamedTuple):
@@ -61,11 +64,14 @@ class _Comparing:
 
     async def run(self) -> list[TreeChange]:
         names = [
-            (_name_of(change.key), _state(change.old), _state(change.new))
+            (_name_of(change.key), _state(change.key, change.old), _state(change.key, change.new))
             async for change in self._changes(NAMES, AFTER_NAMES)
         ]
         inodes = {
-            int.from_bytes(change.key[1:], "big"): (_state(change.old), _state(change.new))
+            int.from_bytes(change.key[1:], "big"): (
+                _state(change.key, change.old),
+                _state(change.key, change.new),
+            )
             async for change in self._changes(INODES, AFTER_INODES)
         }
         old = await self._whole(
@@ -111,21 +117,18 @@ class _Comparing:
         self, inodes: Mapping[int, tuple[State | None, State | None]], seen: set[Name]
     ) -> list[tuple[Name, State | None, State | None]]:
         """Names that are what they were, of what was changed all the same."""
-        changed = {
-            ino: (old, new)
-            for ino, (old, new) in inodes.items()
-            if old is not None and new is not None and not _are_alike(old, new)
-        }
+        both = {ino: (old, new) for ino, (old, new) in inodes.items() if old is not None and new is not None}
+        changed = dict(compress(both.items(), await self._find_changed(list(both.values()))))
         found: list[tuple[Name, State | None, State | None]] = []
         for ino, (old, new) in changed.items():
-            if new is not None and new.inode.is_directory:
+            if new.inode.is_directory:
                 name = await self._new.name_of(ino)
                 if name is not None and name not in seen:
                     found.append((name, old, new))
-        if any(new is not None and not new.inode.is_directory for _, new in changed.values()):
+        if any(not new.inode.is_directory for _, new in changed.values()):
             async with aclosing(_all_names(self._session, self._until, self._timeout)) as entries:
                 async for entry in entries:
-                    state, name = _state(entry), _name_of(entry.key)
+                    state, name = _state(entry.key, entry), _name_of(entry.key)
                     if state is None or state.inode.is_directory or name in seen:
                         continue
                     if state.inode.is_elsewhere and state.inode.ino in changed:
@@ -136,11 +139,12 @@ class _Comparing:
         changes: list[TreeChange] = []
         before: dict[str, State] = {}
         after: dict[str, State] = {}
+        in_both: list[tuple[str, State, State]] = []
         for name, old, new in found:
             if old is not None and new is not None and old.inode.ino == new.inode.ino:
                 path = await self._new.path_of(name)
-                if path is not None and not _are_alike(old, new):
-                    changes.append(TreeChange("changed", path, "", stat_of(old.inode), stat_of(new.inode)))
+                if path is not None:
+                    in_both.append((path, old, new))
                 continue
             for state, paths, there in ((old, self._old, before), (new, self._new, after)):
                 path = None if state is None else await paths.path_of(name)
@@ -163,13 +167,47 @@ class _Comparing:
                 continue
             if there_before is None:
                 changes.append(TreeChange("added", path, "", None, stat_of(new.inode)))
-            elif not _are_alike(there_before, new):
-                old_facts = stat_of(there_before.inode)
-                changes.append(TreeChange("changed", path, "", old_facts, stat_of(new.inode)))
+            else:
+                in_both.append((path, there_before, new))
+        for path, old, new in compress(in_both, await self._find_changed([pair[1:] for pair in in_both])):
+            changes.append(TreeChange("changed", path, "", stat_of(old.inode), stat_of(new.inode)))
         for path, old in before.items():
             if path not in after and path in left:
                 changes.append(TreeChange("removed", path, "", stat_of(old.inode), None))
         return sorted(changes, key=lambda change: os.fsencode(change.path))
+
+    async def _find_changed(self, pairs: Sequence[tuple[State, State]]) -> list[bool]:
+        """Return, for each pair, whether attributes or content differ. Equal content is proven."""
+        changed = [not _have_equal_attributes(old, new) for old, new in pairs]
+        files = [i for i, (old, _) in enumerate(pairs) if not changed[i] and not old.inode.is_directory]
+        homes = [(pairs[i][0].home, pairs[i][1].home) for i in files]
+        for i, is_equal in zip(files, await self._compare(homes), strict=True):
+            old, new = pairs[i]
+            changed[i] = not (is_equal and await self._have_equal_parts(old.inode, new.inode))
+        return changed
+
+    async def _have_equal_parts(self, old: Inode, new: Inode) -> bool:
+        """Compare the content of two files that is stored outside their inodes' keys."""
+        if not (old.has_parts or new.has_parts):
+            return True
+        session, timeout = self._session, self._timeout
+        old_prefix, new_prefix = span_prefix(old.data), span_prefix(new.data)
+        keys: list[tuple[bytes, bytes]] = []
+        async with (
+            aclosing(iterate_entries(session, old_prefix, self._since, timeout)) as old_parts,
+            aclosing(iterate_entries(session, new_prefix, self._until, timeout)) as new_parts,
+        ):
+            async for before in old_parts:
+                after = await anext(new_parts, None)
+                key = new_prefix + before.key[len(old_prefix) :]
+                if after is None or after.key != key or not may_be_equal(before, after):
+                    return False
+                if (before.key, before.sequence) != (after.key, after.sequence):
+                    keys.append((before.key, after.key))
+            return await anext(new_parts, None) is None and all(await self._compare(keys))
+
+    async def _compare(self, keys: Sequence[tuple[bytes, bytes]]) -> list[bool]:
+        return await compare_values(self._session, keys, self._since, self._until, self._timeout)
 
 
 class _Paths:
@@ -188,12 +226,12 @@ class _Paths:
         if ino not in self._names:
             [state] = await _look_up(self._session, [ino], self._at, self._timeout)
             if state is not None:
-                entries = _entries(
+                entries = iterate_entries(
                     self._session, directory_prefix(state.inode.parent), self._at, self._timeout
                 )
                 async with aclosing(entries):
                     async for entry in entries:
-                        self.note(_name_of(entry.key), _state(entry))
+                        self.note(_name_of(entry.key), _state(entry.key, entry))
         return self._names.get(ino)
 
     async def path_of(self, name: Name) -> str | None:
@@ -212,14 +250,12 @@ def _name_of(key: bytes) -> Name:
     return Name(int.from_bytes(key[1:9], "big"), key[9:])
 
 
-def _state(entry: Entry | None) -> State | None:
-    return None if entry is None else State(decode_inode(entry.meta, "a name"), entry.crc)
+def _state(key: bytes, entry: Entry | None) -> State | None:
+    return None if entry is None else State(decode_inode(entry.meta, "a name"), entry.crc, key)
 
 
-def _are_alike(old: State | None, new: State | None) -> bool:
-    """Whether a person would say so. What a directory has in it is told by itself."""
-    if old is None or new is None:
-        return old is new
+def _have_equal_attributes(old: State, new: State) -> bool:
+    """Compare what the inodes record. Changes inside a directory are reported by their own paths."""
     one, other = old.inode, new.inode
     if (one.mode, one.uid, one.gid, one.xattrs) != (other.mode, other.uid, other.gid, other.xattrs):
         return False
@@ -235,19 +271,11 @@ async def _look_up(
     found = await session.look_up_many(
         keys, [(0, 0)] * len(keys), at, timeout, INODES_AT_ONCE, want_meta=True
     )
-    return [None if one is None else State(decode_inode(one.meta, "an inode"), one.crc) for one in found]
-
-
-async def _entries(session: VolumeSession, prefix: bytes, at: int, timeout: Limit) -> AsyncGenerator[Entry]:
-    start = b""
-    while True:
-        page = await session.fetch_page(ListKeys(prefix=prefix, at=at, start=start), timeout)
-        for entry in page.entries:
-            yield entry
-        if not page.more:
-            return
-        at, start = page.at, page.next
+    return [
+        None if looked is None else State(decode_inode(looked.meta, "an inode"), looked.crc, key)
+        for key, looked in zip(keys, found, strict=True)
+    ]
 
 
 def _all_names(session: VolumeSession, at: int, timeout: Limit) -> AsyncGenerator[Entry]:
-    return _entries(session, NAMES, at, timeout)
+    return iterate_entries(session, NAMES, at, timeout)

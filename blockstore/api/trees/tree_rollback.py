@@ -10,11 +10,13 @@ Locks stay, and so does the count of numbers for files. What was open and withou
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import aclosing
 
+from blockstore.client.equality import iterate_entries
 from blockstore.client.history import fetch_changes, take_safety
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit
-from blockstore.codec.messages import KeyChange, Restore, SnapshotRecord
+from blockstore.codec.messages import ChangeKeys, Deed, KeyChange, Restore, SnapshotRecord
 from blockstore.config import RESTORE_KEYS_MAX
 from blockstore.errors import Unavailable
 from blockstore.kinds.object_history import Restored
@@ -36,6 +38,7 @@ async def roll_back(
     safety = await take_safety(session, "before-rollback", wall, timeout)
     for _ in range(PASSES_MAX):
         if not await rolling.carry_out():
+            await rolling.restore_omitted_parts()
             return Restored(then.name, rolling.n_added, rolling.n_changed, rolling.n_removed, safety.name)
     raise Unavailable(
         f"File tree {session.name!r} is written to all the time; stop those programs, and roll it back "
@@ -47,6 +50,7 @@ class _Rolling:
     def __init__(self, session: VolumeSession, at: int, on_restored: OnRestored, timeout: Limit) -> None:
         self._session, self._at, self._timeout = session, at, timeout
         self._on_restored = on_restored
+        self._is_exact = True
         self.n_added = self.n_changed = self.n_removed = 0
         """Names."""
 
@@ -74,6 +78,7 @@ class _Rolling:
         n_found = 0
         while True:
             page = await fetch_changes(self._session, 0, self._at, start, end, self._timeout)
+            self._is_exact &= page.exact
             wanted = [change for change in page.changes if is_wanted(change)]
             for first in range(0, len(wanted), RESTORE_KEYS_MAX):
                 some = wanted[first : first + RESTORE_KEYS_MAX]
@@ -87,6 +92,27 @@ class _Rolling:
             if not page.next:
                 return n_found
             start = page.next
+
+    async def restore_omitted_parts(self) -> None:
+        """Restore the file data that an inexact diff omitted because its size and CRC-32C are unchanged.
+
+        This lists all data keys twice, so it runs only below feature level 5."""
+        if self._is_exact:
+            return
+        session, timeout = self._session, self._timeout
+        async with (
+            aclosing(iterate_entries(session, b"d", self._at, timeout, with_extents=True)) as snapshot,
+            aclosing(iterate_entries(session, b"d", 0, timeout, with_extents=True)) as head,
+        ):
+            current = await anext(head, None)
+            async for entry in snapshot:
+                while current is not None and current.key < entry.key:
+                    current = await anext(head, None)
+                if current is None or current.key != entry.key or current.sequence == entry.sequence:
+                    continue
+                if current.extents != entry.extents:
+                    await session.ask(ChangeKeys((Deed(entry.key, source=entry.key, at=self._at),)), timeout)
+                    self._on_restored(1)
 
     def _count(self, changes: Sequence[KeyChange]) -> None:
         for change in changes:

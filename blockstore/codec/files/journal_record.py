@@ -124,13 +124,20 @@ class MovedRecord(_Record, frozen=True, tag=12):
 class RestoreRecord(_Record, frozen=True, tag=9):
     """Each key becomes what it was at `at`, which must be a snapshot's sequence when this is applied: the
     same extents again, or nothing if it did not exist. With `targets`, one for each key, these become it
-    instead."""
+    instead.
+
+    A target with equal size, CRC-32C and metadata is skipped, even if its bytes differ. Owners write this
+    record only below level 5."""
 
     request: RequestId
     settled: int
     keys: tuple[bytes, ...]
     at: int
     targets: tuple[bytes, ...] = ()
+
+
+class ExactRestoreRecord(RestoreRecord, frozen=True, tag=20):
+    """A restore that skips a target only if it has the same extents and metadata. Written from level 5 on."""
 
 
 class SnapshotHoldRecord(_Record, frozen=True, tag=10):
@@ -234,6 +241,7 @@ RequestRecord = (
     | SnapshotHoldRecord
     | ChunkOpenedRecord
     | RestoreRecord
+    | ExactRestoreRecord
     | AnchorRecord
     | AnchorFixedRecord
 )

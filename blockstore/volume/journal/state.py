@@ -22,6 +22,7 @@ from blockstore.codec.files.journal_record import (
     ChunkSealedRecord,
     DeleteRecord,
     EpochRecord,
+    ExactRestoreRecord,
     FlattenedRecord,
     JoinRecord,
     JournalRecord,
@@ -72,7 +73,7 @@ from blockstore.volume.journal.joining import joined
 from blockstore.volume.journal.numbers import number, with_numbers
 from blockstore.volume.journal.sessions import Sessions
 from blockstore.volume.lsm.sorted_run import SortedRun
-from blockstore.volume.lsm.versioned_map import Freed, VersionedMap, are_alike
+from blockstore.volume.lsm.versioned_map import Freed, VersionedMap, are_identical, have_equal_checksums
 
 VIEWS_MAX = 64
 """Listings of many pages that go on at once and stay consistent."""
@@ -367,9 +368,10 @@ class VolumeState:
         at = record.at
         if at not in self._retained:
             raise NotFound(f"snapshot at sequence {at} (it was deleted)")
+        is_restored = are_identical if isinstance(record, ExactRestoreRecord) else have_equal_checksums
         for key, target in zip(record.keys, record.targets or record.keys, strict=True):
             then = self.map.find(key, at)
-            if are_alike(self.map.find(target), then):
+            if is_restored(self.map.find(target), then):
                 continue
             if then is None:
                 version = StoredVersion(sequence, None)

@@ -224,12 +224,18 @@ class VersionedMap:
         return entries, b""
 
     def changes(
-        self, since: int, until: int, start: bytes, end: bytes, limit: int
+        self, since: int, until: int, start: bytes, end: bytes, limit: int, *, exact: bool = True
     ) -> tuple[list[Change], bytes]:
-        """Up to `limit` keys of [start, end), in order, that are not alike at the two sequences (0: now), and
-        the `start` of the rest, empty when there is none. Bounded as `page` is. What was written again with
-        the same content, or restored to it, is alike. Blocks of runs in which nothing is young enough are not
-        read. BlocksMissing."""
+        """Return up to `limit` keys of [start, end) that may differ between two sequences (0: now), in order,
+        and the `start` of the rest, which is empty at the end. The page is bounded as in `page`.
+
+        A key is omitted only if `are_identical` holds, as it does after a restore. Without `exact`, the rule
+        of feature levels below 5 applies. Run blocks that hold no recent version are not read.
+
+        Raises:
+            BlocksMissing: Fetch the blocks and call again.
+        """
+        is_unchanged = are_identical if exact else have_equal_checksums
         changes: list[Change] = []
         if since == until:
             return changes, b""
@@ -250,7 +256,7 @@ class VersionedMap:
                 continue
             old, new = _visible(state, since), _visible(state, until)
             n_examined += CHANGED_WEIGHT
-            if are_alike(old, new):
+            if is_unchanged(old, new):
                 continue
             n_bytes += _listed_bytes(key, old) + _listed_bytes(key, new)
             if len(changes) == limit or (changes and n_bytes > PAGE_BYTES_MAX):
@@ -464,8 +470,15 @@ def _ranked(source: Iterator[RunEntry | bytes], rank: int) -> Iterator[tuple[byt
             yield entry[0], rank, (entry[1], entry[2])
 
 
-def are_alike(old: StoredVersion | None, new: StoredVersion | None) -> bool:
-    """Whether they have the same content, whatever their sequences, wherever it is stored."""
+def are_identical(old: StoredVersion | None, new: StoredVersion | None) -> bool:
+    """Return True if both versions have the same metadata and refer to the same stored bytes."""
+    return have_equal_checksums(old, new) and (old is None or new is None or old.extents == new.extents)
+
+
+def have_equal_checksums(old: StoredVersion | None, new: StoredVersion | None) -> bool:
+    """Return True if size, CRC-32C and metadata are equal, which does not prove equal content.
+
+    Feature levels below 5 skip keys by this rule, and their journal records must replay unchanged."""
     if old is None or new is None:
         return old is new
     return (old.crc, old.size, old.meta) == (new.crc, new.size, new.meta)

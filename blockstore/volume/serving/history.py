@@ -7,6 +7,7 @@ from __future__ import annotations
 from bisect import bisect_left
 
 from blockstore.codec.files.run_file import StoredVersion
+from blockstore.codec.level import LEVEL, LEVEL_WITH_EXACT_DIFFS
 from blockstore.codec.messages import (
     FIRST_SHOWN,
     ChangePage,
@@ -27,13 +28,23 @@ VERSION_BYTES = 640
 """What a version takes in a message besides its metadata: two snapshots with their names are most of it."""
 
 
-def list_changes(op: ListChanges, state: VolumeState) -> ChangePage:
-    """Leave out hidden keys. Raise InvalidRequest or NotFound."""
+def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> ChangePage:
+    """Return a page of changed keys, without hidden ones. Raises InvalidRequest or NotFound.
+
+    The page is exact only at a feature `level` whose restore record is exact too. Otherwise a rollback would
+    be told of keys that its records skip, and would never finish."""
     check_limit(op.limit)
     check_retained(op.since, state)
     check_retained(op.until, state)
-    changes, rest = state.map.changes(op.since, op.until, max(op.start, FIRST_SHOWN), op.end, op.limit)
-    return ChangePage(tuple(KeyChange(key, _entry(old), _entry(new)) for key, old, new in changes), rest)
+    exact = level >= LEVEL_WITH_EXACT_DIFFS
+    start = max(op.start, FIRST_SHOWN)
+    changes, rest = state.map.changes(op.since, op.until, start, op.end, op.limit, exact=exact)
+    return ChangePage(tuple(_key_change(*change) for change in changes), rest, exact)
+
+
+def _key_change(key: bytes, old: StoredVersion | None, new: StoredVersion | None) -> KeyChange:
+    same_value = old is not None and new is not None and old.extents == new.extents
+    return KeyChange(key, _entry(old), _entry(new), same_value)
 
 
 def _entry(version: StoredVersion | None) -> Entry | None:

@@ -13,6 +13,7 @@ from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
     DeleteRecord,
+    ExactRestoreRecord,
     JoinRecord,
     JournalRecord,
     PutRecord,
@@ -21,6 +22,7 @@ from blockstore.codec.files.journal_record import (
     SnapshotHoldRecord,
     SnapshotRecord,
 )
+from blockstore.codec.level import LEVEL, LEVEL_WITH_EXACT_DIFFS
 from blockstore.codec.messages import (
     ANY,
     HIDDEN,
@@ -69,9 +71,12 @@ Write = (
 )
 
 
-def to_record(call: VolumeCall, payload: memoryview, wall: float) -> tuple[JournalRecord, memoryview | None]:
-    """The record that carries out a write, and the value that rides with it. Raise InvalidRequest or
-    Corrupt."""
+def to_record(
+    call: VolumeCall, payload: memoryview, wall: float, level: int = LEVEL
+) -> tuple[JournalRecord, memoryview | None]:
+    """Return the journal record for a write, and its inline value. `level` is the cluster's feature level.
+
+    Raises InvalidRequest or Corrupt."""
     op, request, settled = call.op, call.request, call.settled
     assert isinstance(op, Write)
     match op:
@@ -95,7 +100,8 @@ def to_record(call: VolumeCall, payload: memoryview, wall: float) -> tuple[Journ
             return SnapshotRecord(request, settled, op.name, wall), None
         case Restore():
             _check_restore(op)
-            return RestoreRecord(request, settled, op.keys, op.at, op.targets), None
+            restore = ExactRestoreRecord if level >= LEVEL_WITH_EXACT_DIFFS else RestoreRecord
+            return restore(request, settled, op.keys, op.at, op.targets), None
         case SnapshotHold():
             return SnapshotHoldRecord(request, settled, op.name, op.held), None
         case SnapshotDelete():

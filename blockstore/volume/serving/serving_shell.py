@@ -20,6 +20,7 @@ from blockstore.chunk.chunk_shell import DataWriter
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import brings_values
 from blockstore.codec.files.run_file import Result
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import (
     ChangeKeys,
     ExplainChunks,
@@ -31,6 +32,7 @@ from blockstore.codec.messages import (
     Lookup,
     LookupMany,
     Ok,
+    Restore,
     SnapshotClone,
     SnapshotCreate,
     SnapshotList,
@@ -302,7 +304,7 @@ class Serving:
             case SnapshotList():
                 call.answer(SnapshotRecords(tuple(self.state.snapshots.values())))
             case ListChanges():
-                call.answer(list_changes(op, self.state))
+                call.answer(list_changes(op, self.state, self._world.control.views.common_level()))
             case KeyHistory():
                 call.answer(key_history(op, self.state))
             case Watch():
@@ -324,9 +326,10 @@ class Serving:
     def _write(self, call: IncomingCall, message: VolumeCall) -> None:
         if self._records.is_known(call, message):
             return
+        level = self._world.control.views.common_level() if isinstance(message.op, Restore) else LEVEL
         if isinstance(message.op, ChangeKeys) and self._world.control.views.common_level() < LEVEL_WITH_DEEDS:
             raise InvalidRequest("Some nodes run an earlier release, which could not read this change.")
-        record, value = to_record(message, call.payload.view, self._world.clock.wall())
+        record, value = to_record(message, call.payload.view, self._world.clock.wall(), level)
         if is_of_uploads(record) and self._world.control.views.common_level() < LEVEL_WITH_UPLOADS:
             raise InvalidRequest("Some nodes run an earlier release, which knows no uploads in parts.")
         if brings_values(record) and self.journal.is_full:

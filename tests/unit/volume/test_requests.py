@@ -8,6 +8,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.journal_record import (
     BatchRecord,
     DeleteRecord,
+    ExactRestoreRecord,
     JournalRecord,
     PutRecord,
     RestoreRecord,
@@ -199,3 +200,9 @@ def test_a_range_is_cut_to_what_the_value_has(start: int, end: int, part: tuple[
 def test_what_is_no_range_is_refused(start: int, end: int) -> None:
     with pytest.raises(InvalidRequest):
         clip(start, end, 10)
+
+
+@pytest.mark.parametrize(("level", "record_type"), [(4, RestoreRecord), (5, ExactRestoreRecord)])
+def test_the_exact_restore_record_needs_level_5(level, record_type):
+    call = VolumeCall(VolumeId(1), 1, RequestId(SessionId(1), 1), 0, Restore((b"k",), 3))
+    assert type(to_record(call, memoryview(b""), 0.0, level)[0]) is record_type

@@ -16,6 +16,7 @@ from blockstore.codec.files.journal_record import (
     ChunkSealedRecord,
     DeleteRecord,
     EpochRecord,
+    ExactRestoreRecord,
     FlattenedRecord,
     JournalRecord,
     MovedRecord,
@@ -300,6 +301,20 @@ def test_a_restore_brings_back_what_a_snapshot_shows(bench: Bench) -> None:
     bench.apply(SnapshotDeleteRecord(bench.request(), 0, "s"))
     assert bench.state.purge_some(b"", 100) == b""
     assert bench.live() == 31
+
+
+@pytest.mark.parametrize(("record_type", "is_restored"), [(RestoreRecord, False), (ExactRestoreRecord, True)])
+def test_only_the_exact_record_restores_a_value_with_an_equal_checksum(bench, record_type, is_restored):
+    """Released journals must replay as they always did, or a takeover would change acknowledged state."""
+    bench.put(b"k", size=10)
+    bench.snapshot("s")
+    at = bench.state.sequence
+    bench.apply(PutRecord(bench.request(), 0, b"k", b"m", 10, 0, ANY, inline=True), 200)
+    then, now = bench.state.map.find(b"k", at), bench.state.map.find(b"k")
+    assert (then.size, then.crc, then.meta) == (now.size, now.crc, now.meta)
+    assert then.extents != now.extents
+    bench.apply(record_type(bench.request(), 0, (b"k",), at))
+    assert bench.state.map.find(b"k").extents == (then if is_restored else now).extents
 
 
 def test_a_restore_elsewhere_leaves_the_source(bench: Bench) -> None:

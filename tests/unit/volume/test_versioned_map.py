@@ -342,7 +342,7 @@ def test_a_map_is_the_same_whether_read_from_memory_or_from_runs() -> None:
     assert again.n_live == 3
     assert runs.asked(lambda: again.with_history(b"", 100)) == ([b"dead", b"k"], b"")
     assert run_of(again) == [], "what was loaded has not changed"
-    assert runs.asked(lambda: changes(again, 4, 0)) == [(b"a", 0, 12), (b"new", 0, 9)]
+    assert runs.asked(lambda: changes(again, 4, 0)) == [(b"a", 0, 12), (b"k", 3, 5), (b"new", 0, 9)]
 
 
 def test_whoever_needs_a_block_is_told_which_and_nothing_has_changed() -> None:
