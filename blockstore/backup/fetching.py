@@ -49,6 +49,8 @@ class Done:
     n_stored_bytes: int = 0
     n_keys: int = 0
     n_bytes: int = 0
+    n_reread: int = 0
+    """Values that look unchanged, and were read again because nothing proved it."""
     unread: dict[bytes, str] = field(default_factory=dict)
     """Keys whose values the store could not give, and why. The next run tries them again."""
 

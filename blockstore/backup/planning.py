@@ -11,6 +11,7 @@ from blockstore.backup.repository import UNKNOWN, Repository, path_of
 from blockstore.backup.volume import Volume
 from blockstore.codec.files.backup_file import Former, PackRef, Version
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.version import RELEASE
 
 RUN_SECONDS_MAX = 7 * 86_400.0
 """A snapshot that is older, and of no version, was left by a run that did not end."""
@@ -30,6 +31,8 @@ class Plan:
     number: int  # of the new version, as `ahead` and `follows`
     ahead: tuple[str, ...]
     follows: tuple[Former, ...]
+    exact: bool  # the new version may be marked as exact
+    trusts_base: bool  # values of `base` are reused where the volume proves them unchanged
 
 
 def make_plan(
@@ -52,7 +55,8 @@ def make_plan(
         if found.version.cluster not in ("", volume.cluster):
             return None
         record = there.get(found.version.snapshot)
-        return record if record is not None and record.sequence == found.version.sequence else None
+        taken = found.version.sequence, found.version.taken
+        return record if record is not None and (record.sequence, record.created) == taken else None
 
     number, mark, marked_at = repository.latest_mark()
     anew = anew or mark is UNKNOWN  # whatever is there may be about to go
@@ -70,6 +74,7 @@ def make_plan(
     base = base_of(found, volume.cluster, follows)
     begun_from = "" if base is None else base.path
     parts = [one for one in parts_of(found) if snapshot_of(one) and one.version.base == begun_from]
+    parts = [one for one in parts if one.version.exact or one.version.release == RELEASE]
     part = max(parts, key=lambda one: one.version.until or b"", default=None)
     left, notes = repository.left(view.name)
     packs = set[PackRef]() if base is None else _packs_of(repository, base.version)
@@ -88,7 +93,13 @@ def make_plan(
         if one.name != taken.name and (one.name in published or one.created < over)
     ]
     ahead = next_number(map(moment_of, of_name), taken.created)
-    return Plan(taken, snapshot_of(base), base, part, left, unread, stale, notes, number, *ahead, follows)
+    has_exact_diffs = volume.has_exact_diffs()
+    exact = has_exact_diffs and (part is None or part.version.exact)
+    trusts_base = has_exact_diffs and base is not None and base.version.exact
+    since = snapshot_of(base) if trusts_base else None
+    return Plan(
+        taken, since, base, part, left, unread, stale, notes, number, *ahead, follows, exact, trusts_base
+    )
 
 
 def _is_dead(found: Found, dead: Set[str]) -> bool:

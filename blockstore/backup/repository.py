@@ -158,7 +158,8 @@ class Repository:
     def publish(self, version: Version) -> str:
         """Let there be this version: all that it names is durable. AlreadyExists for one of the same
         snapshot; no other version in the repository has its name."""
-        what = (version.name, version.cluster, str(version.volume), version.snapshot)
+        # The exact time tells apart snapshots that two copies of one store took in the same second.
+        what = (version.name, version.cluster, str(version.volume), version.snapshot, repr(version.taken))
         ident = self._digest("version", *what)[:ID_BYTES].hex()
         part = "" if version.until is None else f"-part-{secrets.token_hex(4)}"
         name = f"{_moment(version.taken)}-{version.sequence}-{ident}{part}"

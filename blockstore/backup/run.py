@@ -6,7 +6,10 @@ Three ways to know what differs, the cheapest that there is:
 
 - the volume still has the snapshot of the last version: the engine tells;
 - a run was cut short, and its snapshot is there: the same, from the last key that it had published on;
-- else both are listed side by side, and only what has another size, checksum or metadata is read.
+- else both are listed side by side, and every value is read that is not proven unchanged (`comparing.py`).
+
+Only an exact version is trusted as a base, and only while the owner's diffs are exact. Otherwise every value
+is read again, and deduplication avoids storing most of them twice.
 
 At each point a crash leaves whole versions and files that nobody names: the next run takes over what was
 published in part, and a snapshot of ours that no version needs is dropped. Costs: one diff, the changed
@@ -15,11 +18,13 @@ values, and their listing; what did not change is not looked at."""
 from __future__ import annotations
 
 import time
+from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass, field
 
+from blockstore.backup.comparing import is_unchanged_since, may_be_equal
 from blockstore.backup.copies import Copies, tidy
 from blockstore.backup.fetching import Change, Done, Fetching, OnProgress
 from blockstore.backup.listing import LISTING_BYTES_MAX, Kept, Listing, ListingWriter, merged, n_to_merge
@@ -108,13 +113,16 @@ class _Writing:
     mark: int = 0
     """The latest mark when something was last published. What was stored since can be deleted by the second
     one after it, at the earliest (`prune.py`)."""
+    rereads: deque[bytes] = field(default_factory=deque)
+    """Keys in flight that look unchanged and are read again, in order."""
+    is_exact: bool = field(init=False)
     packs: Packs = field(init=False)
     values: Fetching = field(init=False)
     copies: Copies = field(init=False)
 
     def run(self) -> Done:
         plan, repository = self.plan, self.repository
-        self.mark = plan.mark
+        self.mark, self.is_exact = plan.mark, plan.exact
         done = Done("", plan.taken.name)
         if plan.base is not None:
             version = plan.base.version
@@ -133,7 +141,7 @@ class _Writing:
         with closing(self._changes(start)) as changes, read_ahead(self.values.batches(changes)) as batches:
             for kept in packed(batches, packs, self.pool, self.copies):
                 writer.add(kept)
-                done.n_changed += 1
+                self._count(kept, done)
                 now = time.monotonic()
                 pause = min(self.partial_seconds, max(PARTIAL_SECONDS_MIN, PARTIAL_SHARE * (now - began)))
                 is_late = now - published_at > pause
@@ -155,6 +163,15 @@ class _Writing:
             tidy(repository)
         return done
 
+    def _count(self, kept: Kept, done: Done) -> None:
+        if not self.rereads or self.rereads[0] != kept.key:
+            done.n_changed += 1
+            return
+        self.rereads.popleft()
+        done.n_reread += 1
+        if kept.key in done.unread and not kept.is_unread:
+            self.is_exact = False  # the unverified earlier copy stays, because it may be the last one
+
     def _publish(self, listings: Sequence[ListingRef], until: bytes | None = None) -> str:
         view, taken, base = self.volume.view, self.plan.taken, self.plan.base
         version = Version(
@@ -175,6 +192,7 @@ class _Writing:
             self.plan.number,
             self.plan.ahead,
             self.plan.follows,
+            self.is_exact,
         )
         before = min(self.mark, self.copies.mark)
         if self.repository.latest_mark()[0] > before + 1:
@@ -286,23 +304,24 @@ class _Writing:
                 if former is None or former.key > entry.key:
                     yield Change(_kept(entry.key, entry), True)
                     continue
-                if (former.size, former.crc, former.meta) != (entry.size, entry.crc, entry.meta):
-                    yield _with_bytes_of(former, _kept(entry.key, entry))
+                if not may_be_equal(former, entry):
+                    yield Change(_kept(entry.key, entry), True, former.size)
+                elif entry.size and not self._is_unchanged(former, entry):
+                    self.rereads.append(entry.key)
+                    yield Change(former, True, former.size)
                 former = next(kept, None)
         while former is not None:
             yield Change(Kept(former.key, b"", DELETED, 0, ()), False, former.size)
             former = next(kept, None)
 
+    def _is_unchanged(self, former: Kept, entry: Entry) -> bool:
+        base = self.plan.base
+        assert base is not None
+        return self.plan.trusts_base and is_unchanged_since(base.version, self.volume, former, entry)
+
 
 def _kept(key: bytes, entry: Entry) -> Kept:
     return Kept(key, entry.meta, entry.size, entry.crc, ())
-
-
-def _with_bytes_of(former: Kept, kept: Kept) -> Change:
-    """Its bytes are where those of its former version are, if they are the same."""
-    if (former.size, former.crc) == (kept.size, kept.crc):
-        return Change(kept._replace(places=former.places), False, former.size)
-    return Change(kept, True, former.size)
 
 
 def _change(change: KeyChange, listings: Sequence[Listing]) -> Change:
@@ -311,8 +330,8 @@ def _change(change: KeyChange, listings: Sequence[Listing]) -> Change:
     if new is None:
         return Change(Kept(key, b"", DELETED, 0, ()), False, former_size)
     kept = _kept(key, new)
-    if old is not None and (old.size, old.crc) == (new.size, new.crc):
+    if change.same_value:
         former = next(merged(listings, key, key + b"\0"), None)
-        if former is not None:
-            return _with_bytes_of(former, kept)
+        if former is not None and (former.size, former.crc) == (kept.size, kept.crc):
+            return Change(kept._replace(places=former.places), False, former_size)
     return Change(kept, True, former_size)

@@ -21,11 +21,12 @@ from blockstore.codec.messages import (
     SnapshotCreate,
     SnapshotDelete,
     SnapshotRecord,
+    VolumeInfo,
     VolumeView,
     WriteMany,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, PermissionDenied, Unavailable
 from blockstore.runtime.interfaces import Buffer
 
 T = TypeVar("T")
@@ -81,14 +82,23 @@ class Volume:
 
     # --- keys
 
+    def has_exact_diffs(self) -> bool:
+        """Return True if the owner's diffs list every changed key, as they do from feature level 5 on."""
+        return self._ask(lambda session: fetch_changes(session, 0, 0, b"", b"", OPERATION_SECONDS)).exact
+
     def changes(self, since: int, until: int, start: bytes) -> Iterator[Sequence[KeyChange]]:
-        """Pages of what differs between two snapshots, from the key `start` on."""
+        """Yield pages of all keys that may differ between two snapshots, from the key `start` on."""
         while True:
             page = self._ask(
                 lambda session, start=start: fetch_changes(
                     session, since, until, start, b"", OPERATION_SECONDS
                 )  # type: ignore[misc]
             )
+            if not page.exact:
+                raise Unavailable(
+                    f"The new owner of {self.view.name!r} has not yet learned that all nodes are upgraded. "
+                    "Run the backup again."
+                )
             if page.changes:
                 yield page.changes
             if not page.next:
@@ -130,6 +140,21 @@ class Volume:
     def read_part(self, key: bytes, at: int, start: int, end: int) -> bytes:
         [value] = self._ask(lambda session: session.fetch_many([key], [(start, end)], at, OPERATION_SECONDS))
         return _there(key, value)
+
+    def read_ranges(self, ranges: Sequence[tuple[bytes, int, int]]) -> list[bytes | None]:
+        """Read the bytes [start, end) of current values. None stands for a missing or damaged value."""
+        keys, bounds = [key for key, _, _ in ranges], [(start, end) for _, start, end in ranges]
+        try:
+            return self._ask(lambda session: session.fetch_many(keys, bounds, 0, OPERATION_SECONDS))
+        except Corrupt:
+            if len(ranges) == 1:
+                return [None]
+            return [value for single in ranges for value in self.read_ranges([single])]
+
+    def fetch_sequence(self) -> int:
+        """Return the sequence of the volume's latest journal record."""
+        info = self._ask(lambda session: session.ask(VolumeInfo(), OPERATION_SECONDS))
+        return int(info.facts["sequence"])
 
     def take_safety(self, now: float) -> str:
         """The name of a snapshot of now, before it is changed."""

@@ -221,6 +221,9 @@ class Version(msgspec.Struct, frozen=True):
     number: int = 0  # above those that its run found; early releases wrote none
     ahead: tuple[str, ...] = ()  # files without a number that it found, and whose time is not before its own
     follows: tuple[Former, ...] = ()
+    exact: bool = False
+    """Every value was read, or proven unchanged since an exact version. Releases before 0.3.0 took equal
+    checksums as proof, so their versions may hold stale values."""
 
 
 class Mark(msgspec.Struct, frozen=True):

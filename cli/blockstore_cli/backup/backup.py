@@ -119,14 +119,16 @@ def _tell_done(bucket: str, done: Done, progress: Progress) -> None:
         "objects": done.n_keys,
         "bytes": done.n_bytes,
         "changed": done.n_changed,
+        "reread": done.n_reread,
         "read_bytes": done.n_read_bytes,
         "stored_bytes": done.n_stored_bytes,
         "seconds": round(progress.seconds(), 3),
         "unread": [key.decode(errors="backslashreplace") for key in done.unread],
     }
+    reread = f"{done.n_reread:,} read again to be sure, " if done.n_reread else ""
     answer(
         facts,
-        f"{bucket}: {done.n_keys:,} values, {size(done.n_bytes)}; {done.n_changed:,} changed, "
+        f"{bucket}: {done.n_keys:,} values, {size(done.n_bytes)}; {done.n_changed:,} changed, {reread}"
         f"{size(done.n_read_bytes)} read, {size(done.n_stored_bytes)} stored in {progress.seconds():.1f} s.",
     )
 

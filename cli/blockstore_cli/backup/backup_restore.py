@@ -15,11 +15,14 @@ from pathlib import Path
 import click
 
 from blockstore.api.advice.stored_policy import pin_stored_domain
+from blockstore.backup.comparing import find_differing
 from blockstore.backup.histories import Found, choose
+from blockstore.backup.listing import Kept
 from blockstore.backup.objects import BackedUp, find_object, objects
 from blockstore.backup.reading import Part, read_values
 from blockstore.backup.repository import Repository
-from blockstore.backup.restoring import Restored, Step, carry_out, has_value, steps
+from blockstore.backup.restore.plan import Restored, RestorePlan
+from blockstore.backup.restore.writing import carry_out
 from blockstore.backup.volume import Volume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
 from blockstore_cli.address import Place, destination, is_place, last_name, parse_head, parse_place
@@ -154,30 +157,45 @@ def _to_directory(
             elif tree is None:
                 answer({"name": item.name, "size": item.size}, f"{shown(item.name)}  {size(item.size)}")
                 progress.advance(1, item.size)
-            elif _is_equal(target.joinpath(*parts), item):
-                progress.advance(1, item.size)
             else:
                 yield item
+
+    def path_of(item: BackedUp) -> Path:
+        return target.joinpath(*item.name[len(lead) :].split("/"))
 
     if dry_run:
         for _ in files(None):
             pass
     else:
         with TargetTree(target) as tree:
-            _write_files(repository, files(tree), tree, lead, problems, progress)
+            differing = find_differing(
+                files(tree),
+                lambda item: item.kept if _has_size_and_mtime(path_of(item), item) else None,
+                lambda ranges: [_read_range(path_of(item), start, end) for item, start, end in ranges],
+                repository,
+                lambda item: progress.advance(1, item.size),
+            )
+            _write_files(repository, differing, tree, lead, problems, progress)
     progress.end()
     _end(problems, f"{'Would restore' if dry_run else 'Restored'} {progress.summary()}", progress)
 
 
-def _is_equal(path: Path, item: BackedUp) -> bool:
-    """The same bytes, and the same time of change: size and time alone are also those of a file that was
-    damaged, or changed by a program that sets its time back."""
+def _has_size_and_mtime(path: Path, item: BackedUp) -> bool:
+    """Return True if the file may be equal. A damaged file keeps its size and time, so its bytes decide."""
     with suppress(OSError):
         facts = path.lstat()
-        if stat.S_ISREG(facts.st_mode) and (facts.st_size, facts.st_mtime_ns) == (item.size, _mtime_ns(item)):
-            with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb", buffering=0) as file:
-                return has_value(file, item.kept)
+        return stat.S_ISREG(facts.st_mode) and (facts.st_size, facts.st_mtime_ns) == (
+            item.size,
+            _mtime_ns(item),
+        )
     return False
+
+
+def _read_range(path: Path, start: int, end: int) -> bytes | None:
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        file.seek(start)
+        return file.read(end - start)
+    return None
 
 
 def _mtime_ns(item: BackedUp) -> int:
@@ -276,16 +294,17 @@ def to_store(
             views = {view.name: view for view in store.buckets()}
         volume = Volume(store.bridge, views[to.bucket])
 
-        def wanted() -> Iterator[Step]:
+        def list_items() -> Iterator[Kept]:
             items = [one] if one is not None else objects(repository, found.version, source)
-            kept = (item.kept for item in items)
-            return steps(
-                kept, volume, source.encode(), prefix.encode(), is_one=one is not None, delete=is_same
-            )
+            return (item.kept for item in items)
 
-        planned = Restored()
-        for step in wanted():
-            planned.count(step)
+        plan = RestorePlan(
+            repository, found.version, volume, list_items, source.encode(), prefix.encode(),
+            is_one=one is not None, delete=is_same,
+        )  # fmt: skip
+        compared = Progress("compared", 0, 0)
+        planned = plan.count(compared.advance)
+        compared.end()
         moment = when(found.version.taken)
         would_be = (
             f"As of {moment}: {planned.added:,} would be added, {planned.changed:,} changed, "
@@ -301,7 +320,7 @@ def to_store(
             confirm(f"{would_be} Do it", yes)
         safety = volume.take_safety(time.time()) if planned.changed or planned.removed else ""
         progress = Progress("restored", planned.added + planned.changed + planned.removed, planned.n_bytes)
-        done, damaged = carry_out(wanted(), volume, repository, progress.advance)
+        done, damaged = carry_out(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
     for key, error in damaged:
         note(f"left as it is: {shown(key.decode(errors='backslashreplace'))}: {error}")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import stat
 import sys
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import click
@@ -14,7 +13,8 @@ from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.api.copying.outward import copy_file_out, copy_out
 from blockstore.backup.histories import Found
 from blockstore.backup.repository import Repository
-from blockstore.backup.restoring import Restored, Step, carry_out, steps
+from blockstore.backup.restore.plan import RestorePlan
+from blockstore.backup.restore.writing import carry_out
 from blockstore.backup.trees import tree_in
 from blockstore.backup.volume import Volume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, of_path
@@ -94,13 +94,12 @@ def _to_store(repository: Repository, found: Found, name: str, dry_run: bool, ye
             store.create_file_tree(name, policy=pin_stored_domain(found.version.policy, len(store.nodes())))
             views = {view.name: view for view in store.file_trees()}
         volume = Volume(store.bridge, views[name])
-
-        def wanted() -> Iterator[Step]:
-            return steps(repository.items(found.version), volume, b"", b"", is_one=False, delete=True)
-
-        planned = Restored()
-        for step in wanted():
-            planned.count(step)
+        plan = RestorePlan(
+            repository, found.version, volume, lambda: repository.items(found.version), delete=True
+        )
+        compared = Progress("compared", 0, 0)
+        planned = plan.count(compared.advance)
+        compared.end()
         moment, n_steps = when(found.version.taken), planned.added + planned.changed + planned.removed
         if dry_run or not planned:
             answer({"changes": n_steps}, f"{n_steps:,} keys are not as of {moment}. Nothing was changed.")
@@ -110,7 +109,7 @@ def _to_store(repository: Repository, found: Found, name: str, dry_run: bool, ye
             confirm(f"Make file tree {name} what it was at {moment}; nobody may use it meanwhile", yes)
             safety = volume.take_safety(time.time())
         progress = Progress("restored", n_steps, planned.n_bytes)
-        _, damaged = carry_out(wanted(), volume, repository, progress.advance)
+        _, damaged = carry_out(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
     kept = f" What was before is kept as @{safety}." if safety else ""
     answer(

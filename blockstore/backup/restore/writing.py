@@ -1,107 +1,26 @@
-"""From a repository back into a volume: only what differs is written.
-
-A version and the volume are listed side by side. What has the same size, checksum and metadata stays; the
-rest is written as it was, and, where the volume is to be what it was, what did not exist then is deleted. It
-may be interrupted and repeated."""
+"""Writing the steps of a restore plan into a volume. An interrupted restore can be repeated."""
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
-from typing import IO, NamedTuple
 
 from blockstore.backup.listing import Kept
 from blockstore.backup.reading import Part, read_values
 from blockstore.backup.repository import Repository
+from blockstore.backup.restore.plan import OnStep, Restored, Step
 from blockstore.backup.volume import Volume
-from blockstore.client.history import successor
-from blockstore.codec.checksum import crc32c
-from blockstore.codec.files.backup_file import DELETED
-from blockstore.codec.messages import ANY, Entry, KeyWrite
+from blockstore.codec.messages import ANY, KeyWrite
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, Corrupt
-from blockstore.ids import KiB, MiB
+from blockstore.ids import KiB
 from blockstore.runtime.interfaces import Buffer
 
 BATCH_BYTES = 512 * KiB
 """Bytes of keys, metadata and small values that go in one request."""
 
 WRITES_UNDER_WAY = 4
-
-
-class Step(NamedTuple):
-    """What is to be done with a key: `kept` is what it becomes, or was DELETED then."""
-
-    key: bytes
-    kept: Kept
-    is_there: bool  # now
-
-
-@dataclass(slots=True)
-class Restored:
-    added: int = 0
-    changed: int = 0
-    removed: int = 0
-    n_bytes: int = 0
-
-    def __bool__(self) -> bool:
-        return bool(self.added or self.changed or self.removed)
-
-    def count(self, step: Step) -> None:
-        if step.kept.is_deleted:
-            self.removed += 1
-            return
-        self.n_bytes += step.kept.size
-        if step.is_there:
-            self.changed += 1
-        else:
-            self.added += 1
-
-
-def steps(
-    kept: Iterator[Kept], volume: Volume, source: bytes, target: bytes, *, is_one: bool, delete: bool
-) -> Iterator[Step]:
-    """What makes the keys that begin with `target` what `kept` are, whose keys begin with `source`; `is_one`:
-    it is one key, and `target` what it is called now."""
-    end = target + b"\0" if is_one else successor(target)
-    there = (entry for page in volume.head(target, end) for entry in page)
-    entry: Entry | None = next(there, None)
-    for item in kept:
-        key = target + item.key[len(source) :]
-        while entry is not None and entry.key < key:
-            if delete:
-                yield _removal(entry.key)
-            entry = next(there, None)
-        is_there = entry is not None and entry.key == key
-        if (
-            entry is None
-            or not is_there
-            or (entry.size, entry.crc, entry.meta) != (item.size, item.crc, item.meta)
-        ):
-            yield Step(key, item, is_there)
-        if is_there:
-            entry = next(there, None)
-    while delete and entry is not None:
-        yield _removal(entry.key)
-        entry = next(there, None)
-
-
-def _removal(key: bytes) -> Step:
-    return Step(key, Kept(key, b"", DELETED, 0, ()), True)
-
-
-def has_value(file: IO[bytes], kept: Kept) -> bool:
-    """Whether the file, which has its size, has its bytes."""
-    crc = 0
-    while piece := file.read(MiB):
-        crc = crc32c(piece, crc)
-    return crc == kept.crc
-
-
-OnStep = Callable[[int, int], None]
-"""Told of so many keys and bytes more."""
 
 
 def carry_out(

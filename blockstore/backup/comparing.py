@@ -1,0 +1,108 @@
+"""Deciding whether a value in a backup equals a value elsewhere.
+
+Equal size and CRC-32C are never taken as proof. A value is equal only if its sequence shows that nobody has
+written it since the backup, or if its bytes were compared."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from typing import TypeVar
+
+from blockstore.backup.listing import Kept
+from blockstore.backup.reading import BATCH_BYTES, BATCH_ITEMS, Part, read_values
+from blockstore.backup.repository import Repository
+from blockstore.backup.volume import Volume
+from blockstore.codec.files.backup_file import Version
+from blockstore.codec.messages import Entry
+from blockstore.kinds import tree
+
+T = TypeVar("T")
+
+ReadCopies = Callable[[Sequence[tuple[T, int, int]]], Sequence[bytes | None]]
+"""Reads the bytes [start, end) of each given copy; None where they cannot be read."""
+
+
+def may_be_equal(kept: Kept, entry: Entry) -> bool:
+    """Return False if size, checksum or metadata already show that the two differ."""
+    return (kept.size, kept.crc, kept.meta) == (entry.size, entry.crc, entry.meta)
+
+
+def is_unchanged_since(version: Version, volume: Volume, kept: Kept, entry: Entry) -> bool:
+    """Return True if `entry` of the volume is the same write that `version` stored as `kept`.
+
+    Sequences prove this only within one volume. A store that was restored from a copy of its directory uses
+    sequences a second time, so the metadata must identify the write too. That of objects and inodes holds a
+    time, and that of device blocks a unique number. The data keys of trees have neither."""
+    if not may_be_equal(kept, entry) or kept.is_unread:
+        return False
+    if not kept.size:
+        return True
+    is_same_volume = (version.cluster, version.volume) == (volume.cluster, volume.view.volume)
+    identifies_write = bool(entry.meta) and not (version.kind == tree.KIND and entry.key.startswith(b"d"))
+    is_older = kept.key == entry.key and entry.sequence <= version.sequence
+    return version.exact and is_same_volume and identifies_write and is_older
+
+
+def find_differing(
+    items: Iterable[T],
+    to_compare: Callable[[T], Kept | None],
+    read_copies: ReadCopies[T],
+    repository: Repository,
+    on_equal: Callable[[T], None],
+) -> Iterator[T]:
+    """Yield, in order, the items whose copies are not proven to have the bytes of the backup.
+
+    Args:
+        to_compare: Returns the backed-up value of an item whose copy may be equal, and None for an item that
+            is known to differ.
+        read_copies: Reads the copies. Each has the size of its backed-up value.
+        on_equal: Called for each item that is not yielded.
+    """
+    with ThreadPoolExecutor(2, "compare") as pool:
+        for batch in _batch_items(items, to_compare):
+            candidates = [(index, kept) for index, (_, kept) in enumerate(batch) if kept is not None]
+            equal = {index for index, _ in candidates}
+            for parts in _read_parts(candidates, repository, pool):
+                ranges = [(batch[i][0], part.start, part.start + len(part.data)) for i, part in parts]
+                for (index, part), copy in zip(parts, read_copies(ranges), strict=True):
+                    if part.error is not None or part.data != copy:
+                        equal.discard(index)
+            for index, (item, _) in enumerate(batch):
+                if index in equal:
+                    on_equal(item)
+                else:
+                    yield item
+
+
+def _batch_items(
+    items: Iterable[T], to_compare: Callable[[T], Kept | None]
+) -> Iterator[list[tuple[T, Kept | None]]]:
+    batch: list[tuple[T, Kept | None]] = []
+    n_bytes = 0
+    for item in items:
+        kept = to_compare(item)
+        batch.append((item, kept))
+        n_bytes += 0 if kept is None else kept.size
+        if len(batch) == BATCH_ITEMS or n_bytes >= BATCH_BYTES:
+            yield batch
+            batch, n_bytes = [], 0
+    if batch:
+        yield batch
+
+
+def _read_parts(
+    candidates: Sequence[tuple[int, Kept]], repository: Repository, pool: ThreadPoolExecutor
+) -> Iterator[list[tuple[int, Part]]]:
+    """Yield the candidates' bytes from the repository, about `BATCH_BYTES` at a time, with their indexes."""
+    parts: list[tuple[int, Part]] = []
+    position = n_bytes = 0
+    for part in read_values((kept for _, kept in candidates), repository, pool):
+        parts.append((candidates[position][0], part))
+        position += part.is_last
+        n_bytes += len(part.data)
+        if n_bytes >= BATCH_BYTES:
+            yield parts
+            parts, n_bytes = [], 0
+    if parts:
+        yield parts

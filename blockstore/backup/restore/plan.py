@@ -1,0 +1,130 @@
+"""Finding the writes that restore a version of a backup into a volume.
+
+The version and the volume are listed side by side. Values that are proven equal stay (`comparing.py`), and
+the rest is written. A restore in place also deletes the keys that the version lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from blockstore.backup.comparing import find_differing, is_unchanged_since, may_be_equal
+from blockstore.backup.listing import Kept
+from blockstore.backup.repository import Repository
+from blockstore.backup.volume import Volume
+from blockstore.client.history import successor
+from blockstore.codec.files.backup_file import DELETED, Version
+from blockstore.codec.messages import Entry
+
+
+class Step(NamedTuple):
+    """What is to be done with a key: `kept` is what it becomes, or was DELETED then."""
+
+    key: bytes
+    kept: Kept
+    is_there: bool  # now
+    may_be_equal: bool = False  # only the bytes can show whether the step is needed
+
+
+@dataclass(slots=True)
+class Restored:
+    added: int = 0
+    changed: int = 0
+    removed: int = 0
+    n_bytes: int = 0
+
+    def __bool__(self) -> bool:
+        return bool(self.added or self.changed or self.removed)
+
+    def count(self, step: Step) -> None:
+        if step.kept.is_deleted:
+            self.removed += 1
+            return
+        self.n_bytes += step.kept.size
+        if step.is_there:
+            self.changed += 1
+        else:
+            self.added += 1
+
+
+OnStep = Callable[[int, int], None]
+"""Told of so many keys and bytes more."""
+
+
+class RestorePlan:
+    """Finds the writes that give the keys below `target` the content that a version has below `source`.
+
+    A restore goes through the steps twice: to ask the user, and to write. Only the first pass compares
+    bytes. The second reuses its result for the keys that nobody has written since it began."""
+
+    def __init__(
+        self,
+        repository: Repository,
+        version: Version,
+        volume: Volume,
+        list_items: Callable[[], Iterator[Kept]],
+        source: bytes = b"",
+        target: bytes = b"",
+        *,
+        is_one: bool = False,
+        delete: bool = False,
+    ) -> None:
+        """With `is_one`, `source` and `target` are single keys. With `delete`, extra keys are removed."""
+        self._repository, self._version, self._volume = repository, version, volume
+        self._list_items, self._source, self._target = list_items, source, target
+        self._is_one, self._delete = is_one, delete
+        self._compared_until = 0
+        self._differing: set[bytes] = set()
+
+    def count(self, on_compared: OnStep) -> Restored:
+        """Count the steps, without changing anything."""
+        sequence = self._volume.fetch_sequence()
+        planned = Restored()
+        for step in self.find_steps(on_compared):
+            planned.count(step)
+        self._compared_until = sequence
+        return planned
+
+    def find_steps(self, on_compared: OnStep = lambda n_keys, n_bytes: None) -> Iterator[Step]:
+        """Yield the steps in key order."""
+        for step in find_differing(
+            self._list_candidates(),
+            lambda step: step.kept if step.may_be_equal else None,
+            lambda ranges: self._volume.read_ranges([(step.key, start, end) for step, start, end in ranges]),
+            self._repository,
+            lambda step: on_compared(1, step.kept.size),
+        ):
+            if step.may_be_equal:
+                self._differing.add(step.key)
+            yield step
+
+    def _list_candidates(self) -> Iterator[Step]:
+        target = self._target
+        end = target + b"\0" if self._is_one else successor(target)
+        existing = (entry for page in self._volume.head(target, end) for entry in page)
+        entry: Entry | None = next(existing, None)
+        for item in self._list_items():
+            key = target + item.key[len(self._source) :]
+            while entry is not None and entry.key < key:
+                if self._delete:
+                    yield _removal(entry.key)
+                entry = next(existing, None)
+            if entry is None or entry.key != key:
+                yield Step(key, item, False)
+                continue
+            if not may_be_equal(item, entry) or key in self._differing:
+                yield Step(key, item, True)
+            elif entry.sequence > self._compared_until and not self._is_unchanged(item, entry):
+                yield Step(key, item, True, may_be_equal=True)
+            entry = next(existing, None)
+        while self._delete and entry is not None:
+            yield _removal(entry.key)
+            entry = next(existing, None)
+
+    def _is_unchanged(self, item: Kept, entry: Entry) -> bool:
+        return is_unchanged_since(self._version, self._volume, item, entry)
+
+
+def _removal(key: bytes) -> Step:
+    return Step(key, Kept(key, b"", DELETED, 0, ()), True)
