@@ -20,6 +20,7 @@ from blockstore.api.advice.diagnosis import (
     Machine,
     check_administrators,
     check_disks,
+    check_level,
     check_machine,
     check_nodes,
     check_status,
@@ -120,6 +121,7 @@ def _examine_cluster(place: Cluster) -> Iterator[Finding]:
                 {int(node.node) for node in status.nodes} - {int(one.told.node) for one in vitals}
             )
             yield from check_nodes(vitals, RELEASE, DESCRIPTORS_WANTED, silent)
+            yield check_level(status.level or 0, vitals)
             if place.credentials is not None:
                 with suppress(PermissionDenied):  # others than administrators do not see who there is
                     listed = store.credentials(timeout=STORE_SECONDS)

@@ -13,6 +13,8 @@ from functools import cached_property
 from types import TracebackType
 from typing import Self, TypeVar
 
+from msgspec.structs import replace as replace_fields
+
 from blockstore.api.advice.explaining import explain
 from blockstore.api.advice.new_disk import add_disk
 from blockstore.api.advice.node_plan import Action, NodePlan, parse_digest, plan_node
@@ -37,6 +39,7 @@ from blockstore.client.time_limit import Limit, seconds
 from blockstore.client.value_source import Offload
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.general_messages import Request, check_fields
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import (
     BackupScheduleView,
     ChangeNode,
@@ -370,7 +373,11 @@ class Store:
 
     async def status(self, *, timeout: Limit = OPERATION_SECONDS) -> Status:
         """One sentence about the data, then facts."""
-        return await self._control(FetchStatus(), timeout)
+        status = await self._control(FetchStatus(), timeout)
+        if status.level is None:  # nodes below level 5 report it only in their view
+            await self._cluster.understands(LEVEL, timeout)
+            return replace_fields(status, level=self._cluster.level)
+        return status
 
     async def durability(self, *, timeout: Limit = OPERATION_SECONDS) -> Durability:
         """How safe the data is under each policy in use, and each volume with a target: what the model says,

@@ -263,6 +263,8 @@ class Status(WireStruct, frozen=True, tag=73):
     backups: tuple[BackupView, ...] = ()
     seen_by: NodeId = NodeId(0)
     """Whose view this is: the leader's, or of a node that reaches none its own; 0: an earlier release's."""
+    level: int | None = None
+    """The feature level that all nodes support (`codec/level.py`); None from nodes below level 5."""
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):

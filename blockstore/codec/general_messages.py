@@ -93,6 +93,8 @@ class Vitals(WireStruct, frozen=True, tag=133):
     descriptors_max: int  # 0: not known
     data_bytes: tuple[tuple[DiskId, int], ...] = ()
     """What data takes on each disk; the rest that is in use is room kept ready."""
+    level: int = 0
+    """The feature level that it supports (`codec/level.py`); 0 from nodes below level 5."""
 
 
 class DiskAdded(WireStruct, frozen=True, tag=171):

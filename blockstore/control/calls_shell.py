@@ -489,6 +489,7 @@ class Calls:
             tuple(_volume_view(views, one) for one in views.volumes()),
             health.facts, health.sentence, health.severity, repairs_of(observed),
             observed.repair_bytes_per_second, safety.is_unfinished(), backups.backup_views(views),
+            level=views.common_level(),
         )  # fmt: skip
 
     # --- changes

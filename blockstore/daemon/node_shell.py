@@ -24,6 +24,7 @@ from blockstore.chunk.chunk_shell import ChunkReader, NodeTable
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import (
     AddDisk,
     Fence,
@@ -398,6 +399,7 @@ class Node:
             fastest_kernel().name,
             resource.getrlimit(resource.RLIMIT_NOFILE)[0],
             tuple((disk, sum(shell.held.lengths().values())) for disk, shell in self.disks.items()),
+            LEVEL,
         )
 
     def _on_bus(self, sender: NodeId, message: bytes) -> None:

@@ -242,7 +242,7 @@ def the_former_package_makes_a_cluster(cluster: Cluster) -> str:
 
 
 def an_upgrade_goes_unnoticed(cluster: Cluster) -> str:
-    """The order is that of `upgrade-check`, which cannot tell two commits of one release apart."""
+    """The nodes are upgraded in the order that `upgrade-check` uses: the leader comes last."""
     cluster.hand_out("new")
     ((_, (installing, *restarting)),) = page.blocks("Upgrading")
     with cluster.program.running():

@@ -72,7 +72,7 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
                 store.move_node(first.node, ["elsewhere"])  # the older node drops the level of the newer one
             replace(cluster, last, TODAY)
             wait_until(lambda: views(first).common_level() == LEVEL)
-            assert upgrade_plan(cluster) == UpgradePlan(RELEASE, (), 0, ())
+            wait_until(lambda: upgrade_plan(cluster) == UpgradePlan(RELEASE, (), 0, ()))
             older.go_on()
             newer.go_on()
         cluster.stop()
@@ -95,9 +95,9 @@ def replace(cluster: LocalCluster, node: LocalNode, release: tuple[str, ...]) ->
 def upgrade_plan(cluster: LocalCluster) -> UpgradePlan:
     """What `cluster upgrade-check` goes by."""
     with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
-        return plan_upgrade(
-            store.status(), {one.told.node: one.told.release for one in store.vitals()}, RELEASE
-        )
+        vitals = [node.told for node in store.vitals()]
+        releases = {node.node: node.release for node in vitals}
+        return plan_upgrade(store.status(), releases, RELEASE, {node.node: node.level for node in vitals})
 
 
 def views(node: LocalNode) -> Views:

@@ -13,6 +13,7 @@ from typing import Literal
 
 from blockstore import config
 from blockstore.api.advice.vitals import NodeVitals
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import Fact, Status
 from blockstore.errors import BlockStoreError
 from blockstore.ids import GiB, KiB, MiB
@@ -175,6 +176,21 @@ def check_status(status: Status) -> Iterator[Finding]:
         yield Finding(
             fact.code, "problem" if fact.severity == "danger" else "advice", fact.what, advice_of(fact)
         )
+
+
+def check_level(cluster_level: int, nodes: Sequence[NodeVitals]) -> Finding:
+    """Compare this program's feature level with the cluster's and with that of each node that answered."""
+    newest = max((LEVEL, *(node.told.level for node in nodes)))
+    what = f"The cluster is at feature level {cluster_level}, and this program supports level {LEVEL}."
+    if cluster_level < newest:
+        step = (
+            f"Features up to level {newest} need every node to support them: "
+            "`blockstore cluster upgrade-check` names the next node to upgrade."
+        )
+        return Finding("feature-level", "advice", what, step)
+    if cluster_level > LEVEL:
+        return Finding("feature-level", "advice", what, "Install the nodes' release on this machine.")
+    return Finding("feature-level", "ok", f"The cluster and this program are at feature level {LEVEL}.")
 
 
 def advice_of(fact: Fact) -> str:

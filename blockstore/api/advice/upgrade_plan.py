@@ -9,6 +9,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from blockstore.codec.level import LEVEL
 from blockstore.codec.messages import NodeStatus, Status
 from blockstore.version import RELEASE
 
@@ -16,15 +17,33 @@ from blockstore.version import RELEASE
 @dataclass(frozen=True, slots=True)
 class UpgradePlan:
     release: str  # what all nodes should run
-    old: tuple[int, ...]  # nodes that run an older one
+    old: tuple[int, ...]  # nodes that run an older one, or support a lower feature level
     next: int  # 0: none, for all are done or something stands in the way
     obstacles: tuple[str, ...]  # sentences, each with what to do
+    level: int = LEVEL  # the feature level that all nodes should support
 
 
-def plan_upgrade(status: Status, releases: Mapping[int, str], own_release: str = RELEASE) -> UpgradePlan:
-    """`releases`: of the nodes that answered; `own_release`: this program's."""
+def plan_upgrade(
+    status: Status,
+    releases: Mapping[int, str],
+    own_release: str = RELEASE,
+    levels: Mapping[int, int] | None = None,
+) -> UpgradePlan:
+    """Compare the nodes with each other and with this program.
+
+    Args:
+        releases: The release of each node that answered.
+        own_release: The release of this program.
+        levels: The feature level of each node that answered. Builds of one release can differ in level.
+    """
+    levels = levels or {}
     newest = max((own_release, *releases.values()), key=_version)
-    old = [node for node in status.nodes if releases.get(node.node, newest) != newest]
+    level = max((LEVEL, *levels.values()))
+    old = [
+        node
+        for node in status.nodes
+        if releases.get(node.node, newest) != newest or levels.get(node.node, level) < level
+    ]
     silent = [node for node in status.nodes if node.node not in releases]
     obstacles = [_about_silent(node) for node in silent]
     ready = [node for node in old if node.may_stop]
@@ -33,9 +52,14 @@ def plan_upgrade(status: Status, releases: Mapping[int, str], own_release: str =
             f"Node {node.node} must not be stopped now: {node.why_not_stop}. Wait for that, and ask again."
             for node in old
         ]
+    if not old and not silent and status.level is not None and status.level < level:
+        obstacles.append(
+            f"The cluster is still at feature level {status.level}, not {level}. Ask again in a moment; if "
+            "this persists, check `blockstore cluster status`."
+        )
     ready.sort(key=lambda node: (node.node == status.leader, node.node))
     following = ready[0].node if ready and not obstacles else 0
-    return UpgradePlan(newest, tuple(node.node for node in old), following, tuple(obstacles))
+    return UpgradePlan(newest, tuple(node.node for node in old), following, tuple(obstacles), level)
 
 
 def _about_silent(node: NodeStatus) -> str:

@@ -103,7 +103,8 @@ def find_facts(
     )
     slow = (disk for node in observed.live for disk in told_by(observed, node).slow)
     yield from slow_disk_facts(views, slow_disks(views, observed.live, slow))
-    yield from release_facts({node: found.release for node, found in heard.items()}, views.common_level())
+    levels = {node.node: node.level for node in views.nodes() if node.incarnation or node.level}
+    yield from release_facts({node: found.release for node, found in heard.items()}, levels)
 
 
 def told_by(observed: Observed, node: NodeId) -> NodeFacts:

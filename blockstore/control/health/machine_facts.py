@@ -75,26 +75,40 @@ def put_back_facts(disks: Iterable[DiskId]) -> Iterable[Fact]:
         )
 
 
-def release_facts(releases: Mapping[NodeId, str], common_level: int) -> Iterable[Fact]:
-    """`common_level`: what all nodes understand."""
-    nodes_of: dict[str, list[NodeId]] = {}
-    for node in sorted(releases):
-        nodes_of.setdefault(releases[node] or OLDEST, []).append(node)
-    if len(nodes_of) < 2:
+def release_facts(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int]) -> Iterable[Fact]:
+    """Report nodes that differ in release or feature level.
+
+    `releases` covers the live nodes. `levels` covers all members, because one that is down also holds new
+    features back.
+    """
+    names = {node: release or OLDEST for node, release in releases.items()}
+    differences: list[str] = []
+    if len(set(names.values())) > 1:
+        differences.append(f"The nodes run different releases: {_list_by_value(names)}.")
+    if len(set(levels.values())) > 1:
+        differences.append(f"The nodes support different feature levels: {_list_by_value(levels)}.")
+    if not differences:
         return
-    each = "; ".join(
-        f"{release} on node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, nodes))}"
-        for release, nodes in sorted(nodes_of.items())
-    )
+    common_level = min(levels.values(), default=0)
     waiting = " ".join(LEVELS[level] for level in range(common_level + 1, LEVEL + 1))
     yield Fact(
         "releases-differ",
         "info",
-        f"The nodes run different releases: {each}.",
+        " ".join(differences),
         0.0,
         "They work together, and nothing is missing.",
         f"What waits for the last old node: {waiting}" if waiting else "Nothing waits for the last old node.",
         "Go on with the node that `blockstore cluster upgrade-check` names.",
+    )
+
+
+def _list_by_value(values: Mapping[NodeId, str] | Mapping[NodeId, int]) -> str:
+    nodes_of: dict[str, list[NodeId]] = {}
+    for node in sorted(values):
+        nodes_of.setdefault(str(values[node]), []).append(node)
+    return "; ".join(
+        f"{value} on node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, nodes))}"
+        for value, nodes in sorted(nodes_of.items())
     )
 
 

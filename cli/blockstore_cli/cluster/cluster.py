@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.advice.diagnosis import advice_of
+from blockstore.api.advice.diagnosis import advice_of, check_level
 from blockstore.daemon.setup import metrics_address, moving, setup
 from blockstore.daemon.setup import recover as recovery
 from blockstore.daemon.setup.addresses import listens_everywhere
@@ -347,6 +347,7 @@ def _status_facts(found: blockstore.Status) -> dict[str, Any]:
         "leader": found.leader,
         "term": found.term,
         "seen_by": found.seen_by,
+        "level": found.level,
         "facts": [
             {
                 "code": fact.code, "severity": fact.severity, "what": fact.what, "since": fact.since,
@@ -376,6 +377,8 @@ def _show_status(found: blockstore.Status) -> None:
         for sentence in (fact.meaning, fact.doing, advice_of(fact)):
             if sentence:
                 say(f"  {sentence}")
+    if found.level is not None and (finding := check_level(found.level, ())).verdict != "ok":
+        say(f"\ninfo: {finding.what}\n  {finding.next_step}")
     leader = f"node {found.leader} leads" if found.leader else "no leader"
     say(f"\nCluster {found.cluster}: {leader}, term {found.term}, revision {found.revision}.\n")
     say(node_table(found))

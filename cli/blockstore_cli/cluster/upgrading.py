@@ -16,10 +16,12 @@ def upgrade_check() -> None:
     Exit code: 0 go on, or all is done; 1 something stands in the way."""
     with settings().open() as store:
         status = store.status()
-        releases = {int(one.told.node): one.told.release for one in store.vitals()}
-    plan = plan_upgrade(status, releases)
+        vitals = [node.told for node in store.vitals()]
+    releases = {int(node.node): node.release for node in vitals}
+    plan = plan_upgrade(status, releases, levels={int(node.node): node.level for node in vitals})
     facts = {
         "release": plan.release,
+        "level": plan.level,
         "old": list(plan.old),
         "next": plan.next,
         "obstacles": list(plan.obstacles),
@@ -33,6 +35,12 @@ def _told(plan: UpgradePlan, n_nodes: int, releases: dict[int, str]) -> str:
         return "\n".join(("Not now:", *(f"  {one}" for one in plan.obstacles)))
     if not plan.old:
         return f"All {n_nodes} nodes run {plan.release}; nothing is left to upgrade."
+    if releases[plan.next] == plan.release:
+        return (
+            f"Next is node {plan.next}, which runs a build of {plan.release} below feature level "
+            f"{plan.level}: stop it, install the newer build (with pip, pass --force-reinstall), start it, "
+            f"and ask again. {len(plan.old)} of {n_nodes} nodes are left."
+        )
     return (
         f"Next is node {plan.next}, which runs {releases[plan.next]}: stop it, install {plan.release}, start "
         f"it, and ask again. {len(plan.old)} of {n_nodes} nodes are left."

@@ -1,0 +1,85 @@
+"""A new feature level needs a new release number, and the upgrade tools compare both."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+from msgspec.structs import replace
+
+from blockstore.api.advice.diagnosis import check_level
+from blockstore.api.advice.upgrade_plan import plan_upgrade
+from blockstore.api.advice.vitals import NodeVitals
+from blockstore.codec.level import LEVEL, LEVELS
+from blockstore.codec.messages import Vitals
+from blockstore.control.health.machine_facts import release_facts
+from blockstore.ids import NodeId
+from blockstore.version import RELEASE
+from tests.pages import ROOT
+from tests.unit.api.test_upgrade_plan import status
+
+FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0"}
+"""Add a row for each new level, and never change one. Levels 1 to 3 share 0.2.0 with level 4."""
+
+SAME_RELEASE = dict.fromkeys((1, 2, 3), RELEASE)
+
+
+def parse_version(release: str) -> tuple[int, ...]:
+    return tuple(map(int, release.split(".")))
+
+
+def test_each_new_level_has_a_new_release_number() -> None:
+    """Otherwise pip takes the new build for the installed one and installs nothing."""
+    assert list(FIRST_RELEASE_OF_LEVEL) == [level for level in LEVELS if level >= 4]
+    versions = [parse_version(release) for release in FIRST_RELEASE_OF_LEVEL.values()]
+    assert all(earlier < later for earlier, later in pairwise(versions))
+    assert parse_version(RELEASE) >= versions[-1]
+
+
+def test_upgrade_guide_lists_the_current_level() -> None:
+    guide = (ROOT / "docs" / "operating" / "upgrade.md").read_text()
+    assert f"| {FIRST_RELEASE_OF_LEVEL[LEVEL]} | {LEVEL} |" in guide
+
+
+@pytest.mark.parametrize(
+    ("levels", "old"),
+    [
+        ((0, 0, 0), (1, 2, 3)),
+        ((LEVEL, LEVEL - 1, LEVEL), (2,)),
+        ((LEVEL, LEVEL, LEVEL + 1), (1, 2)),
+        ((LEVEL, LEVEL, LEVEL), ()),
+    ],
+)
+def test_nodes_of_one_release_are_old_if_their_level_is_lower(
+    levels: tuple[int, ...], old: tuple[int, ...]
+) -> None:
+    plan = plan_upgrade(status("", "", ""), SAME_RELEASE, levels=dict(enumerate(levels, 1)))
+    assert (plan.old, plan.next, plan.obstacles) == (old, 2 if old else 0, ())
+
+
+def test_upgrade_is_not_done_until_the_cluster_has_reached_the_level() -> None:
+    behind = replace(status("", "", ""), level=LEVEL - 1)
+    assert plan_upgrade(behind, SAME_RELEASE, levels=dict.fromkeys(SAME_RELEASE, LEVEL)).obstacles
+
+
+@pytest.mark.parametrize(
+    ("cluster_level", "node_level", "verdict"),
+    [
+        (LEVEL, LEVEL, "ok"),
+        (LEVEL - 1, 0, "advice"),
+        (LEVEL, LEVEL + 1, "advice"),
+        (LEVEL + 1, LEVEL + 1, "advice"),
+    ],
+)
+def test_doctor_compares_levels(cluster_level: int, node_level: int, verdict: str) -> None:
+    node = NodeVitals(Vitals(NodeId(1), RELEASE, 0.0, "", "3.11", "isa-l", 0, level=node_level), 0.0)
+    assert check_level(cluster_level, [node]).verdict == verdict
+
+
+def test_status_reports_a_lower_level_even_if_that_node_is_down() -> None:
+    one, two = NodeId(1), NodeId(2)
+    assert not list(release_facts({one: RELEASE, two: RELEASE}, {one: LEVEL, two: LEVEL}))
+    for releases in ({one: RELEASE, two: RELEASE}, {one: RELEASE}):
+        [fact] = release_facts(releases, {one: LEVEL, two: LEVEL - 1})
+        assert (fact.code, fact.severity) == ("releases-differ", "info")
+        assert LEVELS[LEVEL] in fact.doing
