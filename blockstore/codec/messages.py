@@ -65,6 +65,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     put_back: tuple[DiskId, ...] = ()
     """Its disks that were put back from an older copy, and are not whole yet. Each counts as one more that is
     damaged."""
+    unreachable: tuple[NodeId, ...] = ()
+    """Nodes whose heartbeats it receives, but whose data port it cannot reach; () below level 5."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

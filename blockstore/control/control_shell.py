@@ -438,6 +438,7 @@ class Control:
             beat.survivals_with_unheard,
             beat.slow,
             beat.put_back,
+            beat.unreachable,
         )
         self._machines[sender] = Heard(beat.release, beat.wall - self._clock.wall() if beat.wall else None)
         seconds = self._supervisor.grant(sender, now)
@@ -473,6 +474,7 @@ class Control:
             facts.survivals_with_unheard,
             facts.slow,
             facts.put_back,
+            facts.unreachable,
         )
         message = self._wire.encode_bus(beat)
         news = (self.leader, self._announcing.incarnation, replace(facts, used_bytes=()))

@@ -41,10 +41,12 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.commands import Listening
 from blockstore.control.control_shell import Control
+from blockstore.control.health.data_ports import ProbeHistory
 from blockstore.control.health.safety import NodeFacts, members_digest, whereabouts
 from blockstore.control.state.views import node_view
 from blockstore.daemon.ages_shell import Ages
 from blockstore.daemon.doors import Admission, Doors, NodeBus
+from blockstore.daemon.port_probe import probe_data_ports
 from blockstore.daemon.reclaim_shell import reclaim
 from blockstore.daemon.scraping_shell import Scraped
 from blockstore.daemon.setup.copies_shell import keep_copies, take_copy_if_lost
@@ -144,6 +146,7 @@ class Node:
         self.disks: dict[DiskId, DiskShell] = {}
         self.on_add_disk: Callable[[IncomingCall], None] | None = None
         self._early_events: list[tuple[str, str]] | None = []
+        self._probes = ProbeHistory()
         self._admission = Admission(self._authorize, self._check_server, self._node_of_key)
 
     async def open(self, stack: AsyncExitStack, *, serves: bool = True, arrival: Arrival = AS_BEFORE) -> None:
@@ -232,6 +235,8 @@ class Node:
         self._follow(nodes, bus)
         nursery.start_soon(self._keep_following, nodes, bus)
         nursery.start_soon(self._own_volumes)
+        if facts.security != "embedded":
+            nursery.start_soon(probe_data_ports, self.control, network, doors.clock, self._probes)
         if not doors.is_read_only:
             nursery.start_soon(self._keep_room)
             nursery.start_soon(reclaim, self.control, self.disks)
@@ -454,6 +459,7 @@ class Node:
             else (),
             slow=tuple(disk for disk, shell in self.disks.items() if shell.pulse.is_slow),
             put_back=tuple(disk for disk, shell in self.disks.items() if shell.held.is_copy),
+            unreachable=self._probes.unreachable,
         )
 
     def _follow(self, nodes: NodeTable, bus: NodeBus) -> None:

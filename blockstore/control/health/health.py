@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from blockstore.codec.messages import Fact
+from blockstore.control.health.data_ports import why_ports_forbid_stop
 from blockstore.control.health.health_facts import Observed, find_facts
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute
@@ -32,6 +33,7 @@ CODES: Mapping[str, str] = {
     "no-leader": "",
     "node-down": "node",
     "link-cut": "link",
+    "port-unreachable": "node",
     "disk-suspect": "disk",
     "fragments-damaged": "disk",
     "under-protected": "volume",
@@ -88,6 +90,8 @@ def why_not_stop(views: Views, observed: Observed, safety: Safety, node: NodeId)
     if node in observed.voters and n_left <= n_voters // 2:
         return f"control would have {n_left} of {n_voters} voters, and needs {n_voters // 2 + 1}"
     if why := why_needed(node, observed.voters, observed.live, observed.cut):
+        return why
+    if why := why_ports_forbid_stop(node, observed.blocked_ports()):
         return why
     if needing := safety.needing(node):
         return f"{names(views, needing)} could not be read without it"

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from blockstore import config
 from blockstore.codec.files.control_record import NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, RepairFacts
+from blockstore.control.health.data_ports import find_blocked_ports, port_facts
 from blockstore.control.health.links import Link, link_facts
 from blockstore.control.health.machine_facts import (
     OLDEST,
@@ -61,6 +62,9 @@ class Observed:
         """ "" while it is not known."""
         return (self.heard[node].release or OLDEST) if node in self.heard else ""
 
+    def blocked_ports(self) -> dict[NodeId, list[NodeId]]:
+        return find_blocked_ports(self.live, self.told, self.cut)
+
     def safety(self, views: Views) -> Safety:
         return Safety(views, self.live, self.told)
 
@@ -79,6 +83,7 @@ def find_facts(
         if node.node not in observed.live:
             yield _node_down(views, node, observed, margin)
     yield from link_facts(views, observed.cut_since, observed.voters, observed.live, observed.leader)
+    yield from port_facts(views, observed.blocked_ports())
     for disk in sorted(suspect_disks(observed)):
         yield _disk_suspect(disk, margin)
     yield from put_back_facts(put_back)

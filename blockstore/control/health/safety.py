@@ -52,6 +52,7 @@ class NodeFacts:
     survivals_with_unheard: tuple[tuple[tuple[VolumeId, ...], Survived], ...] = ()  # if what they have counts
     slow: tuple[DiskId, ...] = ()  # by their own measure: see `slow_disks.py`
     put_back: tuple[DiskId, ...] = ()  # from an older copy, and not whole yet; one more of each is damaged
+    unreachable: tuple[NodeId, ...] = ()  # live nodes whose data port it cannot reach: see `data_ports.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

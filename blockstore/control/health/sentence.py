@@ -25,6 +25,7 @@ _BESIDE_DATA = {
     "clock-wrong": ("the clock of node {} is wrong", "set it"),
     "no-voter-to-spare": ("control has no voter to spare", ""),
     "link-cut": ("nodes {} do not reach each other", "see the network between them"),
+    "port-unreachable": ("the data port of node {} is unreachable", "check the firewall"),
     "node-leaving": ("node {} is being emptied", ""),
 }
 """Facts that take nothing from the data there is: what is so, and what to do."""
@@ -56,6 +57,8 @@ class Outlook:
             served = min(served, len(observed.voters & observed.live) - n_voters // 2 - 1)
             if observed.cut_since:
                 served = min(served, majority_survives(observed.voters, observed.live, observed.cut_since))
+        if observed.blocked_ports():
+            served = min(served, 0)
         return cls(unit, kept, served, found.is_whole, unknown, names(views, safety.lost()))
 
     def more(self) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 import blockstore
+from blockstore.api.advice.stopping import confirm_stop
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import age_files
@@ -160,9 +161,11 @@ def may_stop(number: int) -> None:
     """Whether a node can be stopped now: exit code 0 if everything stays readable, else 1."""
     with settings().open() as store:
         found = {one.node: one for one in store.status().nodes}
-    if number not in found:
-        raise NotFound(f"node {number}", "node", str(number))
-    one = found[NodeId(number)]
+        if number not in found:
+            raise NotFound(f"node {number}", "node", str(number))
+        one = found[NodeId(number)]
+        if one.live and one.may_stop:
+            one = confirm_stop(one, found.values(), store.vitals())
     answer(
         {"node": number, "may_stop": one.may_stop, "why_not": one.why_not_stop},
         f"Node {number} {_stopping(one)}.",

@@ -403,6 +403,11 @@ def test_a_cut_link() -> None:
     )
 
 
+def test_unreachable_data_port_is_a_warning() -> None:
+    health = look(five(), told={1: NodeFacts(unreachable=(NodeId(3),))}, voters=ALL)
+    assert (of(health, "port-unreachable").keys(), health.severity) == ({"3"}, 1)
+
+
 def test_a_slow_disk_unless_most_are() -> None:
     slow = {number: NodeFacts(slow=(DiskId(number),)) for number in (2, 3, 4)}
     health = look(five(), told={2: slow[2]}, voters=ALL)

@@ -1,0 +1,24 @@
+"""A client's own check of the cluster's verdict that a node may stop. Pure.
+
+The nodes miss a blocked data port if it was blocked seconds ago, if the firewall keeps their established
+connections, if it blocks only clients, or if they are below feature level 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from blockstore.api.advice.vitals import NodeVitals
+from blockstore.codec.messages import NodeStatus
+from blockstore.control.health.data_ports import why_ports_forbid_stop
+
+
+def confirm_stop(node: NodeStatus, nodes: Iterable[NodeStatus], answers: Iterable[NodeVitals]) -> NodeStatus:
+    """Return `node`, with its stop refused if another live node is missing from `answers`."""
+    answered = {answer.told.node for answer in answers}
+    blocked = [other.node for other in nodes if other.live and other.node not in answered]
+    if why := why_ports_forbid_stop(node.node, blocked):
+        return replace(node, may_stop=False, why_not_stop=f"{why} from this machine")
+    return node

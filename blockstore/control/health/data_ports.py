@@ -1,0 +1,97 @@
+"""Nodes whose heartbeats arrive while their data port is unreachable. Pure.
+
+Heartbeats travel on the bus port, so such a node counts as live: it votes, it can be given volumes, and its
+fragments count. Yet it serves none of them. Each node therefore probes the data ports of the others
+(`daemon/port_probe.py`) and reports the failures in its heartbeats (`NodeFacts.unreachable`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+
+from blockstore.codec.messages import Fact
+from blockstore.control.health.links import Link, link
+from blockstore.control.health.safety import NodeFacts
+from blockstore.control.state.views import Views
+from blockstore.ids import NodeId
+from blockstore.runtime.interfaces import host_port
+
+FAILING_SECONDS_MIN = 3.0
+"""Probes must fail for this long. It exceeds the timeout of a probe, so one lost probe is never reported."""
+
+
+class ProbeHistory:
+    """The nodes whose data ports have failed every recent probe of this node."""
+
+    def __init__(self) -> None:
+        self._failing_since: dict[NodeId, float] = {}
+        self._unreachable: set[NodeId] = set()
+
+    @property
+    def unreachable(self) -> tuple[NodeId, ...]:
+        return tuple(sorted(self._unreachable))
+
+    @property
+    def has_failures(self) -> bool:
+        return bool(self._failing_since)
+
+    def record_failure(self, node: NodeId, started: float, ended: float) -> None:
+        is_repeated = node in self._failing_since  # a pause of this process can make one probe very long
+        if ended - self._failing_since.setdefault(node, started) >= FAILING_SECONDS_MIN and is_repeated:
+            self._unreachable.add(node)
+
+    def forget(self, node: NodeId) -> None:
+        self._failing_since.pop(node, None)
+        self._unreachable.discard(node)
+
+    def retain(self, nodes: Collection[NodeId]) -> None:
+        """Forget the failures of all other nodes."""
+        for node in self._failing_since.keys() - set(nodes):
+            self.forget(node)
+
+
+def find_blocked_ports(
+    live: Collection[NodeId], told: Mapping[NodeId, NodeFacts], cut: Collection[Link]
+) -> dict[NodeId, list[NodeId]]:
+    """Map each live node with an unreachable data port to the nodes that report it.
+
+    Links in `cut` are skipped: both ends know about those and work around them (`links.py`).
+    """
+    blocked: dict[NodeId, list[NodeId]] = {}
+    for reporter in sorted(node for node in live if node in told):
+        for node in told[reporter].unreachable:
+            if node in live and link(reporter, node) not in cut:
+                blocked.setdefault(node, []).append(reporter)
+    return blocked
+
+
+def why_ports_forbid_stop(node: NodeId, blocked: Collection[NodeId]) -> str:
+    """Return why `node` must keep running while the data ports of `blocked` are unreachable, or "".
+
+    Spare copies do not make a stop safe: the volumes of the stopped node, or the leadership of the control
+    plane, can pass to the unreachable node. That node itself may stop.
+    """
+    others = sorted(set(blocked) - {node})
+    return f"the data port of {_list_nodes(others)} is unreachable" if others else ""
+
+
+def port_facts(views: Views, blocked: Mapping[NodeId, Collection[NodeId]]) -> Iterator[Fact]:
+    for record in views.nodes():
+        if record.node in blocked:
+            yield Fact(
+                "port-unreachable",
+                "warning",
+                f"Node {record.node} sends heartbeats, but its data port is unreachable from "
+                f"{_list_nodes(blocked[record.node])}.",
+                0.0,
+                "Nothing is lost, but its fragments and the volumes that it owns may be unavailable. "
+                "No other node may stop.",
+                "The port is probed continuously.",
+                f"Check the firewall and the route to {host_port(record.host, record.port)}, or stop node "
+                f"{record.node} so that the others take over its volumes.",
+                subject=str(record.node),
+            )
+
+
+def _list_nodes(nodes: Collection[NodeId]) -> str:
+    return f"node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, nodes))}"

@@ -1,0 +1,47 @@
+"""Probes the data ports of the other live nodes; `control/health/data_ports.py` interprets the results."""
+
+from __future__ import annotations
+
+import trio
+
+from blockstore.codec.messages import Ping
+from blockstore.control.control_shell import Control
+from blockstore.control.health.data_ports import ProbeHistory
+from blockstore.control.health.links import link
+from blockstore.errors import BlockStoreError, Busy
+from blockstore.ids import NodeId
+from blockstore.runtime.interfaces import Clock, Network
+
+INTERVAL_SECONDS = 2.0
+RETRY_SECONDS = 0.5
+TIMEOUT_SECONDS = 2.0
+
+
+async def probe_data_ports(control: Control, network: Network, clock: Clock, history: ProbeHistory) -> None:
+    """Ping every node that is connected on the bus, and record the results, until cancelled."""
+
+    async def probe(node: NodeId) -> None:
+        address, started = control.address_of(node), clock.now()
+        if address is None:
+            return
+        try:
+            answer = await network.lane(address).call(Ping(), (), started + TIMEOUT_SECONDS)
+        except Busy:
+            pass  # the local queue is full, which says nothing about the port
+        except BlockStoreError:
+            history.record_failure(node, started, clock.now())
+        else:
+            answer.payload.release()
+            history.forget(node)
+
+    await control.started()
+    while True:
+        await clock.sleep_until(clock.now() + (RETRY_SECONDS if history.has_failures else INTERVAL_SECONDS))
+        cut = control.links().cut
+        peers = [
+            node for node in sorted(control.live_nodes() - {control.me}) if link(control.me, node) not in cut
+        ]
+        history.retain(peers)
+        async with trio.open_nursery() as nursery:
+            for node in peers:
+                nursery.start_soon(probe, node)

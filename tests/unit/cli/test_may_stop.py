@@ -1,0 +1,32 @@
+"""`node may-stop` checks that the other live nodes are reachable, even if status approves the stop."""
+
+from __future__ import annotations
+
+import pytest
+
+from blockstore.api.advice.vitals import NodeVitals
+from blockstore.codec.messages import Vitals
+from tests.unit.cli.told_store import InTurn, Speaker, ToldStore, node, status
+
+
+@pytest.mark.parametrize(
+    ("answering", "stopped", "exit_code"),
+    [
+        ((1, 2), 1, 1),
+        ((1, 2), 3, 0),  # the unreachable node itself
+        ((1, 2), 4, 0),  # a node that is down already
+        ((1, 2, 3), 1, 0),
+    ],
+)
+def test_stop_is_refused_if_another_live_node_does_not_respond(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    answering: tuple[int, ...],
+    stopped: int,
+    exit_code: int,
+) -> None:
+    nodes = [node(number, may_stop=True, live=number != 4) for number in (1, 2, 3, 4)]
+    vitals = [NodeVitals(Vitals(number, "1", 0.0, "", "3.11", "isa-l", 0), 0.0) for number in answering]
+    run = Speaker(monkeypatch, capsys)
+    run.to(ToldStore(status=InTurn(status(*nodes)), vitals=InTurn(vitals)))
+    assert run.json(f"node may-stop {stopped}", exit_code)["may_stop"] == (exit_code == 0)
