@@ -68,7 +68,14 @@ from blockstore.control.admission import ALLOWED, check_allowed, tell_admission
 from blockstore.control.commands import Listening
 from blockstore.control.credentials import JOIN
 from blockstore.control.health import muting
-from blockstore.control.health.health import CODES, Health, assess, check_removal, why_not_stop
+from blockstore.control.health.health import (
+    CODES,
+    Health,
+    assess,
+    check_removal,
+    why_not_stop,
+    why_not_stop_any,
+)
 from blockstore.control.health.health_facts import Observed, repairs_of, volume_name
 from blockstore.control.health.protection import assess_durability
 from blockstore.control.health.safety import NodeFacts
@@ -436,13 +443,16 @@ class Calls:
                 return view
         return self._verdict()
 
-    async def fetch_why_not_stop(self) -> str:
+    async def fetch_why_not_stop(self, *, any_node: bool = False) -> str:
         """Only the leader hears all that this depends on."""
         view = await self._leaders_view.fetch(FetchStatus(), self._clock.now() + VERDICT_SECONDS_MAX)
         if not isinstance(view, Status) and not self._replica.raft.is_leader:
             return "the leader of control does not answer"
-        for one in (view if isinstance(view, Status) else self._status()).nodes:
+        nodes = (view if isinstance(view, Status) else self._status()).nodes
+        for one in nodes:
             if one.node == self._replica.me:
+                if any_node:
+                    return why_not_stop_any(nodes)
                 return "" if one.may_stop else one.why_not_stop or "the others cannot do without it"
         return "it is no member of the cluster"
 

@@ -331,9 +331,11 @@ class Control:
         """What `metrics` should tell of health: the same at every node, while control has a leader."""
         return await self._calls.fetch_verdict()
 
-    async def fetch_why_not_stop(self) -> str:
-        """Why this node must not be stopped now, as `node may-stop` says; "" if it may."""
-        return await self._calls.fetch_why_not_stop() if self.has_started else "it does not take part yet"
+    async def fetch_why_not_stop(self, *, any_node: bool = False) -> str:
+        """Return why this node, or with `any_node` some node, must not be stopped now; "" if it may."""
+        if not self.has_started:
+            return "it does not take part yet"
+        return await self._calls.fetch_why_not_stop(any_node=any_node)
 
     def metrics(self, health: Status) -> Iterator[Metric]:
         raft = self._replica.raft

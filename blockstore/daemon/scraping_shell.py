@@ -1,4 +1,4 @@
-"""What a node answers to scrapers: `/metrics`; `/healthz` and `/may-stop` for whoever starts and stops it.
+"""What a node answers to scrapers: `/metrics`, and the probes `/healthz`, `/may-stop` and `/all-may-stop`.
 
 Everything that has something to tell is named in `sources`, once; what it tells is said beside what it counts
 (`metrics.py`). Volumes take their turn one by one, so that a scrape of many delays nobody."""
@@ -72,10 +72,10 @@ class Scraped:
             if self._control.has_started:
                 return encode_response(200, b"ok\n")
             return encode_response(503, b"It has not found the control leader yet.\n")
-        if path == "/may-stop":
-            why_not = await self._control.fetch_why_not_stop()
+        if path in ("/may-stop", "/all-may-stop"):
+            why_not = await self._control.fetch_why_not_stop(any_node=path == "/all-may-stop")
             return encode_response(503 if why_not else 200, f"{why_not or 'ok'}\n".encode())
-        return encode_response(404, b"There are /metrics, /healthz and /may-stop.\n")
+        return encode_response(404, b"There are /metrics, /healthz, /may-stop and /all-may-stop.\n")
 
     async def _collect(self) -> list[Metric]:
         found: list[Metric] = []

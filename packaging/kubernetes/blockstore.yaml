@@ -5,7 +5,7 @@ metadata:
   name: blockstore
 spec:
   clusterIP: None
-  publishNotReadyAddresses: true  # "ready" means "may be stopped"; a node that is not ready still serves
+  publishNotReadyAddresses: true  # "ready" means "any one node may stop"; a node that is not ready still serves
   selector: { app: blockstore }
   ports:
     - { name: lanes, port: 7440 }
@@ -29,7 +29,7 @@ spec:
   serviceName: blockstore
   replicas: 3
   podManagementPolicy: Parallel  # no node is ready before the others run
-  # A rolling update asks only the restarted pod, which may be ready while the others still must not stop.
+  # A rolling update ignores the disruption budget and the order that `cluster upgrade-check` recommends.
   updateStrategy: { type: OnDelete }
   selector:
     matchLabels: { app: blockstore }
@@ -80,8 +80,10 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
+          # Kubernetes evicts an unready pod if the ready ones fill the budget. So all pods must be unready
+          # while any node must not stop; with /may-stop, exactly the indispensable pod could be evicted.
           readinessProbe:
-            httpGet: { path: /may-stop, port: metrics }
+            httpGet: { path: /all-may-stop, port: metrics }
             periodSeconds: 5
             timeoutSeconds: 5
             failureThreshold: 1

@@ -15,10 +15,10 @@ Every code is explained in docs/operating/health.md, which a test compares with 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from blockstore.codec.messages import Fact
+from blockstore.codec.messages import Fact, NodeStatus
 from blockstore.control.health.data_ports import why_ports_forbid_stop
 from blockstore.control.health.health_facts import Observed, find_facts
 from blockstore.control.health.links import why_needed
@@ -99,6 +99,14 @@ def why_not_stop(views: Views, observed: Observed, safety: Safety, node: NodeId)
         return f"nobody knows yet how safe {names(views, unknown)} is; ask again in a moment"
     if unread := safety.unread:
         return f"{names(views, unread)} cannot be served just now, so nobody knows what of it is there only"
+    return ""
+
+
+def why_not_stop_any(nodes: Iterable[NodeStatus]) -> str:
+    """Return why some node must not be stopped now, or "" if any single one of them may."""
+    for node in nodes:
+        if not node.may_stop:
+            return f"node {node.node} must not stop: {node.why_not_stop or 'the others need it'}"
     return ""
 
 
