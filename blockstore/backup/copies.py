@@ -8,9 +8,10 @@ costs a piece. If prints are lost or damaged, more is stored, and nothing is los
 order,
 
 1. the marks of the last eight prunes were read, and none names it; if one is damaged, nothing is taken up;
-2. no note says that it is to be left, because it is damaged or mostly dead (`leave/`);
+2. no note says that it is to be left, because it is damaged or mostly dead (`leave/`, `damaged/`);
 3. the newest version of some volume needs it: what was left is not taken up again;
-4. it is there, with its size.
+4. it is there, with its size;
+5. the frame with the bytes is read back, and is intact (`_PackChecker`).
 
 So it is as if the run had stored it just after it read the marks. Say that mark M was the latest then. A
 prune deletes only what two marks name that follow each other, the second one its own, and not what a
@@ -34,6 +35,7 @@ have the same two marks. `prune --now` is for times without runs.
 
 from __future__ import annotations
 
+import hashlib
 import logging
 import math
 from collections.abc import Collection, Iterable, Set
@@ -51,7 +53,15 @@ from blockstore.codec.files.backup_prints import (
     joined,
     places_of,
 )
-from blockstore.errors import Corrupt, NoSpace, NotFound, PermissionDenied, UnknownFormat
+from blockstore.errors import (
+    BlockStoreError,
+    Corrupt,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+    UnknownFormat,
+)
 from blockstore.ids import KiB, MiB
 
 log = logging.getLogger("blockstore.backup")
@@ -72,6 +82,9 @@ RECENT_MAX = 1 << 15
 TABLE_BYTES_MAX = 64 * MiB
 """The most of prints that a run keeps in memory: two million pieces."""
 
+FRAME_CHECKS_MAX = 4
+"""A pack of which a run reuses more frames is checked as a whole, in one request."""
+
 
 def may_be_taken(
     there: Collection[str], marked: Collection[str], needed: Iterable[str], left: Collection[str]
@@ -89,6 +102,44 @@ class Copy:
         self.print, self.place, self.mark = of, place, mark
 
 
+class _PackChecker:
+    """Reads back stored data before a run refers to it. A run checks each frame at most once."""
+
+    def __init__(self, repository: Repository) -> None:
+        self._repository = repository
+        self._intact_frames: dict[PackRef, set[int]] = {}  # by offset
+        self._verdicts: dict[PackRef, bool] = {}  # on whole packs
+
+    def is_intact(self, pack: PackRef, place: PrintPlace) -> bool:
+        if pack in self._verdicts:
+            return self._verdicts[pack]
+        if place.offset in self._intact_frames.get(pack, ()):
+            return True
+        try:
+            self._check(pack, place)
+        except Unavailable:
+            raise
+        except BlockStoreError as error:
+            log.warning("pack_not_reused pack=%s why=%s", pack.digest.hex(), error)
+            self._verdicts[pack] = False
+            if isinstance(error, Corrupt):
+                self._repository.record_damaged(pack.digest)
+            return False
+        return True
+
+    def _check(self, pack: PackRef, place: PrintPlace) -> None:
+        files, path = self._repository.files, path_of("pack", pack.digest)
+        frames = self._intact_frames.setdefault(pack, set())
+        if len(frames) < FRAME_CHECKS_MAX:
+            frame = files.read(path, place.offset, place.stored)
+            self._repository.seal_of(pack).open(place.offset, frame, path)
+            frames.add(place.offset)
+        elif hashlib.sha256(files.read(path)).digest() == pack.digest:
+            self._verdicts[pack] = True
+        else:
+            raise Corrupt(path, "its SHA-256 does not match its name")
+
+
 class Copies:
     """What a run finds, and what it adds. Of one thread."""
 
@@ -98,6 +149,7 @@ class Copies:
         self._n_new_bytes, self._table_bytes = 0, -1
         self._others: list[Prints] | None = None  # None: not read yet
         self._allowed: Set[PackRef] = frozenset()
+        self._checker = _PackChecker(repository)
         self._read_at = 0  # the latest mark then
         self._packs: list[OpenPack] = []  # of this run; by number in the records of its own
         self._pending: dict[bytes, Copy] = {}
@@ -142,7 +194,8 @@ class Copies:
                 return Located(self._packs[found.pack], found.offset, found.stored, found.start, length)
         for table in self._others or ():
             for found in places_of(table.records, wanted):
-                if (pack := table.packs[found.pack]) in self._allowed:
+                pack = table.packs[found.pack]
+                if pack in self._allowed and self._checker.is_intact(pack, found):
                     return Located(pack, found.offset, found.stored, found.start, length)
         return None
 
@@ -160,7 +213,7 @@ class Copies:
             [name for name, pack in names.items() if there.get(name) == pack.size],
             marked,
             names,
-            {path_of("pack", digest) for digest in left},
+            {*(path_of("pack", digest) for digest in left), *repository.damaged_packs()},
         )
         self._allowed = {names[name] for name in allowed}
         tables: list[Prints] = []

@@ -113,9 +113,12 @@ def _packs_of(repository: Repository, version: Version) -> set[PackRef]:
 
 def _missing(repository: Repository, packs: Set[PackRef], dead: Set[str]) -> set[bytes]:
     """Deleted by somebody, or soon: a run that slept may have published the version that needs them, and is
-    about to take it back (`prune.py`)."""
-    there = {one.name for one in repository.files.list("packs")} - dead if packs else set[str]()
-    return {pack.digest for pack in packs if path_of("pack", pack.digest) not in there}
+    about to take it back (`prune.py`). Also those with the wrong size, or known to be damaged."""
+    if not packs:
+        return set()
+    unusable = dead | repository.damaged_packs().keys()
+    sizes = {one.name: one.size for one in repository.files.list("packs") if one.name not in unusable}
+    return {pack.digest for pack in packs if sizes.get(path_of("pack", pack.digest)) != pack.size}
 
 
 def parts_of(found: Iterable[Found]) -> list[Found]:

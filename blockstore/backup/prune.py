@@ -114,6 +114,7 @@ def prune(
     if former is not None:
         former = Mark(tuple(repository.marked(former, marked_at, clock)), former.dead)
     dropped = [path for path in dropped if path not in held]
+    damage_records = repository.damaged_packs()  # before the packs are listed
     there = {one.name: one for folder in ("packs", "listings") for one in files.list(folder)}
     damaged: dict[str, str] = {}
     found = list(repository.versions("", damaged))
@@ -148,6 +149,8 @@ def prune(
         judged = replace(judged, files=[name for name in judged.files if name not in alive])
     freed = _delete(repository, judged, there, on_progress)
     tidy(repository, frozenset(judged.files))
+    for record in [damage_records[pack] for pack in damage_records.keys() - (there.keys() - judged.files)]:
+        files.delete(record)
     with suppress(NoSpace):  # the next prune notes them again
         _leave_thin_packs(repository, [one for one in found if one.path not in judged.mark.dropped])
     return Pruned(judged.mark.dropped, judged.versions, marked - freed, freed)

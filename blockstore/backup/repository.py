@@ -9,6 +9,7 @@
     marks/N                             what the next prune may delete (`prune.py`)
     holds/VOLUME/…                      the version of that name shall stay
     leave/VOLUME/…                      packs from which the volume's next run takes what it needs
+    damaged/SHA256                      this pack was found damaged; no new version may use it
     prints/ID                           which bytes there are, and where (`copies.py`)
     heirs/CLUSTER                       whose histories a cluster goes on with that was made from here
 
@@ -21,6 +22,7 @@ import calendar
 import hashlib
 import hmac
 import math
+import re
 import secrets
 import time
 from collections.abc import Iterator, Sequence
@@ -318,6 +320,15 @@ class Repository:
         is_shared = bool(names) and len(histories(self.versions(volume, {}))) > 1
         return packs, [] if is_shared else names
 
+    def record_damaged(self, digest: bytes) -> None:
+        """Record that a pack is damaged. The record stays until a prune finds that the pack is gone."""
+        self.files.create(f"damaged/{digest.hex()}", [b"damaged\n"])
+
+    def damaged_packs(self) -> dict[str, str]:
+        """Return the paths of the packs that were recorded as damaged, each with the path of its record."""
+        digests = {stored.name: digest_of(stored.name) for stored in self.files.list("damaged")}
+        return {path_of("pack", digest): record for record, digest in digests.items() if digest}
+
     # --- which bytes there are
 
     def print_of(self, data: Buffer) -> bytes:
@@ -423,6 +434,12 @@ def _number(name: str) -> int:
 def path_of(kind: Kind, digest: bytes) -> str:
     name = digest.hex()
     return f"{kind}s/{name[:2]}/{name}"
+
+
+def digest_of(path: str) -> bytes | None:
+    """Return the SHA-256 that names a file, or None for a file that has another name."""
+    name = _name(path)
+    return bytes.fromhex(name) if re.fullmatch("[0-9a-f]{64}", name) else None
 
 
 def create(files: ObjectStore, secret: str) -> tuple[Repository, str]:

@@ -17,7 +17,7 @@ from blockstore.backup.histories import Found, History, by_cluster, folder_of, h
 from blockstore.backup.listing import Kept
 from blockstore.backup.reading import read_values
 from blockstore.backup.rebuild.sets import is_lost_version
-from blockstore.backup.repository import README, Repository, path_of
+from blockstore.backup.repository import README, Repository, digest_of, path_of
 from blockstore.backup.volume import Volume
 from blockstore.codec.files.backup_file import ListingRef, PackRef
 from blockstore.errors import BlockStoreError, NotFound
@@ -145,7 +145,10 @@ def mend_later(repository: Repository, damaged: Set[str]) -> None:
     for name in damaged:
         if name.startswith("prints/"):
             repository.forget(name)
-    packs = [bytes.fromhex(name.rpartition("/")[2]) for name in damaged if name.startswith("packs/")]
+    packs = [digest for name in damaged if name.startswith("packs/") and (digest := digest_of(name))]
+    for digest in packs:
+        repository.record_damaged(digest)
+    # Releases before 0.3.0 read only these notes.
     for volume in {one.version.name for one in repository.versions("", {})} if packs else ():
         repository.leave(volume, packs)
 
