@@ -9,9 +9,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
+from blockstore.api.copying.name_list import NameList, parse_name_list
 from blockstore.api.objects.selection import Selection
 from blockstore.errors import InvalidRequest, of_path
-from blockstore_cli.files.name_list import NameList, parse_name_list
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 
