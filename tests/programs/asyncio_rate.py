@@ -59,26 +59,28 @@ async def rate(opening: aio.Store, gets: Callable[[Get, int], Awaitable[None]]) 
         return N_GETS / (time.perf_counter() - start)
 
 
-def rate_under_asyncio(location: str, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> float:
+def rate_under_asyncio(cluster: LocalCluster, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> float:
     with asyncio.Runner(loop_factory=new_loop) as runner:
-        return runner.run(rate(blockstore.asyncio.connect(location), under_asyncio))
+        return runner.run(
+            rate(blockstore.asyncio.connect(cluster.location, credentials=cluster.credentials), under_asyncio)
+        )
 
 
 def main(n_rounds: int = 10) -> None:
     with (
         tempfile.TemporaryDirectory() as folder,
-        LocalCluster.create(Path(folder) / "cluster", 3, security="plain") as cluster,
+        LocalCluster.create(Path(folder) / "cluster", 3) as cluster,
     ):
         wait_until_settled(cluster)
         where = cluster.location
-        with blockstore.connect(where) as store:
+        with blockstore.connect(where, credentials=cluster.credentials) as store:
             bucket = store.create_bucket("b")
             for name in NAMES:
                 bucket.put(name, os.urandom(4 * KiB))
         ways = {
-            "trio": lambda: trio.run(rate, aio.connect(where), under_trio),
-            "asyncio": lambda: rate_under_asyncio(where, asyncio.new_event_loop),
-            "uvloop": lambda: rate_under_asyncio(where, uvloop.new_event_loop),
+            "trio": lambda: trio.run(rate, aio.connect(where, credentials=cluster.credentials), under_trio),
+            "asyncio": lambda: rate_under_asyncio(cluster, asyncio.new_event_loop),
+            "uvloop": lambda: rate_under_asyncio(cluster, uvloop.new_event_loop),
         }
         turns = [{name: way() for name, way in ways.items()} for _ in range(n_rounds)]
     for name in ways:

@@ -1,9 +1,12 @@
 """`blockstore bench`: buckets and a block device, beside the raw disk and loopback measured in the same run.
 
-A cluster of its own is made, on loopback, and removed at the end. Every put is acknowledged after fdatasync
-on its whole write set; gets find the page cache warm. One client process, a task for each request in flight.
-Each scenario runs for a while, several times, and the rounds are interleaved, so that a bad minute of the
-machine does not fall on one scenario alone; the table shows the median, and the range beside it.
+A cluster of its own is made on loopback, with TLS like every real cluster, and removed at the end. Scenarios
+named `plain` run without TLS, only to show what TLS costs.
+
+Every put is acknowledged after fdatasync on its whole write set; gets find the page cache warm. One client
+process, a task for each request in flight. Each scenario runs for a while, several times, and the rounds are
+interleaved, so that a bad minute of the machine does not fall on one scenario alone; the table shows the
+median, and the range beside it.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ import statistics
 import time
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import AsyncExitStack, ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -202,7 +205,7 @@ def bench(
             facts = measure_embedded(folder)
         answer(facts, embedded_text(facts))
         return
-    chosen = [scenario for scenario in scenarios() if only in str(scenario)]
+    chosen = select_scenarios(only)
     if not chosen:
         raise InvalidRequest(f"No scenario has {only!r} in its name; one is called {str(scenarios()[0])!r}.")
     if page is not None and not page.parent.is_dir():
@@ -212,7 +215,7 @@ def bench(
     with _folder(directory) as folder:
         raw.measure_loopback()
         security: setup.Security
-        for security in ("plain", "tls"):
+        for security in ("tls", "plain"):
             mine = [scenario for scenario in chosen if scenario.security == security]
             if mine:
                 note(f"{n_nodes} daemons, {security}")
@@ -279,9 +282,23 @@ def scenarios() -> list[Scenario]:
         for size, n_in_flight in ((4 * KiB, 1), (4 * KiB, 16), (4 * KiB, 64), (1 * MiB, 1), (1 * MiB, 16)):
             found.append(Scenario("device write", policy, size, n_in_flight))
             found.append(Scenario("device read", policy, size, n_in_flight))
-        found.append(Scenario("put", policy, 4 * MiB, 16, "tls"))
-        found.append(Scenario("get", policy, 4 * MiB, 16, "tls"))
-    return found
+    return [*(replace(scenario, security="tls") for scenario in found), *found]
+
+
+def select_scenarios(only: str) -> list[Scenario]:
+    """Return the scenarios with `only` in their names.
+
+    Without TLS, only large objects are measured for comparison, unless `only` contains "plain"."""
+    return [
+        scenario
+        for scenario in scenarios()
+        if only in str(scenario)
+        and (
+            scenario.security == "tls"
+            or "plain" in only
+            or (scenario.size, scenario.n_in_flight) == (4 * MiB, 16)
+        )
+    ]
 
 
 async def _measure(
@@ -423,18 +440,16 @@ def report(raw: Raw, rates: Rates, n_nodes: int, runs: int, seconds: float) -> d
 def _target(scenario: Scenario, medians: dict[Scenario, float], disk: float) -> float | None:
     """Objects per second that this scenario is meant to reach on two cores; None: no goal was set."""
     replicated = scenario.policy == "replicated(3)"
-    if scenario.security == "tls":
-        plain = medians.get(
-            Scenario(scenario.operation, scenario.policy, scenario.size, scenario.n_in_flight)
-        )
-        return plain / 3 if plain and scenario.operation == "get" else None
+    if scenario == Scenario("get", scenario.policy, 4 * MiB, 16, "tls"):
+        plain = medians.get(replace(scenario, security="plain"))
+        return plain / 3 if plain else None
     match scenario.operation, scenario.size, scenario.n_in_flight:
         case "put", 4194304, 16:  # of the disk's own rate, which every copy and every parity shard shares
             return (0.6 * disk / 3 if replicated else 0.5 * disk / 1.5) / scenario.size
         case "get", 4194304, 16:
             return 1_000 * MB / scenario.size
         case "get", 131072, 16:
-            return 6_000 if replicated else medians.get(Scenario("get", "replicated(3)", scenario.size, 16))
+            return 6_000 if replicated else medians.get(replace(scenario, policy="replicated(3)"))
         case "get", 4096, 16:
             return 12_000
         case "read_many", 4096, 4:

@@ -55,16 +55,16 @@ Work = Callable[[int], object]
 def measure_mounts(n_nodes: int, folder: Path) -> dict[str, Any]:
     if os.geteuid():
         raise InvalidRequest("Only root can drop the page cache, without which reading would measure memory.")
-    with LocalCluster.create(folder / "mounts", n_nodes, security="plain") as cluster:
+    with LocalCluster.create(folder / "mounts", n_nodes) as cluster:
         wait_until_settled(cluster)
         found: dict[str, Any] = {}
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
             for policy in POLICIES:
                 note(policy)
                 name = policy.partition("(")[0]
                 tree = store.create_file_tree(name, policy=policy)
                 bucket = store.create_bucket(f"objects-{name}", policy=policy)
-                with _mounted(cluster.location, name, folder / name) as directory:
+                with _mounted(cluster, name, folder / name) as directory:
                     found[policy] = _beside(tree, directory) | _large(bucket, directory / "large")
                     device = store.create_block_device(f"disk-{name}", RANDOM_BYTES, policy=policy)
                     found[policy] |= _synced(device, directory / "random")
@@ -76,7 +76,7 @@ def measure_mounts(n_nodes: int, folder: Path) -> dict[str, Any]:
 
 
 @contextmanager
-def _mounted(location: str, tree: str, directory: Path) -> Iterator[Path]:
+def _mounted(cluster: LocalCluster, tree: str, directory: Path) -> Iterator[Path]:
     directory.mkdir()
     command = [
         sys.executable,
@@ -86,7 +86,9 @@ def _mounted(location: str, tree: str, directory: Path) -> Iterator[Path]:
         tree,
         str(directory),
         "--store",
-        location,
+        cluster.location,
+        "--credentials",
+        str(cluster.credentials),
     ]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None

@@ -55,14 +55,14 @@ N_SNAPSHOTS = 9
 
 def measure_objects(n_objects: int, n_nodes: int, folder: Path) -> dict[str, Any]:
     """The facts that `bench --objects` prints."""
-    with LocalCluster.create(folder / "objects", n_nodes, security="plain") as cluster:
+    with LocalCluster.create(folder / "objects", n_nodes) as cluster:
         wait_until_settled(cluster)
         return run(partial(_measure, cluster, n_objects))
 
 
 async def _measure(cluster: LocalCluster, n_objects: int) -> dict[str, Any]:
     content = os.urandom(MiB)
-    async with aio.connect(cluster.location) as store:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         bucket = await store.create_bucket("objects", policy="replicated(3)")
 
         async def put_listed(number: int) -> None:

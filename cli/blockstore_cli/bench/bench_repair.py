@@ -90,7 +90,7 @@ def measure_repair(n_bytes: int, n_nodes: int, folder: Path) -> dict[str, Any]:
     """The facts that `bench --repair` prints."""
     loopback = raw_figures.loopback_bytes_per_second()
     disk = raw_figures.disk_write_bytes_per_second(folder, direct=True)
-    with LocalCluster.create(folder / "repair", n_nodes, security="plain") as cluster:
+    with LocalCluster.create(folder / "repair", n_nodes) as cluster:
         wait_until_settled(cluster)
         facts = run(partial(_measure, cluster, n_bytes))
     return facts | {"disk_bytes_per_second": round(disk), "loopback_bytes_per_second": round(loopback)}
@@ -99,7 +99,7 @@ def measure_repair(n_bytes: int, n_nodes: int, folder: Path) -> dict[str, Any]:
 async def _measure(cluster: LocalCluster, n_bytes: int) -> dict[str, Any]:
     content = random.Random(0).randbytes(2 * OBJECT_BYTES)
     n_objects = max(1, n_bytes // len(POLICIES) // OBJECT_BYTES)
-    async with aio.connect(cluster.location) as store:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         buckets = [await store.create_bucket(name, policy=policy) for name, policy in POLICIES.items()]
         for bucket in buckets:
             await in_flight(range(n_objects), partial(_put, bucket, content))

@@ -34,7 +34,8 @@ def page(facts: dict[str, Any]) -> str:
         "",
         f"A figure is the median of {facts['runs']} runs of {facts['seconds_per_run']:g} s, with the range "
         "behind it. Every write was synced before it was acknowledged; reads found the page cache warm. "
-        "Measure a line again with `blockstore bench --only 'NAME'`.",
+        "Lines that end in `tls` are the default configuration; `plain` turns TLS off, which only a cluster "
+        "on loopback can do. Measure a line again with `blockstore bench --only 'NAME'`.",
         "",
         "| the machine itself | |",
         "| --- | ---: |",
@@ -72,7 +73,7 @@ def _amount(n_bytes: int, per_second: float) -> str:
 
 def _source() -> str:
     """The commit, if this runs from a checkout; else the release."""
-    root = Path(__file__).parents[2]
+    root = Path(__file__).parents[3]
     if (root / ".git").exists():
         with suppress(OSError, subprocess.SubprocessError):
             changed = _git(root, "status", "--porcelain", "--", "blockstore", "cli")

@@ -51,7 +51,7 @@ SETTLE_SECONDS_MAX = 900.0
 
 def measure_space(n_objects: int, n_nodes: int, seconds: float, folder: Path) -> dict[str, Any]:
     """The facts that `bench --space` prints; each kind of read goes on for `seconds`."""
-    with LocalCluster.create(folder / "space", n_nodes, security="plain") as cluster:
+    with LocalCluster.create(folder / "space", n_nodes) as cluster:
         wait_until_settled(cluster)
         return run(partial(_measure, cluster, folder, n_objects, seconds))
 
@@ -59,7 +59,7 @@ def measure_space(n_objects: int, n_nodes: int, seconds: float, folder: Path) ->
 async def _measure(cluster: LocalCluster, folder: Path, n_objects: int, seconds: float) -> dict[str, Any]:
     content = os.urandom(4 * MiB)
     n_part = max(1, n_objects // PART)
-    async with aio.connect(cluster.location) as store:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         taken, written = _allocated(cluster), _written(folder)
         coded = await store.create_bucket("coded", policy="ec(4,2)")
         await _fill(coded, n_objects, content)

@@ -35,14 +35,14 @@ Work = Callable[[int], Awaitable[object]]
 
 
 def measure_trees(n_names: int, n_nodes: int, folder: Path) -> dict[str, Any]:
-    with LocalCluster.create(folder / "trees", n_nodes, security="plain") as cluster:
+    with LocalCluster.create(folder / "trees", n_nodes) as cluster:
         wait_until_settled(cluster)
         return run(partial(_measure, cluster, n_names))
 
 
 async def _measure(cluster: LocalCluster, n_names: int) -> dict[str, Any]:
     found: dict[str, Any] = {"names": n_names, "file_bytes": FILE_BYTES, "per_second": {}}
-    async with aio.connect(cluster.location) as store:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         for policy in POLICIES:
             note(policy)
             found["per_second"][policy] = await _beside_buckets(store, policy)

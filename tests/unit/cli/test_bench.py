@@ -8,7 +8,7 @@ from blockstore.errors import InvalidRequest
 from blockstore.ids import KiB, MiB
 from blockstore_cli import main
 from blockstore_cli.bench import bench_backup, bench_report, raw_figures
-from blockstore_cli.bench.bench import MB, Rates, Raw, Scenario, report, scenarios, text
+from blockstore_cli.bench.bench import MB, Rates, Raw, Scenario, report, scenarios, select_scenarios, text
 from blockstore_cli.bench.bench_objects import objects_text
 
 
@@ -32,6 +32,13 @@ def test_every_scenario_is_measured_and_named_once() -> None:
             assert f"{operation} 4 KiB {policy} x64 plain" in names
             assert f"{operation} 1 MiB {policy} x16 plain" in names
         assert f"get 4 MiB {policy} x16 tls" in names
+
+
+def test_every_workload_is_measured_with_tls_by_default() -> None:
+    names = [str(scenario) for scenario in select_scenarios("")]
+    assert {str(scenario).replace("plain", "tls") for scenario in scenarios()} <= set(names)
+    assert all(" 4 MiB " in name for name in names if name.endswith("plain"))
+    assert len(select_scenarios("put 4 KiB replicated(3) x64 plain")) == 1
 
 
 def test_the_median_is_held_against_the_goal() -> None:
