@@ -20,8 +20,8 @@ from blockstore.backup.histories import (
     newest_until,
 )
 from blockstore.backup.rebuild.lineage import choose_lineage, histories_of
-from blockstore.backup.rebuild.sets import is_lost_version, is_older, was_deleted
-from blockstore.backup.repository import Repository, sequence_of, taken_of
+from blockstore.backup.rebuild.sets import is_lost_version, may_be_newer, was_deleted
+from blockstore.backup.repository import Repository, taken_of
 from blockstore.codec.files.backup_file import Heir, VersionSet
 from blockstore.errors import NotFound
 
@@ -110,11 +110,7 @@ def _report_damaged_versions(
         name = names.get(folder_of(path), folder_of(path))
         if name not in plan.volumes:
             plan.unrestorable.setdefault(name, f"{path} cannot be read")
-            continue
-        restored = plan.volumes[name][0]
-        # A higher sequence with an earlier time may be a newer version from a clock that was behind.
-        is_superseded = is_older(path, restored) and sequence_of(path) <= restored.version.sequence
-        if not is_superseded and "-part-" not in path:
+        elif may_be_newer(path, plan.volumes[name][0]):
             plan.outdated[name] = path
 
 

@@ -24,10 +24,18 @@ def is_lost_version(path: str, history: History) -> bool:
     """Return True if the version at `path` is gone, and no newer one replaces it."""
     if any(found.path == path for found in history.versions):
         return False
-    return not is_older(path, history.newest)
+    return not _is_older(path, history.newest)
 
 
-def is_older(path: str, found: Found) -> bool:
+def may_be_newer(path: str, found: Found) -> bool:
+    """Return True unless the file name shows that an unreadable version is unfinished or older than `found`.
+
+    A higher sequence with an earlier time may be a newer version from a clock that was behind."""
+    is_superseded = _is_older(path, found) and sequence_of(path) <= found.version.sequence
+    return not is_superseded and "-part-" not in path
+
+
+def _is_older(path: str, found: Found) -> bool:
     """Judge a version that cannot be read by its file name, which holds its time and sequence.
 
     Within a second the sequence decides. It cannot decide otherwise: it restarts in a recreated volume."""

@@ -3,6 +3,7 @@ output."""
 
 from __future__ import annotations
 
+import math
 import os
 import stat
 import sys
@@ -20,7 +21,8 @@ from blockstore.backup.histories import Found, choose
 from blockstore.backup.listing import Kept
 from blockstore.backup.objects import BackedUp, find_object, objects
 from blockstore.backup.reading import Part, read_values
-from blockstore.backup.repository import Repository
+from blockstore.backup.rebuild.sets import may_be_newer
+from blockstore.backup.repository import Repository, taken_of
 from blockstore.backup.restore.plan import Restored, RestorePlan
 from blockstore.backup.restore.writing import carry_out
 from blockstore.backup.volume import Volume
@@ -84,6 +86,26 @@ def restore(
         raise InvalidRequest(f"Which objects of {source}? Write {source}: for all of them.")
     files = opened(repository, key_file)
     found = choose_version(files, place.bucket, at, cluster)
+    skipped = _find_damaged_newer_versions(files, found, at)
+    _restore_version(files, found, place, target, dry_run, yes)
+    if skipped:
+        note(f"The version {found.name} was used because a newer one may be damaged: {', '.join(skipped)}.")
+        click.get_current_context().exit(Corrupt.exit_code)
+
+
+def _find_damaged_newer_versions(repository: Repository, found: Found, at: str) -> list[str]:
+    """Return the unreadable version files that `at` might have selected instead of `found`."""
+    if at and at in (found.name, found.version.snapshot):
+        return []
+    until = parse_moments(at)[-1].timestamp() if at else math.inf
+    damaged: dict[str, str] = {}
+    list(repository.versions(found.version.name, damaged))
+    return [path for path in damaged if 0 < taken_of(path) <= until and may_be_newer(path, found)]
+
+
+def _restore_version(
+    files: Repository, found: Found, place: Place, target: str, dry_run: bool, yes: bool
+) -> None:
     if found.version.kind == "tree":
         restore_tree(files, found, place.name, target, dry_run, yes)
         return
