@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+import blockstore
+from blockstore.ids import MiB
 from tests.backup.conftest import damage
 from tests.backup.test_rebuild_coverage import Site, command, site
 
@@ -19,3 +21,19 @@ def test_restore_fails_if_a_newer_version_is_damaged(site: Site, damaged: int, c
     line = ("backup", "restore", site.path, "docs:x", "-")
     assert site.command(*line, code=code).out == value
     assert site.command(*line, "--at", files[1 - damaged].name).out == value
+
+
+@pytest.mark.parametrize("name", ["home", "disk"])
+def test_target_with_a_path_does_not_overwrite_the_whole_volume(site: Site, name: str) -> None:
+    directory = site.directory / "old"
+    with blockstore.open(directory) as store:
+        store.create_file_tree("home")
+        store.create_block_device("disk", MiB)
+    site.back_up()
+    with blockstore.open(directory) as store:
+        store.file_tree("home").write("/new", b"1")
+        store.block_device("disk", writable=True).write(0, b"1")
+    line = ("backup", "restore", site.path, f"{name}:", f"{name}:/restored", "--yes", "--store", directory)
+    site.command(*line, code=64)
+    with blockstore.open(directory) as store:
+        assert store.file_tree("home").read("/new") == store.block_device("disk").read(0, 1) == b"1"

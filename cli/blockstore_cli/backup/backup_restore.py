@@ -106,6 +106,12 @@ def _find_damaged_newer_versions(repository: Repository, found: Found, at: str) 
 def _restore_version(
     files: Repository, found: Found, place: Place, target: str, dry_run: bool, yes: bool
 ) -> None:
+    is_volume_target = found.version.kind != "bucket" and target != "-" and is_place(target)
+    if is_volume_target and (to := parse_head(target)).name.strip("/"):
+        raise InvalidRequest(
+            f"A file tree or block device is restored into the store as a whole, not to {target}. "
+            f"Write {to.bucket}: to replace that volume, or name a new one."
+        )
     if found.version.kind == "tree":
         restore_tree(files, found, place.name, target, dry_run, yes)
         return
