@@ -216,7 +216,9 @@ def own_versions(found: Iterable[Found], store: Store) -> list[Found]:
     """What the rules of this store's schedule are about: not what others keep in the same repository.
     Versions that name no cluster are its own where nobody else has any."""
     views = (*store.buckets(), *store.block_devices(), *store.file_trees())
-    cluster = Volume(store.bridge, views[0]).cluster if views else ""
+    if not views:
+        return []
+    cluster = Volume(store.bridge, views[0]).cluster
     there = histories(found)
     is_alone = all(one.clusters[0] in ("", cluster) for one in there)
     return [each for one in there if is_alone or one.clusters[0] == cluster for each in one.versions]

@@ -5,8 +5,10 @@ from __future__ import annotations
 import pytest
 
 import blockstore
+from blockstore.backup.everything import own_versions
 from blockstore.ids import MiB
 from tests.backup.conftest import damage
+from tests.backup.test_histories import as_early
 from tests.backup.test_rebuild_coverage import Site, command, site
 
 __all__ = ["command", "site"]
@@ -37,3 +39,11 @@ def test_target_with_a_path_does_not_overwrite_the_whole_volume(site: Site, name
     site.command(*line, code=64)
     with blockstore.open(directory) as store:
         assert store.file_tree("home").read("/new") == store.block_device("disk").read(0, 1) == b"1"
+
+
+def test_schedule_of_an_empty_store_owns_no_versions(site: Site) -> None:
+    site.back_up(docs=b"1")
+    [found] = site.repository.versions()
+    as_early(site.repository, found.path, found.version.taken)
+    with blockstore.open(site.directory / "empty") as store:
+        assert own_versions(site.repository.versions(), store) == []
