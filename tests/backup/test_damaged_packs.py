@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from blockstore.backup.prune import prune
+from blockstore.backup.run import Run
 from blockstore.backup.verifying import mend_later, verify_files
 from blockstore.codec.checksum import crc32c
 from blockstore.ids import MiB
@@ -100,8 +101,8 @@ def test_deduplication_tells_apart_values_with_equal_size_and_crc(bench: Bench) 
 def test_intact_frames_of_a_truncated_pack_are_not_reused(bench: Bench) -> None:
     value, pack = back_up_one_pack(bench, 2 * MiB)
     pack.write_bytes(pack.read_bytes()[:-1])
-    bench.bucket.put("a", value[:MiB])
-    assert bench.back_up().n_stored_bytes > MiB
+    bench.store.create_bucket("other").put("a", value[:MiB])
+    assert Run(bench.volume("other"), bench.repository).carry_out().n_stored_bytes > MiB
 
 
 def test_intact_pack_that_is_being_vacated_is_not_reused(bench: Bench) -> None:
