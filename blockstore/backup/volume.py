@@ -58,6 +58,10 @@ class Volume:
             self.error = error
             raise
 
+    def run(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+        """Run `work` with the volume's session."""
+        return self._ask(work)
+
     # --- snapshots
 
     def snapshots(self) -> Sequence[SnapshotRecord]:

@@ -19,10 +19,11 @@ LEVELS: Final = {
     3: "Owners say which keys change.",
     4: "Uploads in parts; access keys for single buckets; the roles edit and join; "
     "doors ask about certificates.",
-    5: "Diffs and rollbacks that never take equal checksums for equal content.",
+    5: "Exact diffs and rollbacks; safe inode numbers in restored trees.",
 }
 
 LEVEL: Final = max(LEVELS)
 """What this release understands."""
 
 LEVEL_WITH_EXACT_DIFFS: Final = 5
+LEVEL_WITH_SEQUENCE_SKIPS: Final = 5

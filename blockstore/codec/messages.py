@@ -105,7 +105,7 @@ WireMessage = (
     | SnapshotCreate | SnapshotDelete | SnapshotList | SnapshotRecord | SnapshotRecords | Grant | Granted
     | VolumeInfo | VolumeFacts | ListChanges | ChangePage | KeyHistory | KeyVersions
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
-    | HoldChanges | ChangeKeys | Watch | Changed | JoinKeys
+    | HoldChanges | ChangeKeys | Watch | Changed | JoinKeys | SkipSequences
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | Transacted
     | JoinNode | Joined | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status | FetchEvents | Events
     | CreateCredential | RevokeCredential | ListCredentials | Credentials | FlattenVolume | ChangePolicy

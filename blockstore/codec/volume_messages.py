@@ -410,6 +410,16 @@ class JoinKeys(VolumeRequest[Written], frozen=True, tag=100):
     deletes: tuple[bytes, ...] = ()
 
 
+SEQUENCE_SKIP_MAX = 1 << 41
+"""Inode numbers are sequences times 2^20, and must stay below 2^62."""
+
+
+class SkipSequences(VolumeRequest[Ok], frozen=True, tag=101):
+    """Give every later change a sequence above `to`. It may be repeated, and needs level 5."""
+
+    to: int
+
+
 class SnapshotClone(VolumeRequest[Ok], frozen=True, tag=56):
     """Make a new volume called `clone` of a snapshot: of the same kind, under the same policy, with what the
     snapshot shows. NotFound, AlreadyExists."""
@@ -466,5 +476,6 @@ VolumeOp = (
     | ChangeKeys
     | Watch
     | JoinKeys
+    | SkipSequences
 )
 """What an owner is asked."""

@@ -6,7 +6,7 @@
     d DATA SPAN  a later MiB of a file. What is not there, or shorter, is zeros.
     d DATA SPAN BLOCK    4 KiB in place of what the MiB has there (`tree_blocks.py`)
     g INO        what has lost its last name: it is still open, or its data is being deleted
-    t            the tree's format, and how many numbers were handed out
+    t            the tree's format, and the watermark of its inode numbers
 
 DIR, INO and DATA are 8 bytes, big endian, SPAN 4, BLOCK 1. An **inode** begins with twelve 64-bit numbers,
 little-endian, which the owner can add to and compare (`ChangeKeys`); behind them stands a MessagePack array
@@ -36,7 +36,12 @@ KIND: Final = "tree"
 ROOT: Final = 1
 MOUNTS: Final = 2
 """No file has this number: whoever mounts the tree for writing has a lock on it."""
-TREE_NUMBERS: Final = struct.Struct("<2q")  # the format's version, and how often numbers were taken
+TREE_NUMBERS: Final = struct.Struct("<2q")  # the format's version, and the watermark
+WATERMARK: Final = 1
+HAS_WATERMARK: Final = 1 << 62
+"""Added to the watermark. Without it, the number only counts how often older releases claimed a range."""
+RANGE_NUMBERS: Final = 1 << 20
+"""Inode numbers in the range that a client claims with one change."""
 FIRST_INO: Final = 1 << 20
 """What is below is for us."""
 SPAN_BYTES: Final = MiB
@@ -130,6 +135,25 @@ def decode_inode(meta: bytes, where: str) -> Inode:
 def name_of_other(inode: Inode) -> Inode:
     """What an entry says whose inode is at `i`."""
     return Inode(inode.ino, stat.S_IFMT(inode.mode), links=0)
+
+
+def decode_watermark(meta: bytes) -> int | None:
+    """Return the highest range ever claimed, from the metadata of `TREE_KEY`; None if it is not recorded."""
+    value: int = TREE_NUMBERS.unpack(meta)[WATERMARK]
+    return value - HAS_WATERMARK if value >= HAS_WATERMARK else None
+
+
+def highest_range(key: bytes, meta: bytes) -> int:
+    """Return the highest range of inode numbers that a key of a tree shows to be used."""
+    if key == TREE_KEY:
+        return decode_watermark(meta) or 0
+    if key.startswith(b"l"):
+        return 0
+    number = int.from_bytes(key[1:9], "big")
+    if not key.startswith(b"d"):
+        inode = decode_inode(meta, repr(key))
+        number = max(number, inode.ino, inode.data)
+    return number // RANGE_NUMBERS
 
 
 # --- keys

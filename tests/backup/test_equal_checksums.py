@@ -5,39 +5,18 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 
 import pytest
 
 import blockstore
 from blockstore.control.state.views import Views
 from blockstore.ids import MiB
-from tests.backup.conftest import SECRET
+from tests.backup.own_store import command, repository, run_released, store
 from tests.equal_checksums import checksummed
-from tests.processes.release import released
-from tests.processes.test_command import Command
+
+__all__ = ["command", "repository", "store"]
 
 PADDING = b"x" * (MiB + 4096)
-
-
-@pytest.fixture
-def command(tmp_path, monkeypatch, capfd):
-    monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "store"))
-    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
-    return Command(capfd)
-
-
-@pytest.fixture
-def store(tmp_path):
-    with blockstore.open(tmp_path / "store") as opened:
-        yield opened
-
-
-@pytest.fixture
-def repository(command, tmp_path):
-    command("backup", "init", tmp_path / "repository")
-    return tmp_path / "repository"
 
 
 def image(label):
@@ -112,10 +91,6 @@ def test_backups_read_everything_until_one_completes_at_level_5(command, store, 
 
 
 def test_first_backup_after_an_upgrade_replaces_a_stale_value(command, repository, tmp_path):
-    def run_released(*line):
-        program = [*released("5685fc84"), sys.executable, "-m", "blockstore_cli.main"]
-        subprocess.run([*program, *map(str, line)], check=True, capture_output=True)
-
     run_released("bucket", "create", "data")
     for label in (1, 2):
         (tmp_path / "image").write_bytes(image(label))

@@ -338,6 +338,12 @@ def test_an_exact_restore_differs_from_a_restore_only_in_its_tag() -> None:
     assert decode_records(decode_header(data, CHUNK, 0), data[64:], "here") == (restore,)
 
 
+def test_a_skip_has_the_bytes_that_it_always_had() -> None:
+    assert (
+        build_batch(9, [(journal_record.SkipRecord(1 << 32), None)]).body.hex() == "919215cf0000000100000000"
+    )
+
+
 def test_a_join_has_the_bytes_that_it_always_had() -> None:
     request, sources = RequestId(SessionId(1), 4), ((b"p", 5), (b"q", 6))
     join = JoinRecord(request, 1, b"k", b"m", 3, 9, sources, -1, ((b"u", 2),), (b"u",))

@@ -16,7 +16,7 @@ from contextlib import suppress
 
 from blockstore.api.trees.content.reading import read_rest
 from blockstore.api.trees.content.versions import fetch_version, upgrade
-from blockstore.api.trees.tree_check import OnChecked, check_tree
+from blockstore.api.trees.tree_check import OnChecked, check_tree, mend_sequence
 from blockstore.api.trees.tree_check import mend as mend_tree
 from blockstore.api.trees.tree_copying import NewName, TreeWhole, is_refusal, parts_of
 from blockstore.api.trees.tree_data import (
@@ -45,6 +45,7 @@ from blockstore.kinds import tree_rules as rules
 from blockstore.kinds.object_history import Restored
 from blockstore.kinds.tree import (
     FORMAT_VERSION,
+    HAS_WATERMARK,
     KIND,
     ROOT,
     SPAN_BYTES,
@@ -630,14 +631,21 @@ class FileTree(TreeWhole, Volume["FileTree"]):
         name = f"checking-{self._session.cluster.rng.getrandbits(64):016x}"
         record = await take_snapshot(self._session, name, timeout, exist_ok=False)
         try:
-            problems = (await check_tree(self._session, record.sequence, on_checked, timeout)).finish()
+            checked = await check_tree(self._session, record.sequence, on_checked, timeout)
         finally:
             with self._session.cluster.caller.undoing(UNDO_SECONDS):
                 await self._session.ask(SnapshotDelete(name), timeout)
-        n_mended = 0
+        problems, n_mended = checked.finish(), 0
         if mend:
             self._check_writable()
-            n_mended = await mend_tree(self._session, problems, timeout, nobody_writes=nobody_writes)
+            await mend_sequence(self._session, checked, timeout)
+            n_mended = await mend_tree(
+                self._session,
+                problems,
+                lambda: self.new_number(timeout),
+                timeout,
+                nobody_writes=nobody_writes,
+            )
             for one in problems if nobody_writes else ():
                 if one.path:
                     n_mended += await self._remove_leftover(one.path, timeout)
@@ -678,7 +686,9 @@ def _etag_of(ino: int, sequence: int) -> str:
 async def make_root(session: VolumeSession, timeout: Limit) -> bool:
     """The last step of making a tree. False if it has one already."""
     change, now = Change(), time.time_ns()
-    change.deeds[TREE_KEY] = Deed(TREE_KEY, TREE_NUMBERS.pack(VERSION_WITH_BLOCKS, 0), expected=ABSENT)
+    change.deeds[TREE_KEY] = Deed(
+        TREE_KEY, TREE_NUMBERS.pack(VERSION_WITH_BLOCKS, HAS_WATERMARK), expected=ABSENT
+    )
     change.put(inode_key(ROOT), root_of(now), expected=ABSENT)
     try:
         await commit(session, change, timeout)

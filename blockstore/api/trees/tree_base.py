@@ -6,6 +6,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable
 
+from blockstore.api.trees.numbers.allocation import claim_range
 from blockstore.api.trees.tree_data import commit
 from blockstore.api.trees.tree_kept import ask_keepers
 from blockstore.api.trees.tree_locks import check_locks
@@ -15,12 +16,11 @@ from blockstore.api.trees.tree_walking import Arrival, Walker
 from blockstore.client.patience import Patience
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit
-from blockstore.codec.messages import ADD, SnapshotRecord, VolumeView
+from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.kinds.bucket import is_of_object
 from blockstore.kinds.tree import (
-    TREE_KEY,
     AnyPath,
     Inode,
     text_of,
@@ -122,9 +122,7 @@ class TreeBase:
     async def new_number(self, timeout: Limit) -> int:
         """One that no file of the tree ever had."""
         while not (number := self.names.take_number()):
-            change = Change()
-            change.take(TREE_KEY, TREE_KEY, ((1, ADD, 1),))
-            self.names.add_numbers(await commit(self._session, change, timeout))
+            self.names.add_numbers(await claim_range(self._session, timeout))
         return number
 
     async def check_locks(self, timeout: Limit = OPERATION_SECONDS) -> None:

@@ -10,10 +10,12 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from blockstore.api.trees.tree_data import commit, try_commit
+from blockstore.api.trees.numbers.allocation import UNTRACKED_RANGES, claim_range
+from blockstore.api.trees.numbers.sharing import NumberUser, find_users, numbers_of, renumber
+from blockstore.api.trees.tree_data import commit, drop_spans, is_carried_out, try_commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.time_limit import Limit
 from blockstore.codec.messages import ADD, Deed, Entry, ListKeys
@@ -21,12 +23,14 @@ from blockstore.config import BATCH_KEYS_MAX
 from blockstore.errors import Corrupt
 from blockstore.kinds.tree import (
     LINKS,
+    RANGE_NUMBERS,
     ROOT,
     SIZE,
     TREE_KEY,
     Inode,
     block_key,
     decode_inode,
+    decode_watermark,
     inode_key,
     is_block,
     span_key,
@@ -50,12 +54,20 @@ class Problem(NamedTuple):
     """Changes of the key's numbers that mend it; none: the key is of use to nobody."""
     path: str = ""
     """Where something is that is of use to nobody."""
+    sharing: tuple[NumberUser, ...] = ()
+    """Files that need a number of their own."""
+    unused_after_renumbering: tuple[Inode, ...] = ()
+    """Files whose old data keys belong to no file once all of `sharing` have new numbers."""
+
+
+NUMBERS_AHEAD = Problem("New files may get inode numbers that restored files already have.", b"")
 
 
 class TreeCheck:
     """One pass over all keys, in their order."""
 
-    def __init__(self) -> None:
+    def __init__(self, sequence: int) -> None:
+        self.sequence = sequence
         self._spans: dict[int, dict[int, _Span]] = {}  # by DATA and SPAN
         self._owners: dict[int, Inode] = {}
         self._names: Counter[int] = Counter()  # in directories
@@ -67,14 +79,24 @@ class TreeCheck:
             int, tuple[int, bytes]
         ] = {}  # directories, and their names in those that they are in
         self._leftovers: list[tuple[int, bytes]] = []
+        self._numbers: set[int] = set()
+        self._other_data: set[int] = set()  # of hard-linked and unlinked files, which keep their numbers
+        self.shared_numbers: set[int] = set()
+        self.users: dict[int, list[NumberUser]] = {}
+        """Who has each of the shared numbers; filled by a second pass."""
+        self.highest_range = 0
+        self._watermark: int | None = None
         self.n_names = 0
         self.n_bytes = 0
 
     def add(self, entry: Entry) -> None:
         key = entry.key
+        if key == TREE_KEY:
+            self._watermark = decode_watermark(entry.meta)
         if key == TREE_KEY or key.startswith(b"l"):
             return
         kind, number = key[:1], int.from_bytes(key[1:9], "big")
+        self.highest_range = max(self.highest_range, number // RANGE_NUMBERS)
         if kind == b"d":
             span = self._spans.setdefault(number, {}).setdefault(span_of(key), _Span())
             if is_block(key):
@@ -92,6 +114,8 @@ class TreeCheck:
             self._names[number] += 1
             self._folders[number] += inode.is_directory
             if inode.is_directory:
+                if inode.ino in self._above:
+                    self.shared_numbers.add(inode.ino)
                 self._above[inode.ino] = number, key[9:]
             if LEFTOVER.fullmatch(key[9:]):
                 self._leftovers.append((number, key[9:]))
@@ -102,19 +126,31 @@ class TreeCheck:
             self._gone.append(key)
         else:
             self._inodes[inode.ino] = inode
+        numbers = numbers_of(inode)
+        self.shared_numbers |= numbers & self._numbers
+        self._numbers |= numbers
+        if kind != b"e":
+            self._other_data.add(inode.data)
+        self.highest_range = max(self.highest_range, max(numbers, default=0) // RANGE_NUMBERS)
         self.n_bytes += 0 if inode.is_directory else inode.size
         if inode.has_parts and not inode.is_directory:
             self._owners[inode.data] = inode
 
     def finish(self) -> list[Problem]:
         found = [self._judge(ino, inode) for ino, inode in self._inodes.items()]
-        problems = [one for one in found if one is not None]
+        problems = [self._describe_shared(number) for number in sorted(self.shared_numbers)]
+        problems += [one for one in found if one is not None]
+        skipped = UNTRACKED_RANGES if self._watermark is None else self._watermark
+        if self.highest_range > max(self.sequence, skipped):
+            problems.append(NUMBERS_AHEAD)
         for ino in self._links.keys() - self._inodes.keys():
             problems.append(Problem(f"A name leads to number {ino}, which is not there.", b""))
         for folder in self._names.keys() - self._inodes.keys():
             problems.append(Problem(f"{self._names[folder]:,} names are in a directory that is gone.", b""))
         problems += [Problem("A file without a name has its space still.", key) for key in self._gone]
         for data, spans in self._spans.items():
+            if data in self.shared_numbers:  # nothing shows which file these keys belong to
+                continue
             owner = self._owners.get(data)
             for number, span in spans.items():
                 if owner is None:
@@ -128,6 +164,22 @@ class TreeCheck:
                     Problem(f"{path} is left of a copy or a restore that was killed.", b"", (), path)
                 )
         return problems
+
+    def _describe_shared(self, number: int) -> Problem:
+        users = self.users.get(number, [])
+        keys = [(int.from_bytes(user.key[1:9], "big"), user.key[9:]) for user in users]
+        paths = [self._path(folder, name) or os.fsdecode(name) for folder, name in keys]
+        what = f"Several files have the inode number {number}: {', '.join(paths)}."
+        if any(user.inode.has_parts or user.inode.is_elsewhere for user in users):
+            what += " Their content may be mixed: compare it with a backup."
+        sharing = tuple(user for user in users if not user.inode.is_elsewhere)
+        unused = tuple(
+            user.inode
+            for user in sharing
+            if user.inode.data not in self._other_data
+            and (user.inode.data == number or user.inode.data not in self.shared_numbers)
+        )
+        return Problem(what, b"", sharing=sharing, unused_after_renumbering=unused)
 
     def _path(self, folder: int, name: bytes) -> str:
         """Empty for what is in another leftover, or cannot be found."""
@@ -191,22 +243,45 @@ def _block_keys(data: int, span: int, blocks: int) -> list[bytes]:
 
 async def check_tree(session: VolumeSession, at: int, on_checked: OnChecked, timeout: Limit) -> TreeCheck:
     """As of a snapshot's sequence. `timeout` is for each 1,000 keys."""
-    check, start = TreeCheck(), b""
+    check, start = TreeCheck(at), b""
     while True:
         page = await session.fetch_page(ListKeys(at=at, start=start), timeout)
         for entry in page.entries:
             check.add(entry)
         on_checked(len(page.entries))
         if not page.more:
-            return check
+            break
         start = page.next
+    if check.shared_numbers:
+        check.users = await find_users(session, at, check.shared_numbers, timeout)
+    return check
+
+
+async def mend_sequence(session: VolumeSession, check: TreeCheck, timeout: Limit) -> None:
+    """Move the sequence past every inode number in use, which also protects clients of older releases."""
+    if check.highest_range > check.sequence:
+        await claim_range(session, timeout, check.highest_range)
 
 
 async def mend(
-    session: VolumeSession, problems: list[Problem], timeout: Limit, *, nobody_writes: bool
+    session: VolumeSession,
+    problems: list[Problem],
+    new_number: Callable[[], Awaitable[int]],
+    timeout: Limit,
+    *,
+    nobody_writes: bool,
 ) -> int:
     """How many were mended."""
-    n_mended = 0
+    n_mended = problems.count(NUMBERS_AHEAD)  # by `mend_sequence`
+    renumbered: dict[bytes, bool] = {}
+    for problem in problems if nobody_writes else ():
+        for user in problem.sharing:
+            if user.key not in renumbered:
+                work = renumber(session, user, await new_number(), timeout)
+                renumbered[user.key] = await is_carried_out(work)
+        if problem.sharing and all(renumbered[user.key] for user in problem.sharing):
+            n_mended += 1
+            await drop_spans(session, problem.unused_after_renumbering, timeout)
     for one in problems:
         if one.numbers:
             change = Change()

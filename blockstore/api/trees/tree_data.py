@@ -167,6 +167,19 @@ async def _pages(
         start = page.next
 
 
+async def copy_parts(session: VolumeSession, source: int, target: int, at: int, timeout: Limit) -> None:
+    """Copy the data keys that the number `source` has at sequence `at` to `target`, by reference."""
+    source_prefix, target_prefix = span_prefix(source), span_prefix(target)
+    async with aclosing(_pages(session, source, timeout, at)) as pages:
+        async for keys in pages:
+            change = Change()
+            for key in keys:
+                copy = target_prefix + key[len(source_prefix) :]
+                change.deeds[copy] = Deed(copy, source=key, at=at)
+            if change.deeds:
+                await commit(session, change, timeout)
+
+
 async def drop_spans(session: VolumeSession, inodes: Iterable[Inode], timeout: Limit) -> None:
     """The data of files that nobody can find any more."""
     for inode in inodes:

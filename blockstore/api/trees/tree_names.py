@@ -10,11 +10,10 @@ from typing import NamedTuple
 
 from blockstore.api.trees.tree_locks import ALWAYS, HeldLock
 from blockstore.client.known_places import Through
-from blockstore.kinds.tree import FIRST_INO, Inode
+from blockstore.kinds.tree import FIRST_INO, RANGE_NUMBERS, Inode
 from blockstore.recent import Latest
 
 KNOWN_MAX = 100_000
-NUMBERS_AT_ONCE = 1 << 20
 
 
 class SeenWay(NamedTuple):
@@ -111,8 +110,8 @@ class TreeNames:
             self._next += 1
             return self._next - 1
 
-    def add_numbers(self, sequence: int) -> None:
-        """Take the numbers that a change of this tree has won: no other has them."""
+    def add_numbers(self, index: int) -> None:
+        """Use the range of numbers that `claim_range` returned."""
         with self._lock:
-            self._next = max(FIRST_INO, sequence * NUMBERS_AT_ONCE)
-            self._end = self._next + NUMBERS_AT_ONCE
+            self._next = max(FIRST_INO, index * RANGE_NUMBERS)
+            self._end = self._next + RANGE_NUMBERS

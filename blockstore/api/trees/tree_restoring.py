@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from blockstore.api.trees.tree_data import commit
+from blockstore.api.trees.tree_data import copy_parts
 from blockstore.api.trees.tree_kept import commit_names
 from blockstore.api.trees.tree_rollback import OnRestored
 from blockstore.client.time_limit import Limit
@@ -29,7 +29,6 @@ from blockstore.kinds.tree import (
     directory_prefix,
     entry_key,
     inode_key,
-    span_prefix,
 )
 from blockstore.kinds.tree_rules import Change, refuse
 
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from blockstore.api.trees.file_tree import FileTree
 
 NAMES_AT_ONCE = 200
-SPANS_AT_ONCE = 500
 HIDDEN = ".restoring-"
 
 
@@ -173,7 +171,7 @@ class Restoring:
         for name, inode, home in files:
             number = await self._now.new_number(self._timeout)
             if inode.has_parts:
-                await self._spans(inode.data, number)
+                await copy_parts(self._now.session, inode.data, number, self._at, self._timeout)
             numbers = ((INO, SET, number), (DATA, SET, number), (LINKS, SET, 1), (CTIME, SET, when))
             key = entry_key(folder, name)
             change.deeds[key] = Deed(key, expected=ABSENT, source=home, at=self._at, numbers=numbers)
@@ -184,18 +182,3 @@ class Restoring:
     def _count(self, n_names: int) -> None:
         self.n_names += n_names
         self._on_restored(n_names)
-
-    async def _spans(self, then: int, now: int) -> None:
-        session, start = self._now.session, b""
-        while True:
-            op = ListKeys(prefix=span_prefix(then), at=self._at, start=start, limit=SPANS_AT_ONCE)
-            page = await session.fetch_page(op, self._timeout)
-            change = Change()
-            for entry in page.entries:
-                key = span_prefix(now) + entry.key[len(span_prefix(then)) :]
-                change.deeds[key] = Deed(key, source=entry.key, at=self._at)
-            if change.deeds:
-                await commit(session, change, self._timeout)
-            if not page.more:
-                return
-            start = page.next

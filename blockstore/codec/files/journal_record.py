@@ -6,7 +6,7 @@
          6      2  zero
          8      8  volume
         16      8  epoch of the owner that wrote the batch
-        24      8  base sequence: record i of the batch has sequence base + i
+        24      8  base sequence: that of the previous batch's last record, plus one
         32      4  number of records
         36      4  length of the records' MessagePack block
         40      8  length of the values behind it
@@ -23,6 +23,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import msgspec
 
@@ -185,6 +186,12 @@ class JoinRecord(_Record, frozen=True, tag=19):
     deletes: tuple[bytes, ...] = ()
 
 
+class SkipRecord(_Record, frozen=True, tag=21):
+    """Its sequence is `to`, if that is above the one that it would have had. Written from level 5 on."""
+
+    to: int
+
+
 class AnchorRecord(_Record, frozen=True, tag=13):
     """A clone of this snapshot is being made: from here on no chunk is dropped, and the map keeps what the
     snapshot sees. The record's sequence is the anchor's number."""
@@ -257,7 +264,18 @@ JournalRecord = (
     | FlattenedRecord
     | PlacedRecord
     | NotedRecord
+    | SkipRecord
 )
+
+
+def next_sequence(previous: int, record: JournalRecord) -> int:
+    """Return the sequence of a record that follows the one with sequence `previous`."""
+    return max(previous + 1, record.to) if type(record) is SkipRecord else previous + 1
+
+
+def sequences_of(base_sequence: int, records: Sequence[JournalRecord]) -> list[int]:
+    """Return the sequences of a batch's records."""
+    return list(accumulate(records, next_sequence, initial=base_sequence - 1))[1:]
 
 
 def work_of(record: JournalRecord) -> int:

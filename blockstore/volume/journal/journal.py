@@ -11,8 +11,8 @@ stops at the seal.
        └──────────────── a member fails ────────────────▲
 
 Invariants: sequences are given when a batch is placed, and increase by one from record to record over the
-whole journal; a chunk's first batch begins with the record that opens it, so whoever replays knows the
-chunk before anything refers to it."""
+whole journal, except at a `SkipRecord`; a chunk's first batch begins with the record that opens it, so
+whoever replays knows the chunk before anything refers to it."""
 
 from __future__ import annotations
 
@@ -40,6 +40,7 @@ from blockstore.codec.files.journal_record import (
     brings_values,
     build_batch,
     encode_header,
+    sequences_of,
     total_work,
     work_of,
 )
@@ -209,7 +210,8 @@ class Journal:
         assert self.writer is not None
         assert self.chunk is not None
         self._unplaced.extendleft((placed.batch, placed.tokens) for placed in reversed(self._placed))
-        self._next_sequence -= sum(len(placed.batch.records) for placed in self._placed)
+        if self._placed:
+            self._next_sequence = self._placed[0].batch.base_sequence
         self._placed.clear()
         if self.sealed_length:
             self._to_seal[self.chunk] = self.sealed_length
@@ -244,7 +246,7 @@ class Journal:
             return None
         self._unplaced.popleft()
         batch = replace(batch, base_sequence=self._next_sequence)
-        self._next_sequence += len(batch.records)
+        self._next_sequence = sequences_of(batch.base_sequence, batch.records)[-1] + 1
         self._placed.append(_Placed(batch, tokens, offset, offset + batch.length))
         header = encode_header(batch, self.chunk, offset, self.session)
         return Append(self.writer, self.chunk, offset, header, batch.body, crc32c(batch.body, crc32c(header)))

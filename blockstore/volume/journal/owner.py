@@ -24,6 +24,7 @@ from blockstore.codec.files.journal_record import (
     JournalRecord,
     PutRecord,
     inline_sizes,
+    sequences_of,
 )
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import FragmentState
@@ -144,11 +145,12 @@ class OwnerCore:
         """A batch is durable: what it says becomes true, and whoever waits for it hears so."""
         batch, chunk, offset = committed.batch, committed.chunk, committed.offset
         apply, keep, pending = self.state.apply, self._keep, self._pending
+        sequences = sequences_of(batch.base_sequence, batch.records)
         for i, (record, token) in enumerate(zip(batch.records, committed.tokens, strict=True)):
             at = batch.value_offsets[i]
-            result = apply(record, batch.base_sequence + i, chunk, offset + at)
+            result = apply(record, sequences[i], chunk, offset + at)
             if self.on_applied is not None:
-                self.on_applied(batch.base_sequence + i, record)
+                self.on_applied(sequences[i], record)
             for size in inline_sizes(record) or ():
                 start = at - HEADER_BYTES
                 keep(chunk, offset + at, batch.body[start : start + size])

@@ -32,9 +32,11 @@ from blockstore.codec.files.journal_record import (
     PutRecord,
     RequestRecord,
     RestoreRecord,
+    SkipRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
     SnapshotRecord,
+    next_sequence,
 )
 from blockstore.codec.files.run_file import (
     ANCHOR_OPEN,
@@ -151,7 +153,7 @@ class VolumeState:
     def apply(self, record: JournalRecord, sequence: int, chunk: ChunkId, value_offset: int) -> Result:
         """Apply the record with this sequence, found in `chunk`; its inline value stands at `value_offset`
         there."""
-        assert sequence == self.sequence + 1, f"record {sequence} after {self.sequence}"
+        assert sequence == next_sequence(self.sequence, record), f"record {sequence} after {self.sequence}"
         self.sequence = sequence
         if isinstance(record, RequestRecord):
             known = self.sessions.find(record.request)
@@ -178,7 +180,7 @@ class VolumeState:
         elif isinstance(record, FlattenedRecord):
             if not self._being_cloned:
                 self.chunks.foreign.clear()
-        elif not isinstance(record, NotedRecord):
+        elif not isinstance(record, NotedRecord | SkipRecord):
             _check_epoch(record, self.epoch)
             self.epoch = record.epoch
         return _OK

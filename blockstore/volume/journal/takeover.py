@@ -34,6 +34,7 @@ from blockstore.codec.files.journal_record import (
     HEADER_BYTES,
     decode_header,
     decode_records,
+    sequences_of,
     value_offsets,
     work_of,
 )
@@ -258,8 +259,9 @@ class Replay:
         records = decode_records(header, block, f"journal chunk {chunk} at {position}")
         keys = [key for record in records for key in keys_of(record)]
         yield from self._pin(keys)
-        for i, (record, value_offset) in enumerate(zip(records, value_offsets(header, records), strict=True)):
-            state.apply(record, header.base_sequence + i, chunk, position + value_offset)
+        sequences, offsets = sequences_of(header.base_sequence, records), value_offsets(header, records)
+        for record, sequence, value_offset in zip(records, sequences, offsets, strict=True):
+            state.apply(record, sequence, chunk, position + value_offset)
             work = work_of(record)
             self.n_records += work
             if self.n_records % YIELD_RECORDS < work:

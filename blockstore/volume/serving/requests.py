@@ -18,14 +18,16 @@ from blockstore.codec.files.journal_record import (
     JournalRecord,
     PutRecord,
     RestoreRecord,
+    SkipRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
     SnapshotRecord,
 )
-from blockstore.codec.level import LEVEL, LEVEL_WITH_EXACT_DIFFS
+from blockstore.codec.level import LEVEL, LEVEL_WITH_EXACT_DIFFS, LEVEL_WITH_SEQUENCE_SKIPS
 from blockstore.codec.messages import (
     ANY,
     HIDDEN,
+    SEQUENCE_SKIP_MAX,
     ChangeKeys,
     Delete,
     Extent,
@@ -36,6 +38,7 @@ from blockstore.codec.messages import (
     LookupMany,
     Put,
     Restore,
+    SkipSequences,
     SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
@@ -44,7 +47,7 @@ from blockstore.codec.messages import (
     judged_keys,
 )
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, RESTORE_KEYS_MAX
-from blockstore.errors import Corrupt, InvalidRequest, NotFound
+from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import TiB
 from blockstore.volume.journal.state import VolumeState, keys_of
 
@@ -68,6 +71,7 @@ Write = (
     | SnapshotDelete
     | SnapshotHold
     | Restore
+    | SkipSequences
 )
 
 
@@ -102,6 +106,12 @@ def to_record(
             _check_restore(op)
             restore = ExactRestoreRecord if level >= LEVEL_WITH_EXACT_DIFFS else RestoreRecord
             return restore(request, settled, op.keys, op.at, op.targets), None
+        case SkipSequences():
+            if level < LEVEL_WITH_SEQUENCE_SKIPS:
+                raise Busy("this volume, whose owner has not yet learned that all nodes are upgraded")
+            if not 0 <= op.to <= SEQUENCE_SKIP_MAX:
+                raise InvalidRequest(f"A sequence can skip to {SEQUENCE_SKIP_MAX:,} at most, not {op.to:,}.")
+            return SkipRecord(op.to), None
         case SnapshotHold():
             return SnapshotHoldRecord(request, settled, op.name, op.held), None
         case SnapshotDelete():

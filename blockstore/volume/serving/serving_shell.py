@@ -33,6 +33,7 @@ from blockstore.codec.messages import (
     LookupMany,
     Ok,
     Restore,
+    SkipSequences,
     SnapshotClone,
     SnapshotCreate,
     SnapshotList,
@@ -326,7 +327,8 @@ class Serving:
     def _write(self, call: IncomingCall, message: VolumeCall) -> None:
         if self._records.is_known(call, message):
             return
-        level = self._world.control.views.common_level() if isinstance(message.op, Restore) else LEVEL
+        depends_on_level = isinstance(message.op, (Restore, SkipSequences))
+        level = self._world.control.views.common_level() if depends_on_level else LEVEL
         if isinstance(message.op, ChangeKeys) and self._world.control.views.common_level() < LEVEL_WITH_DEEDS:
             raise InvalidRequest("Some nodes run an earlier release, which could not read this change.")
         record, value = to_record(message, call.payload.view, self._world.clock.wall(), level)

@@ -13,7 +13,7 @@ from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.api.copying.outward import copy_file_out, copy_out
 from blockstore.backup.histories import Found
 from blockstore.backup.repository import Repository
-from blockstore.backup.restore.plan import RestorePlan
+from blockstore.backup.restore.tree import plan_tree_restore, reserve_inode_numbers
 from blockstore.backup.restore.writing import carry_out
 from blockstore.backup.trees import tree_in
 from blockstore.backup.volume import Volume
@@ -94,9 +94,7 @@ def _to_store(repository: Repository, found: Found, name: str, dry_run: bool, ye
             store.create_file_tree(name, policy=pin_stored_domain(found.version.policy, len(store.nodes())))
             views = {view.name: view for view in store.file_trees()}
         volume = Volume(store.bridge, views[name])
-        plan = RestorePlan(
-            repository, found.version, volume, lambda: repository.items(found.version), delete=True
-        )
+        plan = plan_tree_restore(repository, found.version, volume)
         compared = Progress("compared", 0, 0)
         planned = plan.count(compared.advance)
         compared.end()
@@ -108,6 +106,7 @@ def _to_store(repository: Repository, found: Found, name: str, dry_run: bool, ye
         if is_there:
             confirm(f"Make file tree {name} what it was at {moment}; nobody may use it meanwhile", yes)
             safety = volume.take_safety(time.time())
+        reserve_inode_numbers(repository, found.version, volume)
         progress = Progress("restored", n_steps, planned.n_bytes)
         _, damaged = carry_out(plan.find_steps(), volume, repository, progress.advance)
         progress.end()

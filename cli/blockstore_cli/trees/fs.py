@@ -37,7 +37,7 @@ def create(name: str, policy: str, durability: str | None, exist_ok: bool) -> No
 @click.option("--mend", is_flag=True, help="Put right what can be, while the tree is in use.")
 @click.option("--nobody-writes", is_flag=True, help="With --mend: also remove what killed programs left.")
 def check(name: str, mend: bool, nobody_writes: bool) -> None:
-    """Check that a tree agrees with itself. Exit code 65 if it does not, and was not mended."""
+    """Check that a tree agrees with itself. Exit code 74 if it does not, and was not mended."""
     if nobody_writes and not mend:
         raise InvalidRequest("--nobody-writes goes with --mend.")
     checked = Progress("checked", 0, 0)

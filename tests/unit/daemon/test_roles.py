@@ -33,7 +33,7 @@ CLIENTS = "FetchAccessKey FetchAdmission"
 WHO_EDITS = "CreateVolume FlattenVolume"
 WHO_EDITS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    JoinKeys
+    JoinKeys SkipSequences
 """
 WHO_WRITES = "DeleteVolume ChangePolicy SetSchedule"
 WHO_WRITES_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup"

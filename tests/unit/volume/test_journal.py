@@ -17,6 +17,8 @@ from blockstore.codec.files.journal_record import (
     MovedRecord,
     PutRecord,
     RestoreRecord,
+    SkipRecord,
+    sequences_of,
 )
 from blockstore.codec.messages import ANY, Extent, KeyWrite, Placement
 from blockstore.config import APPEND_BYTES_MAX, JOURNAL_BATCH_BYTES_MAX, JOURNAL_BATCHES_IN_FLIGHT
@@ -100,6 +102,27 @@ def test_a_chunks_first_batch_opens_it_and_says_what_ended_before() -> None:
     assert opened.chunk == chunk(8)
     assert sealed == ChunkSealedRecord(chunk(7), 70)
     assert committed.batch.base_sequence == 5
+
+
+@pytest.mark.parametrize(("to", "sequences"), [(1_000, [2, 1_000, 1_001]), (1, [2, 3, 4])])
+def test_sequences_continue_after_a_skip_and_never_go_back(bench, to, sequences):
+    for record in (delete(1), SkipRecord(to), delete(2)):
+        bench.journal.add(record, None, None)
+    (first,) = bench.acknowledge(*bench.send())
+    assert sequences_of(first.batch.base_sequence, first.batch.records) == sequences
+    bench.journal.add(delete(3), None, None)
+    (second,) = bench.acknowledge(*bench.send())
+    assert second.batch.base_sequence == sequences[-1] + 1
+
+
+def test_a_skip_that_was_not_acknowledged_leaves_no_gap_before_the_next_chunk(bench):
+    bench.journal.add(SkipRecord(1_000), None, None)
+    (lost,) = bench.send()
+    bench.journal.on_failure(lost.writer, 0, LATE)
+    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    opening, again = (bench.acknowledge(append)[0].batch for append in bench.send())
+    assert opening.base_sequence == 2
+    assert sequences_of(again.base_sequence, again.records) == [1_000]
 
 
 def test_what_waits_goes_as_one_batch_and_tokens_come_back_in_order(bench: Bench) -> None:

@@ -24,13 +24,14 @@ from blockstore.codec.messages import (
     LookupMany,
     Put,
     Restore,
+    SkipSequences,
     SnapshotCreate,
     VolumeCall,
     WriteMany,
     clip,
 )
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX, RESTORE_KEYS_MAX
-from blockstore.errors import Corrupt, InvalidRequest, NotFound
+from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.serving.requests import (
@@ -206,3 +207,12 @@ def test_what_is_no_range_is_refused(start: int, end: int) -> None:
 def test_the_exact_restore_record_needs_level_5(level, record_type):
     call = VolumeCall(VolumeId(1), 1, RequestId(SessionId(1), 1), 0, Restore((b"k",), 3))
     assert type(to_record(call, memoryview(b""), 0.0, level)[0]) is record_type
+
+
+@pytest.mark.parametrize(
+    ("level", "to", "error"), [(4, 9, Busy), (5, -1, InvalidRequest), (5, 1 << 42, InvalidRequest)]
+)
+def test_a_skip_needs_level_5_and_a_sequence_that_inode_numbers_can_hold(level, to, error):
+    call = VolumeCall(VolumeId(1), 1, RequestId(SessionId(1), 1), 0, SkipSequences(to))
+    with pytest.raises(error):
+        to_record(call, memoryview(b""), 0.0, level)

@@ -1,0 +1,89 @@
+"""Allocation of inode numbers.
+
+A client claims a range of 2^20 numbers by committing a change: the change's sequence is the range's index, so
+concurrent clients never conflict. That is safe as long as the volume's sequence is above every range in use.
+A tree that is restored from a backup brings ranges of another volume, so the sequence must skip past them.
+
+A restore does that before it writes. Releases before 0.3.0 did not, so every client also checks the tree's
+*watermark*, the highest range ever claimed, which is stored in the tree and therefore in its backups. A tree
+without a watermark is assumed to use all ranges up to `UNTRACKED_RANGES`.
+See docs/decisions/0030-restored-trees-skip-sequences.md."""
+
+from __future__ import annotations
+
+from blockstore.api.trees.tree_data import commit
+from blockstore.client.session import VolumeSession
+from blockstore.client.time_limit import Limit
+from blockstore.codec.level import LEVEL_WITH_SEQUENCE_SKIPS
+from blockstore.codec.messages import RAISE, ListKeys, SkipSequences
+from blockstore.errors import InvalidRequest
+from blockstore.kinds.tree import (
+    HAS_WATERMARK,
+    RANGE_NUMBERS,
+    TREE_KEY,
+    WATERMARK,
+    decode_watermark,
+    directory_prefix,
+    inode_key,
+    span_prefix,
+)
+from blockstore.kinds.tree_rules import Change
+
+UNTRACKED_RANGES = 1 << 32
+"""More journal records than any volume of a release before 0.3.0 is expected to have."""
+
+EMPTY_COMMITS_MAX = 20_000
+"""Below level 5 the sequence advances only by commits. This many take up to a minute."""
+
+
+async def claim_range(session: VolumeSession, timeout: Limit, highest_used: int = 0) -> int:
+    """Return the index of a range that no file of the tree has ever used, and that is above `highest_used`.
+
+    Raises:
+        InvalidRequest: The sequence is far behind, and cannot skip until all nodes are upgraded.
+    """
+    watermark = await fetch_watermark(session, timeout)
+    if watermark is None and not await session.cluster.understands(LEVEL_WITH_SEQUENCE_SKIPS, timeout):
+        while await _has_keys(session, index := await _commit_above(session, highest_used, timeout), timeout):
+            pass
+        return index
+    floor = max(highest_used, UNTRACKED_RANGES if watermark is None else watermark)
+    index = await _commit_above(session, floor, timeout)
+    await _raise_watermark(session, HAS_WATERMARK + index, timeout)
+    return index
+
+
+async def fetch_watermark(session: VolumeSession, timeout: Limit) -> int | None:
+    """Return the highest range that was ever claimed, or None if the tree does not record it."""
+    return decode_watermark((await session.fetch_entry(TREE_KEY, 0, timeout)).meta)
+
+
+async def _commit_above(session: VolumeSession, floor: int, timeout: Limit) -> int:
+    """Commit a change without effect whose sequence is above `floor`, and return that sequence."""
+    while (sequence := await _raise_watermark(session, 0, timeout)) <= floor:
+        if await session.cluster.understands(LEVEL_WITH_SEQUENCE_SKIPS, timeout):
+            await session.ask(SkipSequences(floor), timeout)
+        elif floor - sequence > EMPTY_COMMITS_MAX:
+            raise InvalidRequest(
+                f"File tree {session.name!r} cannot skip the inode numbers of its backup until all nodes "
+                "run release 0.3.0 or later. Finish the upgrade, or restore the files to a local directory."
+            )
+    return sequence
+
+
+async def _raise_watermark(session: VolumeSession, value: int, timeout: Limit) -> int:
+    change = Change()
+    change.take(TREE_KEY, TREE_KEY, ((WATERMARK, RAISE, value),))
+    return await commit(session, change, timeout)
+
+
+async def _has_keys(session: VolumeSession, index: int, timeout: Limit) -> bool:
+    """Return True if a directory, a large file or a hard link has a number of this range.
+
+    Small files have no key that begins with their number, so False is no proof."""
+    for to_key in (span_prefix, directory_prefix, inode_key):
+        op = ListKeys(limit=1, start=to_key(index * RANGE_NUMBERS), end=to_key((index + 1) * RANGE_NUMBERS))
+        page = await session.fetch_page(op, timeout)
+        if page.entries or page.more:
+            return True
+    return False

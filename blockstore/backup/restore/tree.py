@@ -1,0 +1,46 @@
+"""Restoring a whole file tree into a volume, without letting new files reuse its inode numbers."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from blockstore.api.trees.file_tree import make_root
+from blockstore.api.trees.numbers.allocation import claim_range
+from blockstore.backup.listing import Kept
+from blockstore.backup.repository import Repository
+from blockstore.backup.restore.plan import RestorePlan
+from blockstore.backup.volume import Volume
+from blockstore.client.session import VolumeSession
+from blockstore.codec.files.backup_file import Version
+from blockstore.config import OPERATION_SECONDS
+from blockstore.kinds.tree import TREE_KEY, TREE_NUMBERS, highest_range
+
+
+def plan_tree_restore(repository: Repository, version: Version, volume: Volume) -> RestorePlan:
+    """Return the plan that makes the volume equal to the version. The volume keeps its own watermark."""
+
+    def list_items() -> Iterator[Kept]:
+        for item in repository.items(version):
+            if item.key == TREE_KEY:
+                for page in volume.head(TREE_KEY, TREE_KEY + b"\0"):
+                    format_version, _ = TREE_NUMBERS.unpack(item.meta)
+                    _, watermark = TREE_NUMBERS.unpack(page[0].meta)
+                    item = item._replace(meta=TREE_NUMBERS.pack(format_version, watermark))
+            yield item
+
+    return RestorePlan(repository, version, volume, list_items, delete=True)
+
+
+def reserve_inode_numbers(repository: Repository, version: Version, volume: Volume) -> None:
+    """Ensure that the volume never hands out a number that the version uses. Call it before the first write.
+
+    Raises:
+        InvalidRequest: That needs feature level 5. No file was changed.
+    """
+    highest = max((highest_range(item.key, item.meta) for item in repository.items(version)), default=0)
+
+    async def reserve(session: VolumeSession) -> None:
+        await make_root(session, OPERATION_SECONDS)  # if the tree's creation was interrupted
+        await claim_range(session, OPERATION_SECONDS, highest)
+
+    volume.run(reserve)
