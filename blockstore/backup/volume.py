@@ -160,9 +160,9 @@ class Volume:
         info = self._ask(lambda session: session.ask(VolumeInfo(), OPERATION_SECONDS))
         return int(info.facts["sequence"])
 
-    def take_safety(self, now: float) -> str:
+    def take_safety(self, now: float, label: str = "restore") -> str:
         """The name of a snapshot of now, before it is changed."""
-        return self._ask(lambda session: take_safety(session, "restore", now, OPERATION_SECONDS)).name
+        return self._ask(lambda session: take_safety(session, label, now, OPERATION_SECONDS)).name
 
     # --- giving back
 

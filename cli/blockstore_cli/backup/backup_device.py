@@ -15,6 +15,7 @@ from blockstore.api.advice.stored_policy import pin_stored_domain
 from blockstore.backup.histories import Found
 from blockstore.backup.reading import Hole, device_size, device_spans
 from blockstore.backup.repository import Repository
+from blockstore.backup.volume import Volume
 from blockstore.errors import Corrupt, of_path
 from blockstore.ids import KiB, MiB
 from blockstore_cli.address import is_place, parse_head
@@ -108,13 +109,14 @@ def _to_device(
 ) -> None:
     """What is equal there is not written. Who writes to the device meanwhile loses it."""
     with settings().open() as store:
-        if name in [one.name for one in store.block_devices()]:
+        views = {view.name: view for view in store.block_devices()}
+        if name in views:
             confirm(
                 f"Overwrite block device {name}, of which a snapshot is kept; who writes to it is cut off",
                 yes,
             )
             device = store.block_device(name, writable=True)
-            device.snapshot(time.strftime("before-restore-%Y%m%d-%H%M%S"))
+            Volume(store.bridge, views[name]).take_safety(time.time(), "before-restore")
             if device.size != n_bytes:
                 device.resize(n_bytes)
         else:
