@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import random
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -49,3 +51,15 @@ def test_a_device_comes_back_everywhere(
     assert "0 files" in command("backup", "import", repository, "--from", carried).out
     command("backup", "restore", carried, "vm:", tmp_path / "image")
     assert (tmp_path / "image").read_bytes() == content[2]
+
+
+def test_a_target_that_is_no_regular_file_receives_the_zeros_too(command, store, tmp_path):
+    repository, pipe = tmp_path / "repository", tmp_path / "pipe"
+    store.create_block_device("sparse", 3 << 20).write(1 << 20, b"data")
+    command("backup", "init", repository)
+    command("backup", "run", repository, "sparse")
+    os.mkfifo(pipe)
+    with ThreadPoolExecutor(1) as pool:
+        received = pool.submit(pipe.read_bytes)
+        command("backup", "restore", repository, "sparse:", pipe)
+    assert received.result() == bytes(1 << 20) + b"data" + bytes((2 << 20) - 4)

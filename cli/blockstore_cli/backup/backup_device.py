@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import sys
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from pathlib import Path
+from typing import BinaryIO
 
 import click
 
@@ -43,7 +46,7 @@ def restore_device(repository: Repository, found: Found, target: str, dry_run: b
         spans = _cut(device_spans(repository, version, pool, holes), n_bytes)
         progress = Progress("restored", 0, n_bytes)
         if target == "-":
-            _to_stream(spans, n_bytes)
+            _to_stream(spans, n_bytes, sys.stdout.buffer)
             _end(holes)
             return
         if is_place(target):
@@ -74,8 +77,8 @@ def _cut(spans: Iterator[tuple[int, bytes]], n_bytes: int) -> Iterator[tuple[int
             yield start, content[: n_bytes - start]
 
 
-def _to_stream(spans: Iterator[tuple[int, bytes]], n_bytes: int) -> None:
-    out, at = sys.stdout.buffer, 0
+def _to_stream(spans: Iterator[tuple[int, bytes]], n_bytes: int, out: BinaryIO) -> None:
+    at = 0
     for start, content in chain(spans, [(n_bytes, b"")]):
         while at < start:
             at += out.write(ZEROS[: start - at])
@@ -84,9 +87,13 @@ def _to_stream(spans: Iterator[tuple[int, bytes]], n_bytes: int) -> None:
 
 
 def _to_file(spans: Iterator[tuple[int, bytes]], n_bytes: int, path: Path, progress: Progress) -> None:
-    """Long runs of zeros are holes."""
+    """Write the device to a path. Long runs of zeros become holes, but only in a regular file."""
     try:
         with path.open("wb") as file:
+            if not stat.S_ISREG(os.fstat(file.fileno()).st_mode):  # a disk keeps its old bytes where we seek
+                _to_stream(spans, n_bytes, file)
+                progress.advance(0, n_bytes)
+                return
             for start, content in spans:
                 for at in range(0, len(content), HOLE_BYTES):
                     piece = content[at : at + HOLE_BYTES]
