@@ -53,7 +53,8 @@ def test_a_device_comes_back_everywhere(
     assert (tmp_path / "image").read_bytes() == content[2]
 
 
-def test_a_target_that_is_no_regular_file_receives_the_zeros_too(command, store, tmp_path):
+def test_a_target_that_is_no_regular_file_receives_the_zeros_too(command, store, tmp_path, monkeypatch):
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
     repository, pipe = tmp_path / "repository", tmp_path / "pipe"
     store.create_block_device("sparse", 3 << 20).write(1 << 20, b"data")
     command("backup", "init", repository)
