@@ -21,20 +21,28 @@ from pathlib import Path
 
 import trio
 
+from blockstore.codec.files.age_file import NAME as AGE_NAME
+from blockstore.codec.files.fence_file import NAMES as FENCE_NAMES
+from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.departures import replace_disk
 from blockstore.daemon.doors import Doors
 from blockstore.daemon.node_shell import AS_BEFORE, Arrival, Node, open_node
+from blockstore.daemon.setup.copies_shell import NAME as CONTROL_COPY_NAME
 from blockstore.daemon.setup.node_directory import DiskPlace, NodeFile
 from blockstore.daemon.setup.start_checks import ACCEPT_EMPTY, not_mounted
 from blockstore.errors import BlockStoreError, NotAStore, NotFound, TransactionConflict
 from blockstore.ids import DiskId, MiB
 from blockstore.node.disk.disk_format import format_disk, is_emptied
+from blockstore.node.scrub_shell import NAME as SCRUB_NAME
 from blockstore.runtime.interfaces import Disk
 
 log = logging.getLogger("blockstore.daemon")
 
 IsEmpty = Callable[[Disk, DiskId], bool]
+
+_STORE_FILES = {SUPERBLOCK_NAME, *FENCE_NAMES, AGE_NAME, CONTROL_COPY_NAME, SCRUB_NAME}
+"""What a previous disk may have left. A disk without fragments can still hold other people's files."""
 
 
 async def replace_empty_disks(
@@ -84,7 +92,7 @@ async def replace_empty_disks(
 
 def _format(disk: Disk, disk_id: DiskId, cluster: str) -> None:
     for name in disk.names():
-        if name != "lock":
+        if name.removesuffix(".new") in _STORE_FILES:
             disk.remove(name)
     format_disk(disk, disk_id, cluster)
 
