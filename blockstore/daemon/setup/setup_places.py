@@ -77,7 +77,11 @@ class SetupPlaces:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error is not None and not self._is_kept:
             for path in reversed(self._made):
-                shutil.rmtree(path, ignore_errors=True)
+                if path in (self.node.path, self.node.control, *self.disks):
+                    shutil.rmtree(path, ignore_errors=True)
+                else:
+                    with suppress(OSError):  # a parent directory, which others may use by now
+                        path.rmdir()
             if self._part is not None and self._is_bare():
                 self.node.part.unlink(missing_ok=True)
         if self._part is not None:
