@@ -12,9 +12,11 @@ outlives its caller. Processes are signalled through the handle of the one we st
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import random
+import re
 import selectors
 import shutil
 import signal
@@ -32,7 +34,7 @@ from typing import Any, Self
 from blockstore.daemon.huge_pages import with_huge_pages
 from blockstore.daemon.setup import setup
 from blockstore.daemon.setup.node_directory import contents
-from blockstore.errors import AddressInUse, InvalidRequest, NotAStore, Unavailable, of_path
+from blockstore.errors import AddressInUse, InvalidRequest, NotAStore, StoreLocked, Unavailable, of_path
 from blockstore.ids import NodeId
 from blockstore.runtime.new_files import make_folders, make_part, open_or_make
 
@@ -49,6 +51,9 @@ USUAL_PORT = 7440
 
 PORTS_FROM, PORTS_BELOW = 10_000, 32_000
 """Linux gives out higher ones to outgoing connections, which could take a killed daemon's port from it."""
+
+
+_CLUSTER_FILE = re.compile(r"node-[0-9]+(\.log)?|admin\.pem|\.admin\.pem\.[0-9a-f]+|cluster\.json(\.part)?")
 
 
 @dataclass(slots=True)
@@ -183,35 +188,38 @@ class LocalCluster:
         disks_per_node: int = 1,
     ) -> LocalCluster:
         """Make a cluster in an empty or missing directory, and start it: every node is running and ready.
-        When that fails, the directory is empty again.
+        When that fails, everything that it created there is removed.
 
         Each node is a zone of its own. `first_port` None: a free run of ports drawn at random.
         """
         if n_nodes < 1:
             raise InvalidRequest(f"A cluster has at least 1 node, not {n_nodes}.")
         directory = directory.resolve()
-        try:
-            make_folders(directory)
-            is_empty = not contents(directory)
-        except OSError as error:
-            raise of_path(error, str(directory)) from error
-        if not is_empty:
-            raise NotAStore(
-                str(directory), "it holds something else, or a cluster whose making was interrupted"
-            )
-        first_port = free_ports(n_nodes) if first_port is None else first_port
-        cluster = cls(directory, security, [])
-        try:
-            for index in range(n_nodes):
-                cluster._add(index, first_port, disks_per_node)
-            for node in cluster.nodes:
-                node.wait_ready()
-            cluster._write()
-        except BaseException:
-            cluster.stop()
-            for path in map(directory.joinpath, contents(directory)):  # half a cluster would keep others out
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
-            raise
+        with ExitStack() as stack:
+            try:
+                make_folders(directory)
+                stack.enter_context(_creation_lock(directory))
+                is_empty = not contents(directory)
+            except StoreLocked:
+                raise
+            except OSError as error:
+                raise of_path(error, str(directory)) from error
+            if not is_empty:
+                raise NotAStore(
+                    str(directory), "it holds something else, or a cluster whose making was interrupted"
+                )
+            first_port = free_ports(n_nodes) if first_port is None else first_port
+            cluster = cls(directory, security, [])
+            try:
+                for index in range(n_nodes):
+                    cluster._add(index, first_port, disks_per_node)
+                for node in cluster.nodes:
+                    node.wait_ready()
+                cluster._write()
+            except BaseException:
+                cluster.stop()
+                _remove_cluster_files(directory)  # half a cluster would keep others out
+                raise
         return cluster
 
     @classmethod
@@ -368,3 +376,25 @@ def end_with_stdin() -> None:
         while os.read(0, 4096):
             pass
     os.kill(os.getpid(), signal.SIGINT)  # at once: who started us, and the other daemons, is gone
+
+
+@contextmanager
+def _creation_lock(directory: Path) -> Generator[None]:
+    """Raise StoreLocked if another process is creating a cluster in `directory`."""
+    descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise StoreLocked(str(directory), 0) from error
+        except OSError:
+            pass  # some network file systems cannot lock a directory
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def _remove_cluster_files(directory: Path) -> None:
+    for name in filter(_CLUSTER_FILE.fullmatch, contents(directory)):
+        path = directory / name
+        shutil.rmtree(path) if path.is_dir() else path.unlink()

@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.daemon.setup import setup
 from blockstore.daemon.setup.setup_places import SetupPlaces
-from blockstore.errors import Unavailable
+from blockstore.errors import StoreLocked, Unavailable
 
 
 @pytest.mark.parametrize("has_leftovers", [False, True])
@@ -50,3 +52,31 @@ def test_failed_setup_removes_a_parent_that_it_created_only_if_it_is_empty(
             assert store.bucket("b").get("key") == b"value"
     else:
         assert not parent.exists()
+
+
+def test_failed_local_cluster_keeps_files_that_appeared_meanwhile(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(directory: Path, **options: object) -> None:
+        directory.mkdir()
+        (tmp_path / "notes.txt").write_text("mine")
+        raise Unavailable("The node does not start.")
+
+    monkeypatch.setattr(setup, "init_cluster", fail)
+    with pytest.raises(Unavailable):
+        LocalCluster.create(tmp_path, 1)
+    assert [path.name for path in tmp_path.iterdir()] == ["notes.txt"]
+
+
+def test_second_local_cluster_in_one_directory_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both would find the directory empty, and the one that fails would delete the nodes of the other."""
+
+    def create_another(directory: Path, **options: object) -> None:
+        monkeypatch.undo()
+        LocalCluster.create(tmp_path, 1).stop()
+
+    monkeypatch.setattr(setup, "init_cluster", create_another)
+    with pytest.raises(StoreLocked):
+        LocalCluster.create(tmp_path, 1)
