@@ -89,7 +89,10 @@ def image_files(layer: bytes, release: str, architecture: str) -> dict[str, byte
     )
     tag = f"blockstore:{release}"
     listed = describe(manifest, "manifest.v1+json")
-    listed["annotations"] = {"org.opencontainers.image.ref.name": tag}
+    listed["annotations"] = {
+        "org.opencontainers.image.ref.name": tag,
+        "io.containerd.image.name": f"docker.io/library/{tag}",  # Kubernetes looks up the qualified name
+    }
     return {
         "oci-layout": spell({"imageLayoutVersion": "1.0.0"}),
         "index.json": spell({"schemaVersion": 2, "manifests": [listed]}),
