@@ -10,10 +10,6 @@ from blockstore.daemon.scraping_shell import Scraped
 from tests.pages import ROOT
 from tests.simulation.case import Case, run
 
-MANIFEST = (ROOT / "packaging" / "kubernetes" / "blockstore.yaml").read_text()
-[READINESS_PATH] = re.findall(r"readinessProbe:\s+httpGet: \{ path: (\S+),", MANIFEST)
-[MAX_UNAVAILABLE] = map(int, re.findall(r"maxUnavailable: (\d+)", MANIFEST))
-
 
 async def fetch_passing(case: Case, path: str) -> set[int]:
     """Return the nodes that answer 200."""
@@ -27,20 +23,36 @@ async def fetch_passing(case: Case, path: str) -> set[int]:
 
 async def fetch_evictable(case: Case) -> set[int]:
     """Apply the rule of Kubernetes: a pod may be evicted if the other ready pods fill the budget."""
-    pods, ready = {node.number for node in case.cluster.nodes}, await fetch_passing(case, READINESS_PATH)
-    return {pod for pod in pods if len(ready - {pod}) >= len(pods) - MAX_UNAVAILABLE}
+    manifest = (ROOT / "packaging" / "kubernetes" / "blockstore.yaml").read_text()
+    [path] = re.findall(r"readinessProbe:\s+httpGet: \{ path: (\S+),", manifest)
+    [max_unavailable] = map(int, re.findall(r"maxUnavailable: (\d+)", manifest))
+    pods, ready = {node.number for node in case.cluster.nodes}, await fetch_passing(case, path)
+    return {pod for pod in pods if len(ready - {pod}) >= len(pods) - max_unavailable}
+
+
+async def store_single_copy(case: Case) -> set[int]:
+    """Make exactly one node indispensable, and return the others."""
+    bucket = await case.store.create_bucket("once", policy="replicated(1)")
+    await bucket.put("key", b"value")
+    await case.settled()
+    may_stop = {node.node for node in (await case.store.status()).nodes if node.may_stop}
+    assert len(may_stop) == 2
+    return may_stop
 
 
 def test_node_with_the_only_copy_cannot_be_evicted() -> None:
     async def script(case: Case) -> None:
-        await case.store.delete_bucket("x")
-        bucket = await case.store.create_bucket("once", policy="replicated(1)")
-        await bucket.put("key", b"value")
-        await case.settled()
-        may_stop = {node.node for node in (await case.store.status()).nodes if node.may_stop}
-        assert len(may_stop) == 2
+        await store_single_copy(case)
         assert await fetch_evictable(case) == set()
+
+    run("replicated(3)", 3, script)
+
+
+def test_may_stop_answers_for_one_node_and_all_may_stop_for_the_cluster() -> None:
+    async def script(case: Case) -> None:
+        may_stop = await store_single_copy(case)
         assert await fetch_passing(case, "/may-stop") == may_stop
+        assert await fetch_passing(case, "/all-may-stop") == set()
 
     run("replicated(3)", 3, script)
 
