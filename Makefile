@@ -87,12 +87,12 @@ pythons:
 unit: $(VENV)/installed-dev
 	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 3 --ignore=tests/processes
 
-# Each dependency once, and a small cluster.
+# Each dependency once, and a small cluster. Also pandas 2, which treats file objects differently from pandas 3.
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
 	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/schedules/test_slots.py \
 	  tests/backup/test_s3.py tests/backup/test_s3_answers.py tests/backup/test_s3_import.py \
-	  tests/programs/test_fsspec.py \
+	  tests/programs/test_fsspec.py tests/programs/test_file_objects.py \
 	  "tests/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
 
 # What `make test` runs a part of, or skips because these libraries are large. The clients of S3 run beside the
@@ -159,7 +159,8 @@ $(VENV)-lowest/installed: pyproject.toml | $(BIN)/python
 	@echo "== installing the oldest dependencies into $(VENV)-lowest"
 	@$(BIN)/python -m venv --clear $(VENV)-lowest
 	@$(BIN)/python -m tests.lowest >$(VENV)-lowest/constraints.txt
-	@$(VENV)-lowest/bin/python -m pip install $(QUICKLY) --constraint $(VENV)-lowest/constraints.txt --editable '.[dev]'
+	@$(VENV)-lowest/bin/python -m pip install $(QUICKLY) --constraint $(VENV)-lowest/constraints.txt --editable '.[dev]' \
+	  pandas pyarrow
 	@touch $@
 
 $(BIN)/python:

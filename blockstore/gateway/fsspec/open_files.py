@@ -126,27 +126,69 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             self.fs = None
 
 
-class Packer(io.BufferedWriter):
-    """What is compressed on its way into a file. Closing it closes that as well, which fsspec leaves to the
-    garbage collector."""
+class Packer(io.BufferedIOBase):
+    """A file that compresses what is written. Closing it also closes the underlying file, which fsspec leaves
+    to the garbage collector.
 
-    def __init__(self, file: WrittenFile, compression: str) -> None:
-        super().__init__(compr[compression](file, mode="w"))
+    It must not be an `io.BufferedWriter`, which pandas 2 takes for the local file of the same name."""
+
+    def __init__(self, file: Any, compression: str) -> None:
         self._file = file
+        self._buffer = io.BufferedWriter(compr[compression](file, mode="w"))
+
+    @property
+    def raw(self) -> io.RawIOBase:
+        return self._buffer.raw
+
+    @property
+    def name(self) -> Any:
+        return self._file.name
+
+    @property
+    def mode(self) -> Any:
+        return self._buffer.mode
+
+    @property
+    def closed(self) -> bool:
+        return self._buffer.closed
+
+    def writable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return self._buffer.seekable()
+
+    def write(self, data: Any, /) -> int:
+        return self._buffer.write(data)
+
+    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
+        return self._buffer.seek(offset, whence)
+
+    def tell(self) -> int:
+        return self._buffer.tell()
+
+    def flush(self) -> None:
+        self._buffer.flush()
 
     def close(self) -> None:
         if not self.closed:
             try:
-                super().close()
+                self._buffer.close()
             except BaseException:
-                self._file.discard()
+                self._discard_file()
                 raise
             self._file.close()
 
     def discard(self) -> None:
         with suppress(ValueError):  # it is closed already
-            super().close()
-        self._file.discard()
+            self._buffer.close()
+        self._discard_file()
+
+    def _discard_file(self) -> None:
+        if isinstance(self._file, ObjectWriter):
+            self._file.discard()
+        else:  # an append to a file of a tree happens in place and cannot be undone
+            self._file.close()
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -157,6 +199,6 @@ class Packer(io.BufferedWriter):
             self.discard()
 
     def __del__(self) -> None:
-        if not self.closed:
-            super().close()
+        if hasattr(self, "_buffer") and not self.closed:
+            self._buffer.close()
             self._file.__del__()
