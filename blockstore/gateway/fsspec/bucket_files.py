@@ -49,6 +49,9 @@ class BucketFiles:
             raise missing(self._path(name))
         return self._directory(name)
 
+    def link_info(self, name: str) -> Info:
+        return self.info(name)
+
     def entries(self, name: str) -> list[Info]:
         prefix, found = _inside(name), list[Info]()
         for one in self._objects.list(prefix, delimiter="/"):

@@ -9,17 +9,25 @@ import errno
 import io
 import os
 from collections.abc import Callable, Sequence
-from glob import has_magic
 from typing import Any, TypeVar
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.core import get_compression
+from fsspec.implementations.local import LocalFileSystem
 
 from blockstore.api.objects.file_mode import ENCODING
 from blockstore.api.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fsspec.files import Content, Files, refused
 from blockstore.gateway.fsspec.open_files import Packer, ReadFile, WholeTransaction, WrittenFile
+from blockstore.gateway.fsspec.paths import (
+    Pairing,
+    expand,
+    has_final_slash,
+    is_pattern,
+    is_single,
+    pair_paths,
+)
 from blockstore.gateway.fsspec.reading import ReadingFileSystem, by_place
 
 T = TypeVar("T")
@@ -132,7 +140,45 @@ class BlockstoreFileSystem(ReadingFileSystem):
             self.put_contents([(self._strip_protocol(rpath), Content("", file, mode == "create"))])
             callback.relative_update(size)
 
+    def put(
+        self,
+        lpath: Any,
+        rpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Upload files. A local path that exists is not a pattern."""
+        if not (isinstance(lpath, list) and isinstance(rpath, list)):
+            pairs = self._pair(LocalFileSystem(), lpath, rpath, recursive, maxdepth).pairs
+            lpath, rpath = [pair.source for pair in pairs], [pair.target for pair in pairs]
+        super().put(lpath, rpath, callback=callback, **options)
+
+    def _pair(self, fs: Any, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Pairing:
+        """Pair sources in `fs` with targets in this file system."""
+        is_directory = is_single(target) and (has_final_slash(target) or self.isdir(target))
+        target = self._strip_protocol(target if is_single(target) else list(target))
+        return pair_paths(
+            fs, source, target, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
+        )
+
     # --- names
+
+    def copy(
+        self,
+        path1: Any,
+        path2: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        on_error: str | None = None,
+        **options: Any,
+    ) -> None:
+        """Copy files. A path that exists is not a pattern."""
+        if not (isinstance(path1, list) and isinstance(path2, list)):
+            pairs = self._pair(self, path1, path2, recursive, maxdepth).pairs
+            path1, path2 = [pair.source for pair in pairs], [pair.target for pair in pairs]
+        super().copy(path1, path2, recursive, maxdepth, on_error, **options)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Within a bucket no bytes are moved."""
@@ -154,7 +200,12 @@ class BlockstoreFileSystem(ReadingFileSystem):
     ) -> None:
         """A file, and in a tree a directory too, gets another name at once; all else is copied, then
         deleted."""
-        if isinstance(path1, str) and isinstance(path2, str) and maxdepth is None and not has_magic(path1):
+        if (
+            isinstance(path1, str)
+            and isinstance(path2, str)
+            and maxdepth is None
+            and not is_pattern(self, self._strip_protocol(path1))
+        ):
             source, target = self._strip_protocol(path1), self._strip_protocol(path2)
             if source == target:
                 return
@@ -170,15 +221,19 @@ class BlockstoreFileSystem(ReadingFileSystem):
         super().mv(path1, path2, recursive, maxdepth, **options)
 
     def rm_file(self, path: str) -> None:
-        self.rm([path])
+        """Delete one file. `path` is never a pattern."""
+        self._remove([self._strip_protocol(path)], recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """With `recursive` all that is in a directory; with `maxdepth` only files. Of a bucket or a tree
         itself its contents: it stays, with its snapshots."""
-        paths = self._expand(path)
+        paths = list(expand(self, path))
         if recursive and maxdepth is not None:
             paths = sorted({file for one in paths for file in self.find(one, maxdepth)})
             recursive = False
+        self._remove(paths, recursive=recursive)
+
+    def _remove(self, paths: Sequence[str], *, recursive: bool) -> None:
         for place, indices in by_place(paths).items():
             names = [paths[index][len(place) + 1 :] for index in indices]
             if not recursive and not all(names):

@@ -38,6 +38,10 @@ class Files(Protocol):
 
     def info(self, name: str) -> Info: ...
 
+    def link_info(self, name: str) -> Info:
+        """Like `info`, but describe a symbolic link itself, with the type `link`."""
+        ...
+
     def entries(self, name: str) -> list[Info]:
         """What is in a directory; a file alone, if it is one."""
         ...

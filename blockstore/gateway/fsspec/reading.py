@@ -9,9 +9,10 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
-from glob import has_magic
 from typing import Any, TypeVar
 
+from fsspec.callbacks import DEFAULT_CALLBACK
+from fsspec.implementations.local import make_path_posix
 from fsspec.spec import AbstractFileSystem
 
 from blockstore.api.blocking import Store
@@ -19,6 +20,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.fsspec.bucket_files import BucketFiles
 from blockstore.gateway.fsspec.files import Files, Info, Range, refused
 from blockstore.gateway.fsspec.open_stores import OpenStore, absolute, open_store
+from blockstore.gateway.fsspec.paths import expand, has_final_slash, is_single, pair_paths
 from blockstore.gateway.fsspec.tree_files import TreeFiles
 from blockstore.kinds.bucket import check_volume_name
 
@@ -120,6 +122,14 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
     def exists(self, path: str, **options: Any) -> bool:
         return self._type(path) != ""
 
+    def lexists(self, path: str, **options: Any) -> bool:
+        """Like `exists`, but also true for a symbolic link whose target is missing."""
+        path = self._strip_protocol(path)
+        try:
+            return not path or bool(self._ask(path, lambda files, name: files.link_info(name)))
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
     def isdir(self, path: str) -> bool:
         return self._type(path) == "directory"
 
@@ -157,6 +167,17 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
             below = []
         found = {one["name"]: one for one in below if withdirs or one["type"] != "directory"}
         return {name: found[name] for name in sorted(found)} if detail else sorted(found)
+
+    def expand_path(
+        self,
+        path: Any,
+        recursive: bool = False,
+        maxdepth: int | None = None,
+        assume_literal: bool = False,
+        **options: Any,
+    ) -> list[str]:
+        """Expand patterns and, with `recursive`, directories. A path that exists is not a pattern."""
+        return list(expand(self, path, recursive=recursive, maxdepth=maxdepth, literal=assume_literal))
 
     def du(
         self,
@@ -200,7 +221,7 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:
         """Many files with few requests."""
-        paths = self._expand(path)
+        paths = list(expand(self, path))
         if recursive:
             paths = sorted({file for one in paths for file in self.find(one)})
         elif isinstance(path, str) and paths == [self._strip_protocol(path)]:
@@ -210,11 +231,27 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
         values = zip(paths, found, strict=True)
         return {one: value for one, value in values if on_error != "omit" or isinstance(value, bytes)}
 
-    def _expand(self, path: Any) -> list[str]:
-        """As `expand_path`, which looks at each of thousands of names by itself."""
-        paths = self._strip_protocol([path] if isinstance(path, str | os.PathLike) else list(path))
-        found: list[str] = self.expand_path(paths) if has_magic("".join(paths)) else sorted(set(paths))
-        return found
+    def get(
+        self,
+        rpath: Any,
+        lpath: Any,
+        recursive: bool = False,
+        callback: Any = DEFAULT_CALLBACK,
+        maxdepth: int | None = None,
+        **options: Any,
+    ) -> None:
+        """Download files. A name that would be written outside the directory `lpath` is refused."""
+        if not (isinstance(rpath, list) and isinstance(lpath, list)):
+            root = make_path_posix(os.fspath(lpath)) if is_single(lpath) else None
+            is_directory = root is not None and (has_final_slash(lpath) or os.path.isdir(root))
+            pairs = pair_paths(
+                self, rpath, root or lpath, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
+            ).pairs
+            rpath, lpath = [pair.source for pair in pairs], [pair.target for pair in pairs]
+            for source, target in pairs if root else ():
+                if os.path.relpath(target or "/", root).split(os.sep)[0] == os.pardir:
+                    raise InvalidRequest(f"{source!r} would be written outside {root!r}; rename it first.")
+        super().get(rpath, lpath, callback=callback, **options)
 
     def cat_ranges(
         self,

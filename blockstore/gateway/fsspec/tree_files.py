@@ -46,6 +46,9 @@ class TreeFiles:
     def info(self, name: str) -> Info:
         return self._describe(name, self._tree.stat(f"/{name}"))
 
+    def link_info(self, name: str) -> Info:
+        return self._describe(name, self._tree.stat(f"/{name}", follow_symlinks=False))
+
     def _entry(self, name: str, one: TreeEntry) -> Info:
         if one.is_symlink():
             try:

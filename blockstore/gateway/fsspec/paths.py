@@ -1,0 +1,132 @@
+"""Pattern expansion, and the pairing of sources with targets for `cp`, `mv`, `get` and `put`.
+
+The rules are those of fsspec, with one difference: a path that exists is never treated as a pattern, so
+`img[1].jpg` does not stand for `img1.jpg`. The same holds for the leading directories of a pattern. The
+functions take any fsspec file system, because the sources of `put` are local."""
+
+from __future__ import annotations
+
+import errno
+import glob
+import os
+from typing import Any, NamedTuple
+
+from fsspec.utils import other_paths
+
+from blockstore.gateway.fsspec.files import Info, missing
+
+
+class Pair(NamedTuple):
+    source: str
+    target: str
+
+
+class Pairing(NamedTuple):
+    pairs: list[Pair]
+    sources: dict[str, Info]
+    """The result of `expand`. It includes directories that have no pair."""
+
+
+def is_single(path: Any) -> bool:
+    return isinstance(path, str | os.PathLike)
+
+
+def is_pattern(fs: Any, path: str) -> bool:
+    return glob.has_magic(path) and not fs.lexists(path)
+
+
+def split_pattern(fs: Any, pattern: str) -> tuple[str, str]:
+    """Split a pattern into its literal leading directories, with a final slash, and the rest."""
+    *directories, _ = pattern.split("/")
+    base = ""
+    for directory in directories:
+        if glob.has_magic(directory) and not fs.isdir(base + directory):
+            break
+        base += f"{directory}/"
+    return base, pattern[len(base) :]
+
+
+def expand(
+    fs: Any, path: Any, *, recursive: bool = False, maxdepth: int | None = None, literal: bool = False
+) -> dict[str, Info]:
+    """Return the paths that a path, a pattern or a list of them stands for, sorted, with their details.
+
+    Without `recursive`, a name that is no pattern is not looked up: its details are empty, and it may be
+    missing. With `literal`, no name is a pattern.
+
+    Raises:
+        FileNotFoundError: The result would be empty.
+    """
+    if maxdepth is not None and maxdepth < 1:
+        raise ValueError("maxdepth must be at least 1")
+    names = [fs._strip_protocol(name) for name in ([path] if is_single(path) else path)]
+    entries = dict[str, Info]()
+    for name in names:
+        if not literal and is_pattern(fs, name):
+            entries |= _match(fs, name, recursive, maxdepth)
+        elif recursive:
+            entries |= _list_recursively(fs, name, maxdepth)
+        else:
+            entries.setdefault(name, {})
+    if names and not entries:
+        raise missing(", ".join(names))
+    return dict(sorted(entries.items()))
+
+
+def _match(fs: Any, pattern: str, recursive: bool, maxdepth: int | None) -> dict[str, Info]:
+    base, rest = split_pattern(fs, pattern)
+    matches: dict[str, Info] = fs.glob(glob.escape(base) + rest, maxdepth=maxdepth, detail=True)
+    entries = dict(matches)
+    if recursive and maxdepth != 1:  # the pattern itself counts as one level
+        for name, info in matches.items():
+            if info.get("type") != "file":
+                entries |= _list_recursively(fs, name, None if maxdepth is None else maxdepth - 1)
+    return entries
+
+
+def _list_recursively(fs: Any, path: str, maxdepth: int | None) -> dict[str, Info]:
+    entries: dict[str, Info] = fs.find(path, maxdepth=maxdepth, withdirs=True, detail=True)
+    if path not in entries and fs.exists(path):
+        entries[path] = fs.info(path)
+    return entries
+
+
+def pair_paths(
+    fs: Any, source: Any, target: Any, *, is_directory: bool, recursive: bool, maxdepth: int | None
+) -> Pairing:
+    """Return the target of every file and directory that `source` stands for.
+
+    Args:
+        fs: The file system of the sources.
+        target: One path, or a list with a path for every source.
+        is_directory: The target is an existing directory, or was written with a final slash.
+    """
+    source_is_single = is_single(source)
+    has_pattern = source_is_single and is_pattern(fs, fs._strip_protocol(source))
+    is_literal = source_is_single and not has_pattern
+    entries = expand(fs, source, recursive=recursive, maxdepth=maxdepth, literal=is_literal)
+    sources = list(entries)
+    if source_is_single and (not recursive or maxdepth is not None):
+        sources = [path for path in sources if entries[path].get("type") == "file" or not fs.isdir(path)]
+    if not sources:
+        return Pairing([], entries)
+    if has_pattern:
+        keeps_name = len(sources) == 1
+    else:
+        keeps_name = source_is_single and is_directory and not has_final_slash(source)
+    if not isinstance(target, str) and len(target) != len(sources):
+        raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(target)} targets")
+    targets = other_paths(sources, target, exists=keeps_name, flatten=not source_is_single)
+    return Pairing([Pair(*pair) for pair in zip(sources, targets, strict=True)], entries)
+
+
+def has_final_slash(path: Any) -> bool:
+    return isinstance(path, str) and path.endswith("/")
+
+
+def parents_of(path: str) -> list[str]:
+    """Return `["a/b", "a"]` for `a/b/c`."""
+    parents = []
+    while path := path.rpartition("/")[0]:
+        parents.append(path)
+    return parents
