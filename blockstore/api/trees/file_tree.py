@@ -179,11 +179,13 @@ class FileTree(TreeWhole, Volume["FileTree"]):
         """All that there are."""
         return dict((await self._there(path, timeout, follow=follow_symlinks))[1].xattrs)
 
-    async def etag(self, path: AnyPath, *, timeout: Limit = OPERATION_SECONDS) -> str:
+    async def etag(
+        self, path: AnyPath, *, follow_symlinks: bool = True, timeout: Limit = OPERATION_SECONDS
+    ) -> str:
         """Names the file as it is: it has another one after each change, of its attributes too. Ask before
         you read, and `write` with `if_etag` undoes nobody's work."""
         path = text_of(path)
-        spot = await self._spot(path, timeout)
+        spot = await self._spot(path, timeout, follow=follow_symlinks)
         if spot.inode is None:
             refuse(errno.ENOENT, path)
         return _etag_of(spot.inode.ino, spot.version)
@@ -427,12 +429,31 @@ class FileTree(TreeWhole, Volume["FileTree"]):
         self._check_writable()
         await remove_tree(self, path, on_removed, timeout)
 
-    async def unlink(self, path: AnyPath, *, timeout: Limit = OPERATION_SECONDS) -> None:
-        """Remove a name of a file. Whoever has it open in this program keeps it until it is closed."""
+    async def unlink(
+        self, path: AnyPath, *, if_etag: str | None = None, timeout: Limit = OPERATION_SECONDS
+    ) -> None:
+        """Remove a name of a file. Whoever has it open in this program keeps it until it is closed.
+
+        Args:
+            if_etag: Remove it only if `etag(path, follow_symlinks=False)` still returns this.
+
+        Raises:
+            PreconditionFailed: The etag does not match. Nothing was removed.
+        """
 
         async def judge() -> Change:
             spot = await self._spot(path, timeout, follow=False)
-            return rules.unlink(spot, self._who, time.time_ns(), is_open=self._keeps(spot))
+            is_conditional = if_etag is not None
+            if (
+                is_conditional
+                and spot.inode is not None
+                and _etag_of(spot.inode.ino, spot.version) != if_etag
+            ):
+                raise PreconditionFailed(f"{text_of(path)!r} no longer has that etag, so it was not removed.")
+            change = rules.unlink(spot, self._who, time.time_ns(), is_open=self._keeps(spot))
+            if is_conditional:
+                change.conditions[spot.home] = spot.version  # of a hard link, the inode is a key of its own
+            return change
 
         await self._change(judge, timeout)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
-from typing import Any
+from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.objects.object_file import FILE_BUFFER_BYTES
@@ -18,6 +19,8 @@ META_BYTES = len(encode_meta(None, 0.0))
 
 
 class BucketFiles:
+    has_directories = False
+
     def __init__(self, place: str, objects: Bucket | Snapshot) -> None:
         self._place, self._objects = place, objects
 
@@ -28,6 +31,9 @@ class BucketFiles:
 
     def _path(self, name: str) -> str:
         return f"{self._place}/{name}" if name else self._place
+
+    def normalize(self, name: str) -> str:
+        return name
 
     def _info(self, one: ObjectInfo) -> Info:
         found = {"name": self._path(one.name), "size": one.size, "type": "file", "mtime": one.modified}
@@ -92,6 +98,11 @@ class BucketFiles:
         file = self._objects.open(name)
         return Opened(file.detach(), self._info(file.info), FILE_BUFFER_BYTES)
 
+    @contextmanager
+    def open_version(self, name: str) -> Iterator[tuple[Content, str]]:
+        with self._objects.open(name) as file:
+            yield Content(name, cast("BinaryIO", file)), file.info.etag
+
     def change(self, name: str, mode: str) -> Any:
         return self._bucket.open(name, mode)  # type: ignore[call-overload]
 
@@ -106,6 +117,8 @@ class BucketFiles:
                 try:
                     self._bucket.put(one.name, one.data, if_absent=one.is_new)
                 except PreconditionFailed:
+                    if not one.is_new:
+                        raise  # it is the source that changed
                     raise self._there(one.name) from None
         for some in _batches(small):
             batch = self._bucket.batch()
@@ -144,6 +157,16 @@ class BucketFiles:
                 raise missing(self._path(name))
         if not recursive:
             self._bucket.delete_many(names)
+
+    def remove_version(self, name: str, etag: str) -> None:
+        with suppress(PreconditionFailed, NotFound):
+            self._bucket.delete(name, if_etag=etag)
+
+    def prune_directory(self, name: str) -> None:
+        """Delete the empty object `name/`, by which other programs mark a directory, if it is alone."""
+        match list(islice(self._bucket.list(_inside(name)), 2)):
+            case [marker] if marker.name == _inside(name) and not marker.size:
+                self.remove_version(marker.name, marker.etag)
 
     def make_directory(self, name: str, *, exist_ok: bool) -> None:
         """It will be there with the first object in it."""

@@ -19,14 +19,18 @@ from blockstore.api.objects.file_mode import ENCODING
 from blockstore.api.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fsspec.files import Content, Files, refused
+from blockstore.gateway.fsspec.moving import Move
 from blockstore.gateway.fsspec.open_files import Packer, ReadFile, WholeTransaction, WrittenFile
 from blockstore.gateway.fsspec.paths import (
+    Pair,
     Pairing,
     expand,
     has_final_slash,
     is_pattern,
     is_single,
+    order_pairs,
     pair_paths,
+    split_pattern,
 )
 from blockstore.gateway.fsspec.reading import ReadingFileSystem, by_place
 
@@ -176,7 +180,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
     ) -> None:
         """Copy files. A path that exists is not a pattern."""
         if not (isinstance(path1, list) and isinstance(path2, list)):
-            pairs = self._pair(self, path1, path2, recursive, maxdepth).pairs
+            pairs = order_pairs(self._pair(self, path1, path2, recursive, maxdepth).pairs)
             path1, path2 = [pair.source for pair in pairs], [pair.target for pair in pairs]
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
 
@@ -198,27 +202,86 @@ class BlockstoreFileSystem(ReadingFileSystem):
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> None:
-        """A file, and in a tree a directory too, gets another name at once; all else is copied, then
-        deleted."""
+        """Move files to the paths that `copy` would give them.
+
+        Within a volume a file is renamed atomically, and so is a directory of a tree. Files that other
+        clients write meanwhile are either moved or left at the source.
+
+        Raises:
+            OSError: With EINVAL if a directory would move into itself, or if the files would overwrite each
+                other. No file was moved. After other errors, every file is at its source, its target or both.
+        """
+        is_literal = is_single(path1) and not is_pattern(self, self._strip_protocol(path1))
+        if is_literal and is_single(path2) and self._rename(path1, path2, recursive, maxdepth):
+            return
+        if isinstance(path1, list) and isinstance(path2, list):
+            pairing = self._pair_lists(path1, path2, recursive, maxdepth)
+        else:
+            pairing = self._pair(self, path1, path2, recursive, maxdepth)
+            if not is_literal and is_single(path2):
+                pairing = self._exclude_target(pairing, path1, self._strip_protocol(path2))
+        for place in by_place([pair.source for pair in pairing.pairs]):
+            self._change(place, lambda *_: None)  # refuses a snapshot
+        directories = [
+            pair for pair in pairing.pairs if pairing.sources[pair.source].get("type") == "directory"
+        ]
+        for place in by_place([pair.target for pair in directories]):
+            self.makedirs(place, exist_ok=True)  # as in `copy`, a directory can become a new bucket
+        Move(self._find_writable).run(pairing, recursive=recursive)
+
+    def _find_writable(self, place: str) -> Files:
+        def verify(files: Files, name: str) -> Files:
+            files.info(name)  # fails if the cached volume was deleted, so that it is looked up again
+            return files
+
+        return self._change(place, verify)
+
+    def _rename(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> bool:
+        """Move one path with a single rename. Return False if it has to be moved file by file."""
+        source, target = self._strip_protocol(path1), self._strip_protocol(path2)
+        if source == target:
+            return True
+        if has_final_slash(path2) or self.isdir(target):
+            target = f"{target}/{source.rpartition('/')[2]}"
+        if target.startswith(f"{source}/") and self.isdir(source):
+            raise refused(errno.EINVAL, target)
+        place, _, name = target.partition("/")
+        is_in_volume = name and source.startswith(f"{place}/")
         if (
-            isinstance(path1, str)
-            and isinstance(path2, str)
+            is_in_volume
             and maxdepth is None
-            and not is_pattern(self, self._strip_protocol(path1))
+            and self._change(source, lambda files, old: files.rename(old, name))
         ):
-            source, target = self._strip_protocol(path1), self._strip_protocol(path2)
-            if source == target:
-                return
-            if path2.endswith("/") or self.isdir(target):
-                target = f"{target}/{source.rpartition('/')[2]}"
-            place, _, name = target.partition("/")
-            if source.startswith(f"{place}/") and self._change(
-                source, lambda files, there: files.rename(there, name)
-            ):
-                return
-            if target.startswith(f"{source}/"):  # what was copied would be deleted with the rest
+            return True
+        if not recursive and self.isdir(source):
+            raise refused(errno.EISDIR, source)
+        return False
+
+    def _pair_lists(
+        self, sources: list[Any], targets: list[Any], recursive: bool, maxdepth: int | None
+    ) -> Pairing:
+        """Pair two lists of literal paths. With `recursive`, a directory takes its contents along."""
+        if len(sources) != len(targets):
+            raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(targets)} targets")
+        pairing = Pairing([], {})
+        for source, target in zip(self._strip_protocol(sources), self._strip_protocol(targets), strict=True):
+            entries = expand(self, source, recursive=recursive, maxdepth=maxdepth, literal=True)
+            if target.startswith(f"{source}/") and len(entries) > 1:
                 raise refused(errno.EINVAL, target)
-        super().mv(path1, path2, recursive, maxdepth, **options)
+            pairing.sources.update(entries)
+            pairing.pairs.extend(Pair(path, target + path[len(source) :]) for path in entries)
+        return pairing
+
+    def _exclude_target(self, pairing: Pairing, source: Any, target: str) -> Pairing:
+        """Leave the target directory alone if it is among the sources, as in `mv d/* d/train/`."""
+        is_below_pattern = is_single(source) and target.startswith(
+            split_pattern(self, self._strip_protocol(source))[0]
+        )
+        contents = (f"{target}/",) if is_below_pattern else ()
+        pairs = [
+            pair for pair in pairing.pairs if pair.source != target and not pair.source.startswith(contents)
+        ]
+        return pairing._replace(pairs=pairs)
 
     def rm_file(self, path: str) -> None:
         """Delete one file. `path` is never a pattern."""

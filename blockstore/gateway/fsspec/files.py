@@ -6,6 +6,7 @@ import errno
 import io
 import os
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 Info = dict[str, Any]
@@ -36,6 +37,13 @@ class Opened(NamedTuple):
 class Files(Protocol):
     """A volume, or a snapshot of one. Names are relative to it; the empty one is its root."""
 
+    has_directories: bool
+    """False for a bucket, whose directories are only prefixes of names."""
+
+    def normalize(self, name: str) -> str:
+        """Return one spelling for names such as `a//b` and `a/./b`, if they mean the same file."""
+        ...
+
     def info(self, name: str) -> Info: ...
 
     def link_info(self, name: str) -> Info:
@@ -58,6 +66,13 @@ class Files(Protocol):
 
     def open(self, name: str) -> Opened: ...
 
+    def open_version(self, name: str) -> AbstractContextManager[tuple[Content, str]]:
+        """Open a file in order to move it, and yield its content and the etag for `remove_version`.
+
+        Reading returns the bytes of that version or raises PreconditionFailed.
+        """
+        ...
+
     def change(self, name: str, mode: str) -> Any:
         """The file, open in place, to append to it or to write within it."""
         ...
@@ -73,6 +88,14 @@ class Files(Protocol):
         ...
 
     def remove(self, names: Sequence[str], *, recursive: bool) -> None: ...
+
+    def remove_version(self, name: str, etag: str) -> None:
+        """Delete a file if it still has this etag, and otherwise do nothing."""
+        ...
+
+    def prune_directory(self, name: str) -> None:
+        """Remove a directory if it is empty, and otherwise do nothing."""
+        ...
 
     def make_directory(self, name: str, *, exist_ok: bool) -> None: ...
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import errno
 import glob
 import os
+from collections.abc import Sequence
+from graphlib import TopologicalSorter
 from typing import Any, NamedTuple
 
 from fsspec.utils import other_paths
@@ -86,8 +88,8 @@ def _match(fs: Any, pattern: str, recursive: bool, maxdepth: int | None) -> dict
 
 def _list_recursively(fs: Any, path: str, maxdepth: int | None) -> dict[str, Info]:
     entries: dict[str, Info] = fs.find(path, maxdepth=maxdepth, withdirs=True, detail=True)
-    if path not in entries and fs.exists(path):
-        entries[path] = fs.info(path)
+    if path not in entries and fs.lexists(path):
+        entries[path] = {}
     return entries
 
 
@@ -118,6 +120,23 @@ def pair_paths(
         raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(target)} targets")
     targets = other_paths(sources, target, exists=keeps_name, flatten=not source_is_single)
     return Pairing([Pair(*pair) for pair in zip(sources, targets, strict=True)], entries)
+
+
+def order_pairs(pairs: Sequence[Pair]) -> list[Pair]:
+    """Order the pairs so that every source is read before another pair overwrites it.
+
+    Raises:
+        graphlib.CycleError: There is no such order.
+    """
+    readers = dict[str, list[int]]()
+    sorter = TopologicalSorter[int]()
+    for index, pair in enumerate(pairs):
+        sorter.add(index)  # independent pairs keep their order
+        if pair.source != pair.target:
+            readers.setdefault(pair.source, []).append(index)
+    for index, pair in enumerate(pairs):
+        sorter.add(index, *readers.get(pair.target, ()))
+    return [pairs[index] for index in sorter.static_order()]
 
 
 def has_final_slash(path: Any) -> bool:

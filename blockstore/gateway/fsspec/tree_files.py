@@ -5,15 +5,18 @@ from __future__ import annotations
 import errno
 import io
 import os
+import posixpath
 import stat
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.devices.sparse_file import fill, read_stream
 from blockstore.api.trees.file_tree import FILE_MODE, LEADS_NOWHERE, TreeEntry
 from blockstore.api.trees.tree_copying import NewName
+from blockstore.errors import PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened, Range
 from blockstore.ids import KiB, MiB
 
@@ -24,12 +27,30 @@ AT_ONCE_BYTES = 16 * MiB
 """Up to this a file is stored from memory."""
 
 
+class _CheckedReader(io.BufferedReader):
+    """A reader that calls `check` after every read."""
+
+    def __init__(self, raw: io.RawIOBase, check: Callable[[], None]) -> None:
+        super().__init__(raw, MiB)
+        self._check = check
+
+    def read(self, size: int | None = -1, /) -> bytes:
+        data = super().read(size)
+        self._check()
+        return data
+
+
 class TreeFiles:
+    has_directories = True
+
     def __init__(self, place: str, tree: FileTree) -> None:
         self._place, self._tree = place, tree
 
     def _path(self, name: str) -> str:
         return f"{self._place}/{name}" if name else self._place
+
+    def normalize(self, name: str) -> str:
+        return posixpath.normpath(f"/{name}").lstrip("/")
 
     def _describe(self, name: str, found: os.stat_result) -> Info:
         """What a link leads to, or the link itself if it leads nowhere."""
@@ -104,6 +125,21 @@ class TreeFiles:
         raw: Any = self._tree.open(f"/{name}", "rb", buffering=0)
         return Opened(cast("io.RawIOBase", raw), self._describe(name, raw.stat()), BUFFER_BYTES)
 
+    @contextmanager
+    def open_version(self, name: str) -> Iterator[tuple[Content, str]]:
+        path = f"/{name}"
+        name_etag = self._tree.etag(path, follow_symlinks=False)
+        content_etag = self._tree.etag(path)
+
+        def check_unchanged() -> None:
+            if self._tree.etag(path) != content_etag:
+                raise PreconditionFailed(
+                    f"{self._path(name)} changed while it was read, so it was not moved."
+                )
+
+        with _CheckedReader(self.open(name).raw, check_unchanged) as file:
+            yield Content(name, cast("BinaryIO", file)), name_etag
+
     def change(self, name: str, mode: str) -> Any:
         if not mode.startswith("r"):
             self._make_folder(name)
@@ -148,8 +184,12 @@ class TreeFiles:
             self.put([Content(to, cast("BinaryIO", file))])
 
     def rename(self, name: str, to: str) -> bool:
-        self._make_folder(to)
-        self._tree.rename(f"/{name}", f"/{to}")
+        try:
+            self._tree.rename(f"/{name}", f"/{to}")
+        except FileNotFoundError:
+            self.link_info(name)  # a missing source must not leave new directories behind
+            self._make_folder(to)
+            self._tree.rename(f"/{name}", f"/{to}")
         return True
 
     def remove(self, names: Sequence[str], *, recursive: bool) -> None:
@@ -161,6 +201,17 @@ class TreeFiles:
                 self._tree.rmtree(path)
             else:
                 self.remove([one.name for one in self._tree.scandir("/")], recursive=True)
+
+    def remove_version(self, name: str, etag: str) -> None:
+        with suppress(PreconditionFailed, FileNotFoundError):
+            self._tree.unlink(f"/{name}", if_etag=etag)
+
+    def prune_directory(self, name: str) -> None:
+        try:
+            self._tree.rmdir(f"/{name}")
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, *LEADS_NOWHERE):
+                raise
 
     def make_directory(self, name: str, *, exist_ok: bool) -> None:
         if name:

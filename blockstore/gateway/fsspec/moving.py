@@ -1,0 +1,137 @@
+"""`mv` of several files, or between volumes.
+
+The sources are listed once, and nothing is deleted by name or by a second listing. Within a volume each file
+is renamed atomically. Between volumes it is copied, and then exactly the copied version is deleted. Whatever
+another client writes meanwhile therefore ends up at the target or stays at the source. A move that would
+overwrite one of its own files is refused before any file is moved."""
+
+from __future__ import annotations
+
+import errno
+from collections import Counter
+from collections.abc import Callable, Sequence
+from graphlib import CycleError
+from typing import NamedTuple
+
+from blockstore.gateway.fsspec.files import Files, Info, missing, refused
+from blockstore.gateway.fsspec.paths import Pair, Pairing, order_pairs, parents_of
+
+
+class Move:
+    """One call of `mv`. `find_volume` returns the writable volume of that name."""
+
+    def __init__(self, find_volume: Callable[[str], Files]) -> None:
+        self._find_volume = find_volume
+        self._volumes = dict[str, Files]()
+
+    def _resolve(self, path: str) -> _Location:
+        volume, _, name = path.partition("/")
+        if volume not in self._volumes:
+            self._volumes[volume] = self._find_volume(volume)
+        return _Location(self._volumes[volume], name)
+
+    def _normalize(self, path: str) -> str:
+        files, name = self._resolve(path)
+        return f"{path.partition('/')[0]}/{files.normalize(name)}"
+
+    def run(self, pairing: Pairing, *, recursive: bool) -> None:
+        files, directories = self._plan(pairing)
+        if directories and not recursive:
+            raise refused(errno.EISDIR, directories[0].source)
+        for pair in directories:
+            target = self._resolve(pair.target)
+            target.files.make_directory(target.name, exist_ok=True)
+        n_targets = Counter(pair.source for pair in files)
+        for pair in files:
+            n_targets[pair.source] -= 1
+            self._move_file(pair, keep_source=n_targets[pair.source] > 0)
+        targets = {self._normalize(pair.target) for pair in directories}
+        for path in sorted({self._normalize(pair.source) for pair in directories} - targets, reverse=True):
+            source = self._resolve(path)
+            if source.name:
+                source.files.prune_directory(source.name)
+
+    def _plan(self, pairing: Pairing) -> tuple[list[Pair], list[Pair]]:
+        """Return the files, in a safe order, and the directories."""
+        types = {path: self._fetch_type(path, info) for path, info in pairing.sources.items()}
+        links, files, directories = list[Pair](), list[Pair](), list[Pair]()
+        for pair in pairing.pairs:
+            if any(types.get(parent) == "link" for parent in parents_of(pair.source)):
+                continue  # the link is moved, not the directory that it points to
+            self._check_target(pair, types[pair.source])
+            if types[pair.source] == "directory":
+                directories.append(pair)
+                files += self._find_directory_objects(pair)
+            else:
+                (links if types[pair.source] == "link" else files).append(pair)
+        return self._order(links + files), directories  # a link can be read only while its file is there
+
+    def _fetch_type(self, path: str, info: Info) -> str:
+        files, name = self._resolve(path)
+        may_be_link = files.has_directories and (info.get("type") != "file" or info.get("islink"))
+        return str((files.link_info(name) if may_be_link or not info else info)["type"])
+
+    def _check_target(self, pair: Pair, source_type: str) -> None:
+        source, target = self._resolve(pair.source), self._resolve(pair.target)
+        if source.files is target.files:
+            return
+        if source_type not in ("file", "directory") and not _is_file(source):
+            raise OSError(errno.EOPNOTSUPP, "Only files and directories move between volumes", pair.source)
+        if (
+            target.files.has_directories
+            and not source.files.has_directories
+            and ".." in source.name.split("/")
+        ):
+            raise OSError(errno.EINVAL, "In a tree this name would lead to another directory", pair.source)
+
+    def _find_directory_objects(self, pair: Pair) -> list[Pair]:
+        """In a bucket, objects called `d` and `d/` can exist besides the objects in the directory `d`."""
+        source, target = self._resolve(pair.source), self._resolve(pair.target)
+        if source.files.has_directories or target.files.has_directories or not (source.name and target.name):
+            return []
+        return [
+            Pair(pair.source + suffix, pair.target + suffix)
+            for suffix in ("", "/")
+            if _is_file(_Location(source.files, source.name + suffix))
+        ]
+
+    def _order(self, pairs: Sequence[Pair]) -> list[Pair]:
+        normalized = {Pair(*map(self._normalize, pair)): pair for pair in pairs}
+        for target, n_sources in Counter(pair.target for pair in normalized).items():
+            if n_sources > 1:
+                raise OSError(errno.EINVAL, "Several files would be moved to the same name", target)
+        try:
+            ordered = order_pairs(list(normalized))
+        except CycleError:
+            raise OSError(
+                errno.EINVAL, "The files would overwrite each other; use a temporary name"
+            ) from None
+        stays = {pair.source for pair in ordered if pair.source == pair.target}
+        if any(pair.source in stays and pair.target not in stays for pair in ordered):
+            raise OSError(errno.EINVAL, "A file cannot both stay and be moved")
+        return [normalized[pair] for pair in ordered if pair.source not in stays]
+
+    def _move_file(self, pair: Pair, *, keep_source: bool) -> None:
+        source, target = self._resolve(pair.source), self._resolve(pair.target)
+        if not target.name:
+            raise refused(errno.EISDIR, pair.target)
+        if source.files is target.files and not keep_source:
+            if not source.files.rename(source.name, target.name):
+                raise missing(pair.source)
+            return
+        with source.files.open_version(source.name) as (content, version):
+            target.files.put([content._replace(name=target.name)])
+        if not keep_source:
+            source.files.remove_version(source.name, version)
+
+
+class _Location(NamedTuple):
+    files: Files
+    name: str
+
+
+def _is_file(location: _Location) -> bool:
+    try:
+        return bool(location.files.info(location.name)["type"] == "file")
+    except (FileNotFoundError, NotADirectoryError):
+        return False
