@@ -36,6 +36,8 @@ class Draft:
     """The version that it begins with."""
     is_changed: bool = True
     """Whether closing it makes another version."""
+    metadata: dict[str, str] | None = None
+    """None keeps the metadata of the version that it continues."""
 
 
 PutDraft = Callable[[Draft], ObjectInfo]
@@ -97,12 +99,15 @@ async def put(bucket: Objects, draft: Draft, timeout: Limit) -> ObjectInfo:
     former = draft.continues
     if former is not None and not draft.is_changed:
         return former
+    metadata = draft.metadata
+    if former is not None:
+        metadata = without_content_entries(former.metadata if metadata is None else metadata)
     draft.file.seek(0)
     try:
         return await bucket.put(
             draft.name,
             draft.file,
-            metadata=None if former is None else without_content_entries(former.metadata),
+            metadata=metadata,
             if_absent=former is None and draft.mode.begins != "w",
             if_etag=None if former is None else former.etag,
             timeout=timeout,

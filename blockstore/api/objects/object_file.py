@@ -95,6 +95,10 @@ class ObjectWriter(io.BufferedIOBase):
         self._draft.is_changed = True
         return self._draft.file.truncate(size)
 
+    def set_metadata(self, metadata: dict[str, str]) -> None:
+        """Give the object this metadata when the file is closed."""
+        self._draft.metadata, self._draft.is_changed = dict(metadata), True
+
     def close(self) -> None:
         """Make the object what was written; durable when this returns."""
         if self.closed:

@@ -10,12 +10,11 @@ from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.objects.object_file import FILE_BUFFER_BYTES
+from blockstore.api.trees.tree_copying import NewName
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened, Range, missing, refused
 from blockstore.kinds.bucket import CommonPrefix, ObjectInfo, encode_meta, is_of_object, object_words
-
-META_BYTES = len(encode_meta(None, 0.0))
 
 
 class BucketFiles:
@@ -99,12 +98,20 @@ class BucketFiles:
         return Opened(file.detach(), self._info(file.info), FILE_BUFFER_BYTES)
 
     @contextmanager
+    def open_content(self, name: str) -> Iterator[Content]:
+        with self.open_version(name) as (content, _):
+            yield content
+
+    @contextmanager
     def open_version(self, name: str) -> Iterator[tuple[Content, str]]:
         with self._objects.open(name) as file:
-            yield Content(name, cast("BinaryIO", file)), file.info.etag
+            yield Content(name, cast("BinaryIO", file), metadata=file.info.metadata), file.info.etag
 
-    def change(self, name: str, mode: str) -> Any:
-        return self._bucket.open(name, mode)  # type: ignore[call-overload]
+    def change(self, name: str, mode: str, metadata: dict[str, str] | None) -> Any:
+        file = self._bucket.open(name, mode)  # type: ignore[call-overload]
+        if metadata is not None and file.writable():
+            file.set_metadata(metadata)
+        return file
 
     def put(self, contents: Sequence[Content]) -> None:
         """First those that are too large for a batch. So what was written last, and tells of the others, is
@@ -115,7 +122,7 @@ class BucketFiles:
                 small.append((one, one.data))
             else:
                 try:
-                    self._bucket.put(one.name, one.data, if_absent=one.is_new)
+                    self._bucket.put(one.name, one.data, metadata=one.metadata, if_absent=one.is_new)
                 except PreconditionFailed:
                     if not one.is_new:
                         raise  # it is the source that changed
@@ -123,7 +130,7 @@ class BucketFiles:
         for some in _batches(small):
             batch = self._bucket.batch()
             for one, data in some:
-                batch.put(one.name, data, if_absent=one.is_new)
+                batch.put(one.name, data, metadata=one.metadata, if_absent=one.is_new)
             try:
                 batch.commit()
             except PreconditionFailed:
@@ -171,6 +178,12 @@ class BucketFiles:
     def make_directory(self, name: str, *, exist_ok: bool) -> None:
         """It will be there with the first object in it."""
 
+    def fetch_attributes(self, name: str) -> NewName | None:
+        return None
+
+    def make_directory_like(self, name: str, attributes: NewName | None) -> None:
+        """A bucket has no directories to create."""
+
     def remove_directory(self, name: str) -> None:
         """It went with the last object in it."""
         if self.entries(name):
@@ -186,7 +199,7 @@ def _batches(contents: Sequence[tuple[Content, bytes]]) -> Iterator[Sequence[tup
     """As many as fit each."""
     start = n_bytes = 0
     for index, (one, data) in enumerate(contents):
-        cost = len(one.name.encode()) + len(data) + META_BYTES
+        cost = len(one.name.encode()) + len(data) + len(encode_meta(one.metadata, 0.0))
         if index - start == BATCH_KEYS_MAX or n_bytes + cost > BATCH_BYTES_MAX:
             yield contents[start:index]
             start, n_bytes = index, 0

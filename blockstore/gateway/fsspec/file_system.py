@@ -8,7 +8,9 @@ from __future__ import annotations
 import errno
 import io
 import os
+import shutil
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from typing import Any, TypeVar
 
 from fsspec.callbacks import DEFAULT_CALLBACK
@@ -19,6 +21,7 @@ from blockstore.api.objects.file_mode import ENCODING
 from blockstore.api.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fsspec.files import Content, Files, refused
+from blockstore.gateway.fsspec.metadata import check_metadata, without_binary_values
 from blockstore.gateway.fsspec.moving import Move
 from blockstore.gateway.fsspec.open_files import Packer, ReadFile, WholeTransaction, WrittenFile
 from blockstore.gateway.fsspec.paths import (
@@ -39,7 +42,7 @@ T = TypeVar("T")
 
 class BlockstoreFileSystem(ReadingFileSystem):
     """`store` and `credentials` are as for `blockstore.open`, and come from where the command takes them if
-    nothing is said."""
+    nothing is said. `metadata` is the default for the argument of that name of `open`, `pipe` and `put`."""
 
     transaction_type = WholeTransaction
 
@@ -47,6 +50,10 @@ class BlockstoreFileSystem(ReadingFileSystem):
         if "@" in path.partition("/")[0]:
             raise refused(errno.EROFS, path)
         return self._ask(path, work)
+
+    def _choose_metadata(self, options: dict[str, Any]) -> dict[str, str] | None:
+        """`fsspec.open(url, metadata=...)` passes its arguments to the file system, not to `open`."""
+        return check_metadata(options.get("metadata", self.storage_options.get("metadata")))
 
     # --- content
 
@@ -86,15 +93,18 @@ class BlockstoreFileSystem(ReadingFileSystem):
             raise refused(errno.EISDIR, path)
         if mode == "rb":
             return ReadFile(self, path, self._ask(path, lambda files, name: files.open(name)), block_size)
+        metadata = self._choose_metadata(options)
         if mode in ("wb", "xb"):
             if self._change(path, lambda *_: mode == "xb" and self.exists(path)):
                 raise refused(errno.EEXIST, path)
-            return WrittenFile(self, path, mode, autocommit=autocommit)
+            file = WrittenFile(self, path, mode, autocommit=autocommit)
+            file.set_metadata(metadata or {})
+            return file
         if not autocommit:
             raise InvalidRequest(
                 f"Mode {mode!r} changes a file in place, which a transaction cannot give up."
             )
-        return self._change(path, lambda files, name: files.change(name, mode))
+        return self._change(path, lambda files, name: files.change(name, mode, metadata))
 
     def put_contents(self, contents: Sequence[tuple[str, Content]]) -> None:
         """Make them what is at these paths. In a bucket those that fit into one batch appear together."""
@@ -119,9 +129,10 @@ class BlockstoreFileSystem(ReadingFileSystem):
                 with self.open(path, "xb" if is_new else "wb", **options) as file:
                     file.write(value)
             return
+        metadata = self._choose_metadata(options)
         self.put_contents(
             [
-                (self._strip_protocol(path), Content("", bytes(value), is_new))
+                (self._strip_protocol(path), Content("", bytes(value), is_new, metadata))
                 for path, value in values.items()
             ]
         )
@@ -135,13 +146,19 @@ class BlockstoreFileSystem(ReadingFileSystem):
         **options: Any,
     ) -> None:
         """Without another copy on this machine's disk, as a file that is written needs it."""
-        if self._intrans or os.path.isdir(lpath):
-            super().put_file(lpath, rpath, callback, mode, **options)
+        if os.path.isdir(lpath):
+            self.makedirs(rpath, exist_ok=True)
             return
+        is_new = mode == "create"
         with open(lpath, "rb") as file:
             size = os.fstat(file.fileno()).st_size
             callback.set_size(size)
-            self.put_contents([(self._strip_protocol(rpath), Content("", file, mode == "create"))])
+            if self._intrans:
+                with self.open(rpath, "xb" if is_new else "wb", **options) as target:
+                    shutil.copyfileobj(file, target)
+            else:
+                content = Content("", file, is_new, self._choose_metadata(options))
+                self.put_contents([(self._strip_protocol(rpath), content)])
             callback.relative_update(size)
 
     def put(
@@ -185,19 +202,31 @@ class BlockstoreFileSystem(ReadingFileSystem):
         super().copy(path1, path2, recursive, maxdepth, on_error, **options)
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
-        """Within a bucket no bytes are moved."""
+        """Copy a file with its metadata, or with `metadata=` instead. Within a bucket no bytes are moved,
+        unless the metadata is replaced."""
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         place, _, name = target.partition("/")
+        metadata = check_metadata(options.get("metadata"))
         try:
-            if source.partition("/")[0] == place:
+            if "/" not in source:
+                raise refused(errno.EISDIR, source)
+            if source.partition("/")[0] == place and metadata is None:
                 self._change(source, lambda files, there: files.copy(there, name))
             else:
-                with self.open(source) as file:
-                    self.put_contents([(target, Content("", file))])
+                self._copy_bytes(source, target, metadata)
         except (FileNotFoundError, IsADirectoryError):
             if not self.isdir(source):
                 raise
             self.makedirs(target, exist_ok=True)
+
+    def _copy_bytes(self, source: str, target: str, metadata: dict[str, str] | None) -> None:
+        with ExitStack() as stack:
+            content = self._ask(source, lambda files, name: stack.enter_context(files.open_content(name)))
+            if metadata is not None:
+                content = content._replace(metadata=metadata)
+            elif content.metadata and not self._change(target, lambda files, _: files.has_directories):
+                content = content._replace(metadata=without_binary_values(content.metadata))
+            self.put_contents([(target, content)])
 
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any

@@ -9,6 +9,8 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
+from blockstore.api.trees.tree_copying import NewName
+
 Info = dict[str, Any]
 """A file or directory as fsspec wants it: `name` with the volume's, `size`, `type`, and what else there
 is."""
@@ -24,6 +26,9 @@ class Content(NamedTuple):
     data: bytes | BinaryIO
     is_new: bool = False
     """FileExistsError if there is one."""
+    metadata: dict[str, str] | None = None
+    attributes: NewName | None = None
+    """The mode, owner, times and extended attributes of a file that is moved out of a tree."""
 
 
 class Opened(NamedTuple):
@@ -66,6 +71,10 @@ class Files(Protocol):
 
     def open(self, name: str) -> Opened: ...
 
+    def open_content(self, name: str) -> AbstractContextManager[Content]:
+        """Open a file in order to copy it, and yield its bytes and metadata."""
+        ...
+
     def open_version(self, name: str) -> AbstractContextManager[tuple[Content, str]]:
         """Open a file in order to move it, and yield its content and the etag for `remove_version`.
 
@@ -73,7 +82,7 @@ class Files(Protocol):
         """
         ...
 
-    def change(self, name: str, mode: str) -> Any:
+    def change(self, name: str, mode: str, metadata: dict[str, str] | None) -> Any:
         """The file, open in place, to append to it or to write within it."""
         ...
 
@@ -98,6 +107,14 @@ class Files(Protocol):
         ...
 
     def make_directory(self, name: str, *, exist_ok: bool) -> None: ...
+
+    def fetch_attributes(self, name: str) -> NewName | None:
+        """Return the mode, owner, times and extended attributes; None in a bucket."""
+        ...
+
+    def make_directory_like(self, name: str, attributes: NewName | None) -> None:
+        """Create a directory with these attributes, unless it exists."""
+        ...
 
     def remove_directory(self, name: str) -> None:
         """An empty one."""

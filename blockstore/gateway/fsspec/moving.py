@@ -39,8 +39,8 @@ class Move:
         if directories and not recursive:
             raise refused(errno.EISDIR, directories[0].source)
         for pair in directories:
-            target = self._resolve(pair.target)
-            target.files.make_directory(target.name, exist_ok=True)
+            source, target = self._resolve(pair.source), self._resolve(pair.target)
+            target.files.make_directory_like(target.name, source.files.fetch_attributes(source.name))
         n_targets = Counter(pair.source for pair in files)
         for pair in files:
             n_targets[pair.source] -= 1

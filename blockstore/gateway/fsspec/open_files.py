@@ -103,7 +103,7 @@ def content_of(draft: Draft) -> Content:
     size = draft.file.seek(0, io.SEEK_END)
     draft.file.seek(0)
     data = draft.file.read() if size <= INLINE_BYTES_MAX else draft.file
-    return Content("", data, is_new=draft.mode.begins == "x")
+    return Content("", data, is_new=draft.mode.begins == "x", metadata=draft.metadata)
 
 
 class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no types

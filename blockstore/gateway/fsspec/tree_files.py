@@ -18,7 +18,9 @@ from blockstore.api.trees.file_tree import FILE_MODE, LEADS_NOWHERE, TreeEntry
 from blockstore.api.trees.tree_copying import NewName
 from blockstore.errors import PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened, Range
+from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.ids import KiB, MiB
+from blockstore.kinds.tree_rules import check_xattrs
 
 BUFFER_BYTES = 256 * KiB
 """Fetched at once by small reads: a scan wants much, and a jump to a few bytes little."""
@@ -126,10 +128,18 @@ class TreeFiles:
         return Opened(cast("io.RawIOBase", raw), self._describe(name, raw.stat()), BUFFER_BYTES)
 
     @contextmanager
+    def open_content(self, name: str) -> Iterator[Content]:
+        with io.BufferedReader(self.open(name).raw, MiB) as file:
+            metadata = from_xattrs(self._tree.getxattrs(f"/{name}"))
+            yield Content(name, cast("BinaryIO", file), metadata=metadata)
+
+    @contextmanager
     def open_version(self, name: str) -> Iterator[tuple[Content, str]]:
         path = f"/{name}"
         name_etag = self._tree.etag(path, follow_symlinks=False)
         content_etag = self._tree.etag(path)
+        attributes = self.fetch_attributes(name)
+        metadata = from_xattrs(attributes.xattrs)
 
         def check_unchanged() -> None:
             if self._tree.etag(path) != content_etag:
@@ -138,39 +148,66 @@ class TreeFiles:
                 )
 
         with _CheckedReader(self.open(name).raw, check_unchanged) as file:
-            yield Content(name, cast("BinaryIO", file)), name_etag
+            yield Content(name, cast("BinaryIO", file), False, metadata, attributes), name_etag
 
-    def change(self, name: str, mode: str) -> Any:
+    def change(self, name: str, mode: str, metadata: dict[str, str] | None) -> Any:
         if not mode.startswith("r"):
             self._make_folder(name)
-        return self._tree.open(f"/{name}", mode)
+        file = self._tree.open(f"/{name}", mode)
+        if metadata and file.writable():
+            try:
+                self._tree.setxattrs(f"/{name}", to_xattrs(metadata))
+            except BaseException:
+                file.close()
+                raise
+        return file
 
     def put(self, contents: Sequence[Content]) -> None:
-        for name, data, is_new in contents:
+        for content in contents:
+            name, data = content.name, content.data
+            if content.metadata or content.attributes:
+                self._put_with_attributes(content)
+                continue
             if not isinstance(data, bytes):
                 piece = fill(data, AT_ONCE_BYTES)
                 if len(piece) == AT_ONCE_BYTES:
                     data.seek(0)
-                    self._put_large(name, data, is_new)
+                    self._put_with_attributes(content)
                     continue
                 data = piece
             try:
-                self._tree.write(f"/{name}", data, exclusive=is_new)
+                self._tree.write(f"/{name}", data, exclusive=content.is_new)
             except FileNotFoundError:
                 self._make_folder(name)
-                self._tree.write(f"/{name}", data, exclusive=is_new)
+                self._tree.write(f"/{name}", data, exclusive=content.is_new)
 
-    def _put_large(self, name: str, file: BinaryIO, is_new: bool) -> None:
-        """What is replaced keeps its owner, mode and attributes."""
-        path, now = f"/{name}", time.time_ns()
-        self._make_folder(name)
+    def _put_with_attributes(self, content: Content) -> None:
+        """Store a file of any size and its attributes in one change."""
+        path, data = f"/{content.name}", content.data
+        self._make_folder(content.name)
         with self._tree.whole_file() as whole:
-            size = read_stream(file, whole.write, lambda _: None)
-            new = NewName("", stat.S_IFREG | FILE_MODE, os.geteuid(), os.getegid(), now, now, {}, 0, b"")
-            if self._tree.exists(path):
-                found, xattrs = self._tree.stat(path), dict(self._tree.getxattrs(path))
-                new = new._replace(mode=found.st_mode, uid=found.st_uid, gid=found.st_gid, xattrs=xattrs)
-            whole.put(path, new, size, exclusive=is_new)
+            size = read_stream(
+                io.BytesIO(data) if isinstance(data, bytes) else data, whole.write, lambda _: None
+            )
+            attributes = content.attributes or self._choose_attributes(content)
+            check_xattrs(attributes.xattrs, path)
+            whole.put(path, attributes, size, exclusive=content.is_new)
+
+    def _choose_attributes(self, content: Content) -> NewName:
+        """A file that is replaced keeps its owner, its mode and its other extended attributes."""
+        now = time.time_ns()
+        try:
+            attributes = self.fetch_attributes(content.name)._replace(mtime=now, atime=now)
+        except FileNotFoundError:
+            attributes = NewName(
+                "", stat.S_IFREG | FILE_MODE, os.geteuid(), os.getegid(), now, now, {}, 0, b""
+            )
+        return attributes._replace(xattrs=attributes.xattrs | to_xattrs(content.metadata))
+
+    def fetch_attributes(self, name: str) -> NewName:
+        info, xattrs = self._tree.stat(f"/{name}"), dict(self._tree.getxattrs(f"/{name}"))
+        times = info.st_mtime_ns, info.st_atime_ns
+        return NewName("", info.st_mode, info.st_uid, info.st_gid, *times, xattrs, 0, b"")
 
     def _make_folder(self, name: str) -> None:
         if folder := name.rpartition("/")[0]:
@@ -179,9 +216,8 @@ class TreeFiles:
     # --- names
 
     def copy(self, name: str, to: str) -> None:
-        opened = self.open(name)
-        with io.BufferedReader(opened.raw, MiB) as file:
-            self.put([Content(to, cast("BinaryIO", file))])
+        with self.open_content(name) as content:
+            self.put([content._replace(name=to)])
 
     def rename(self, name: str, to: str) -> bool:
         try:
@@ -216,6 +252,17 @@ class TreeFiles:
     def make_directory(self, name: str, *, exist_ok: bool) -> None:
         if name:
             self._tree.mkdir(f"/{name}", parents=True, exist_ok=exist_ok)
+
+    def make_directory_like(self, name: str, attributes: NewName | None) -> None:
+        path = f"/{name}"
+        if attributes is None or self._tree.exists(path):
+            self.make_directory(name, exist_ok=True)
+            return
+        mode = stat.S_IMODE(attributes.mode)
+        self._tree.mkdir(path, mode, parents=True)
+        self._tree.set_attributes(path, mode=mode, uid=attributes.uid, gid=attributes.gid)
+        if attributes.xattrs:
+            self._tree.setxattrs(path, attributes.xattrs)
 
     def remove_directory(self, name: str) -> None:
         self._tree.rmdir(f"/{name}")
