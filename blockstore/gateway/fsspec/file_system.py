@@ -95,7 +95,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
             return ReadFile(self, path, self._ask(path, lambda files, name: files.open(name)), block_size)
         metadata = self._choose_metadata(options)
         if mode in ("wb", "xb"):
-            if self._change(path, lambda *_: mode == "xb" and self.exists(path)):
+            if self._change(path, lambda *_: mode == "xb" and self._is_taken(path)):
                 raise refused(errno.EEXIST, path)
             file = WrittenFile(self, path, mode, autocommit=autocommit)
             file.set_metadata(metadata or {})
@@ -105,6 +105,12 @@ class BlockstoreFileSystem(ReadingFileSystem):
                 f"Mode {mode!r} changes a file in place, which a transaction cannot give up."
             )
         return self._change(path, lambda files, name: files.change(name, mode, metadata))
+
+    def _is_taken(self, path: str) -> bool:
+        return self.exists(path) or bool(self._intrans and self.transaction.will_write(path))
+
+    def start_transaction(self) -> Any:
+        return self.transaction if self._intrans else super().start_transaction()
 
     def put_contents(self, contents: Sequence[tuple[str, Content]]) -> None:
         """Make them what is at these paths. In a bucket those that fit into one batch appear together."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO, Self, cast
 
 from fsspec.compression import compr
 from fsspec.transaction import Transaction
@@ -16,7 +16,7 @@ from blockstore.api.objects.drafts import MEMORY_BYTES, Draft
 from blockstore.api.objects.file_mode import parse_mode
 from blockstore.api.objects.object_file import ObjectWriter
 from blockstore.config import INLINE_BYTES_MAX
-from blockstore.errors import PreconditionFailed
+from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened
 
 if TYPE_CHECKING:
@@ -111,11 +111,45 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
 
     fs: Any
 
+    def __init__(self, fs: BlockstoreFileSystem, **options: Any) -> None:
+        super().__init__(fs, **options)
+        self._n_files_at_entry = list[int]()  # one number for each enclosing `with` block
+
+    def start(self) -> None:
+        if not self.fs._intrans:  # otherwise fsspec would forget the files written so far
+            super().start()
+
+    def __enter__(self) -> Self:
+        self.start()
+        self._n_files_at_entry.append(len(self.files))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Only the outermost block commits. An inner block that fails discards its own files."""
+        n_files = self._n_files_at_entry.pop()
+        if not self._n_files_at_entry:
+            self.complete(commit=kind is None)
+        elif kind is not None:
+            while len(self.files) > n_files:
+                self.files.pop().discard()
+
+    def will_write(self, path: str) -> bool:
+        return any(file.path == path and (file.is_complete or not file.closed) for file in self.files)
+
     def complete(self, commit: bool = True) -> None:
         fs = self.fs
+        if fs is None:  # it has ended already
+            return
         files = cast("list[WrittenFile]", list(self.files))
         try:
             if commit:
+                if unclosed := [file.path for file in files if not file.closed]:
+                    raise InvalidRequest(
+                        f"{unclosed[0]!r} was still open at the end of the transaction, so nothing was "
+                        "stored. Close every file inside the transaction."
+                    )
                 last = {file.path: file for file in files if file.is_complete}
                 fs.put_contents([(path, file.content()) for path, file in last.items()])
         finally:
