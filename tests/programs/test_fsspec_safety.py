@@ -47,3 +47,24 @@ def test_exclusive_creation_sees_the_files_of_its_transaction(fs, folder):
         with pytest.raises(FileExistsError):
             fs.pipe(f"{folder}/a", b"second", mode="create")
     assert fs.cat(f"{folder}/a") == b"first"
+
+
+def test_rm_with_maxdepth_does_not_follow_links(fs, store):
+    tree = store.create_file_tree("links")
+    fs.pipe({"links/keep/a": b"", "links/d/b": b""})
+    for link in ("/d/link", "/link"):
+        tree.symlink("/keep", link)
+    fs.rm(["links/d", "links/link"], recursive=True, maxdepth=3)
+    assert (tree.listdir("/keep"), tree.exists("/d/b")) == (["a"], False)
+
+
+def test_rm_of_a_pattern_with_a_final_slash_keeps_files(fs, folder):
+    fs.pipe({f"{folder}/a": b"", f"{folder}/d/b": b""})
+    fs.rm(f"{folder}/*/", recursive=True)
+    assert fs.find(folder) == [f"{folder}/a"]
+
+
+def test_rm_of_nested_matches_succeeds(fs, folder):
+    fs.pipe({f"{folder}/a": b"", f"{folder}/x.tmp/y.tmp/b": b""})
+    fs.rm(f"{folder}/**/*.tmp", recursive=True)
+    assert fs.find(folder) == [f"{folder}/a"]

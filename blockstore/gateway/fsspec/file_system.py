@@ -33,6 +33,7 @@ from blockstore.gateway.fsspec.paths import (
     is_single,
     order_pairs,
     pair_paths,
+    parents_of,
     split_pattern,
 )
 from blockstore.gateway.fsspec.reading import ReadingFileSystem, by_place
@@ -325,11 +326,25 @@ class BlockstoreFileSystem(ReadingFileSystem):
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """With `recursive` all that is in a directory; with `maxdepth` only files. Of a bucket or a tree
         itself its contents: it stays, with its snapshots."""
-        paths = list(expand(self, path))
+        paths = list(expand(self, path, slash_means_directory=True))
         if recursive and maxdepth is not None:
-            paths = sorted({file for one in paths for file in self.find(one, maxdepth)})
+            paths = sorted({file for root in paths for file in self._find_without_following(root, maxdepth)})
             recursive = False
+        elif recursive:
+            roots = set(paths)
+            paths = [name for name in paths if roots.isdisjoint(parents_of(name))]
         self._remove(paths, recursive=recursive)
+
+    def _find_without_following(self, root: str, maxdepth: int) -> list[str]:
+        """Return the files down to `maxdepth`, except those that are reached through a symbolic link."""
+        if (
+            self.lexists(root)
+            and self._ask(root, lambda files, name: files.link_info(name))["type"] == "link"
+        ):
+            return [root]
+        entries = self.find(root, maxdepth, withdirs=True, detail=True)
+        links = {name for name, info in entries.items() if info.get("islink")}
+        return [name for name in self.find(root, maxdepth) if links.isdisjoint(parents_of(name))]
 
     def _remove(self, paths: Sequence[str], *, recursive: bool) -> None:
         for place, indices in by_place(paths).items():

@@ -39,7 +39,7 @@ def is_pattern(fs: Any, path: str) -> bool:
 
 def split_pattern(fs: Any, pattern: str) -> tuple[str, str]:
     """Split a pattern into its literal leading directories, with a final slash, and the rest."""
-    *directories, _ = pattern.split("/")
+    *directories, _ = pattern.removesuffix("/").split("/")
     base = ""
     for directory in directories:
         if glob.has_magic(directory) and not fs.isdir(base + directory):
@@ -49,23 +49,32 @@ def split_pattern(fs: Any, pattern: str) -> tuple[str, str]:
 
 
 def expand(
-    fs: Any, path: Any, *, recursive: bool = False, maxdepth: int | None = None, literal: bool = False
+    fs: Any,
+    path: Any,
+    *,
+    recursive: bool = False,
+    maxdepth: int | None = None,
+    literal: bool = False,
+    slash_means_directory: bool = False,
 ) -> dict[str, Info]:
     """Return the paths that a path, a pattern or a list of them stands for, sorted, with their details.
 
     Without `recursive`, a name that is no pattern is not looked up: its details are empty, and it may be
-    missing. With `literal`, no name is a pattern.
+    missing. With `literal`, no name is a pattern. With `slash_means_directory`, a pattern that ends in a
+    slash matches only directories, as in `glob`; fsspec's other methods ignore that slash.
 
     Raises:
         FileNotFoundError: The result would be empty.
     """
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
-    names = [fs._strip_protocol(name) for name in ([path] if is_single(path) else path)]
+    arguments = [path] if is_single(path) else list(path)
+    names = [fs._strip_protocol(argument) for argument in arguments]
     entries = dict[str, Info]()
-    for name in names:
+    for argument, name in zip(arguments, names, strict=True):
         if not literal and is_pattern(fs, name):
-            entries |= _match(fs, name, recursive, maxdepth)
+            slash = "/" if slash_means_directory and has_final_slash(argument) else ""
+            entries |= _match(fs, name + slash, recursive, maxdepth)
         elif recursive:
             entries |= _list_recursively(fs, name, maxdepth)
         else:
