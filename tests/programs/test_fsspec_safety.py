@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+import blockstore
 from blockstore.errors import InvalidRequest
 
 
@@ -68,3 +69,63 @@ def test_rm_of_nested_matches_succeeds(fs, folder):
     fs.pipe({f"{folder}/a": b"", f"{folder}/x.tmp/y.tmp/b": b""})
     fs.rm(f"{folder}/**/*.tmp", recursive=True)
     assert fs.find(folder) == [f"{folder}/a"]
+
+
+def test_cp_to_a_missing_volume_fails(fs, folder):
+    fs.pipe({f"{folder}/a": b"", f"{folder}/b": b""})
+    with pytest.raises(FileNotFoundError):
+        fs.cp(f"{folder}/*", "no-such-volume/d/", recursive=True)
+
+
+def test_recursive_cp_skips_only_missing_sources(fs, folder):
+    fs.pipe(f"{folder}/a", b"1")
+    fs.cp([f"{folder}/gone", f"{folder}/a"], [f"{folder}/b", f"{folder}/c"], recursive=True)
+    assert fs.find(folder) == [f"{folder}/a", f"{folder}/c"]
+
+
+def test_a_directory_that_vanishes_does_not_empty_the_listing(fs, store, monkeypatch):
+    tree = store.create_file_tree("vanishing")
+    fs.pipe({"vanishing/d/a": b"", "vanishing/d/z": b""})
+    tree.mkdir("/d/gone")
+    scandir = blockstore.FileTree.scandir
+
+    def remove_and_scan(self, path):
+        if path == "/d/gone":
+            tree.rmdir(path)
+        return scandir(self, path)
+
+    monkeypatch.setattr(blockstore.FileTree, "scandir", remove_and_scan)
+    assert fs.find("vanishing/d") == ["vanishing/d/a", "vanishing/d/z"]
+
+
+def recreate(fs, store, kind, name):
+    """Replace a volume that the file system has already used with a new one of the same name."""
+    getattr(store, f"create_{kind}")(name)
+    fs.pipe(f"{name}/old", b"")
+    getattr(store, f"delete_{kind}")(name)
+    return getattr(store, f"create_{kind}")(name)
+
+
+@pytest.mark.parametrize("kind", ["bucket", "file_tree"])
+def test_an_upload_to_a_recreated_volume_is_complete(fs, store, tmp_path, kind):
+    name = f"recreated-{kind[0]}"
+    recreate(fs, store, kind, name)
+    (tmp_path / "a").write_bytes(b"content")
+    fs.put_file(str(tmp_path / "a"), f"{name}/a")
+    assert fs.cat(f"{name}/a") == b"content"
+
+
+def test_a_recreated_tree_does_not_look_empty(fs, store):
+    recreate(fs, store, "file_tree", "listed").write("/a", b"1")
+    assert fs.find("listed") == ["listed/a"]
+    recreate(fs, store, "file_tree", "fetched").write("/a", b"1")
+    assert fs.cat(["fetched/a"], on_error="omit") == {"fetched/a": b"1"}
+
+
+def test_a_recreated_snapshot_is_read_in_its_new_state(fs, store, volume, folder):
+    opened = store.bucket(volume) if volume == "bucket" else store.file_tree(volume)
+    for content in (b"old", b"new"):
+        fs.pipe(f"{folder}/a", content)
+        opened.snapshot("latest")
+        assert fs.cat(f"{folder}/a".replace(volume, f"{volume}@latest")) == content
+        opened.delete_snapshot("latest")

@@ -119,7 +119,20 @@ class BlockstoreFileSystem(ReadingFileSystem):
             some = [contents[i][1]._replace(name=contents[i][0][len(place) + 1 :]) for i in indices]
             if not all(one.name for one in some):
                 raise refused(errno.EISDIR, place)
-            self._change(place, lambda files, _, some=some: files.put(some))  # type: ignore[misc]
+            self._put_in_volume(place, some)
+
+    def _put_in_volume(self, place: str, contents: Sequence[Content]) -> None:
+        is_retry = False
+
+        def put(files: Files, _: str) -> None:
+            nonlocal is_retry
+            for content in contents if is_retry else ():  # the volume was recreated
+                if not isinstance(content.data, bytes):
+                    content.data.seek(0)
+            is_retry = True
+            files.put(contents)
+
+        self._change(place, put)
 
     def pipe_file(self, path: str, value: Any, mode: str = "overwrite", **options: Any) -> None:
         self._pipe({path: value}, mode, options)
@@ -202,11 +215,17 @@ class BlockstoreFileSystem(ReadingFileSystem):
         on_error: str | None = None,
         **options: Any,
     ) -> None:
-        """Copy files. A path that exists is not a pattern."""
+        """Copy files. With `recursive` or `on_error="ignore"`, missing sources are skipped."""
         if not (isinstance(path1, list) and isinstance(path2, list)):
             pairs = order_pairs(self._pair(self, path1, path2, recursive, maxdepth).pairs)
             path1, path2 = [pair.source for pair in pairs], [pair.target for pair in pairs]
-        super().copy(path1, path2, recursive, maxdepth, on_error, **options)
+        skips_missing = recursive if on_error is None else on_error != "raise"
+        for source, target in zip(path1, path2, strict=True):
+            try:
+                self.cp_file(source, target, **options)
+            except FileNotFoundError:
+                if not skips_missing or self.exists(source):  # then it is the target volume that is missing
+                    raise
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file with its metadata, or with `metadata=` instead. Within a bucket no bytes are moved,

@@ -16,7 +16,7 @@ from blockstore.api.blocking_tree import FileTree
 from blockstore.api.devices.sparse_file import fill, read_stream
 from blockstore.api.trees.file_tree import FILE_MODE, LEADS_NOWHERE, TreeEntry
 from blockstore.api.trees.tree_copying import NewName
-from blockstore.errors import PreconditionFailed
+from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened, Range
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.ids import KiB, MiB
@@ -89,14 +89,17 @@ class TreeFiles:
         return [self._entry(f"{name}/{one.name}" if name else one.name, one) for one in found]
 
     def below(self, name: str) -> list[Info]:
-        try:
-            return list(self._below(name))
-        except (FileNotFoundError, NotADirectoryError):
-            return []
+        return list(self._below(name))
 
     def _below(self, name: str) -> Iterator[Info]:
         """Links to directories are not followed: they may lead in a circle."""
-        for one in self._tree.scandir(f"/{name}"):
+        try:
+            entries = self._tree.scandir(f"/{name}")
+        except NotFound:  # the tree or the snapshot is gone
+            raise
+        except (FileNotFoundError, NotADirectoryError):  # only this directory is
+            return
+        for one in entries:
             path = f"{name}/{one.name}" if name else one.name
             yield self._entry(path, one)
             if one.is_dir():
@@ -116,7 +119,7 @@ class TreeFiles:
                 return list(self._tree.read_many([f"/{name}" for name, _, _ in wanted]))
             return [self.read(*one) for one in wanted]
         except OSError as error:
-            if error.errno not in (*LEADS_NOWHERE, errno.EISDIR):
+            if isinstance(error, NotFound) or error.errno not in (*LEADS_NOWHERE, errno.EISDIR):
                 raise
             if len(wanted) == 1:
                 return [error]
