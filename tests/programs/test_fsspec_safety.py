@@ -129,3 +129,28 @@ def test_a_recreated_snapshot_is_read_in_its_new_state(fs, store, volume, folder
         opened.snapshot("latest")
         assert fs.cat(f"{folder}/a".replace(volume, f"{volume}@latest")) == content
         opened.delete_snapshot("latest")
+
+
+def test_unknown_arguments_do_not_overwrite_a_file(fs, folder, tmp_path):
+    path, local = f"{folder}/a", tmp_path / "a"
+    fs.pipe(path, b"old")
+    local.write_bytes(b"new")
+    with pytest.raises(InvalidRequest):
+        fs.pipe(path, b"new", mode="append")
+    with pytest.raises(InvalidRequest):
+        fs.put_file(str(local), path, mode="append")
+    with pytest.raises(InvalidRequest):
+        fs.open(path, "r+b", compression="gzip")
+    with pytest.raises(TypeError):
+        fs.pipe(path, 3)  # `bytes(3)` is three zeros
+    assert fs.cat(path) == b"old"
+
+
+def test_touch_without_truncation_never_empties_a_file(fs, folder, monkeypatch):
+    fs.touch(f"{folder}/new", truncate=False)
+    assert fs.cat(f"{folder}/new") == b""
+    fs.pipe(f"{folder}/a", b"written after the check")
+    monkeypatch.setattr(type(fs), "exists", lambda *_: False)
+    with pytest.raises(NotImplementedError):
+        fs.touch(f"{folder}/a", truncate=False)
+    assert fs.cat(f"{folder}/a") == b"written after the check"

@@ -79,6 +79,10 @@ class BlockstoreFileSystem(ReadingFileSystem):
         packing = get_compression(path, compression)
         if packing is None or mode == "rb":
             return super().open(path, mode, block_size, cache_options, compression, **options)
+        if "r" in mode:
+            raise InvalidRequest(
+                f"A compressed file cannot be opened with mode {mode!r}; use rb, wb, xb or ab."
+            )
         return Packer(super().open(path, mode, block_size, cache_options, **options), packing)
 
     def _open(
@@ -143,7 +147,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
         self._pipe(path if isinstance(path, dict) else {path: value}, mode, options)
 
     def _pipe(self, values: dict[str, Any], mode: str, options: dict[str, Any]) -> None:
-        is_new = mode == "create"
+        is_new = _is_exclusive(mode)
         if self._intrans:
             for path, value in values.items():
                 with self.open(path, "xb" if is_new else "wb", **options) as file:
@@ -152,7 +156,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
         metadata = self._choose_metadata(options)
         self.put_contents(
             [
-                (self._strip_protocol(path), Content("", bytes(value), is_new, metadata))
+                (self._strip_protocol(path), Content("", _to_bytes(value), is_new, metadata))
                 for path, value in values.items()
             ]
         )
@@ -169,7 +173,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
         if os.path.isdir(lpath):
             self.makedirs(rpath, exist_ok=True)
             return
-        is_new = mode == "create"
+        is_new = _is_exclusive(mode)
         with open(lpath, "rb") as file:
             size = os.fstat(file.fileno()).st_size
             callback.set_size(size)
@@ -180,6 +184,15 @@ class BlockstoreFileSystem(ReadingFileSystem):
                 content = Content("", file, is_new, self._choose_metadata(options))
                 self.put_contents([(self._strip_protocol(rpath), content)])
             callback.relative_update(size)
+
+    def touch(self, path: str, truncate: bool = True, **options: Any) -> None:
+        """Create an empty file. Without `truncate`, an existing file raises NotImplementedError."""
+        try:
+            self.open(path, "wb" if truncate else "xb", **options).close()
+        except FileExistsError:
+            if truncate or not self.lexists(path):
+                raise
+            raise NotImplementedError(f"{path!r} exists, and `touch` cannot update its time.") from None
 
     def put(
         self,
@@ -397,3 +410,15 @@ class BlockstoreFileSystem(ReadingFileSystem):
                 f"{path!r} has snapshots that would go with it: use `delete_bucket` or `delete_file_tree`."
             )
         self._change(path, lambda files, name: files.remove_directory(name))
+
+
+def _is_exclusive(mode: str) -> bool:
+    """Interpret the `mode` of `pipe` and `put`. Some callers pass a mode of `open`."""
+    if mode not in ("overwrite", "w", "wb", "create", "x", "xb"):
+        raise InvalidRequest(f'{mode!r} is not a mode for storing a file; use "overwrite" or "create".')
+    return mode in ("create", "x", "xb")
+
+
+def _to_bytes(value: Any) -> bytes:
+    """Unlike `bytes(value)`, refuse a number instead of returning that many zeros."""
+    return value if isinstance(value, bytes) else memoryview(value).tobytes()
