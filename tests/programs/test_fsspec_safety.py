@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pickle
+
+import fsspec
 import pytest
 
 import blockstore
-from blockstore.errors import InvalidRequest
+from blockstore.errors import InvalidRequest, PreconditionFailed
 
 
 def test_a_nested_transaction_joins_the_outer_one(fs, folder):
@@ -154,3 +157,22 @@ def test_touch_without_truncation_never_empties_a_file(fs, folder, monkeypatch):
     with pytest.raises(NotImplementedError):
         fs.touch(f"{folder}/a", truncate=False)
     assert fs.cat(f"{folder}/a") == b"written after the check"
+
+
+def test_a_replaced_tree_file_with_the_same_size_and_mtime_is_noticed(fs, store, tmp_path):
+    tree = store.create_file_tree("cached")
+    cache = fsspec.filesystem("filecache", fs=fs, cache_storage=str(tmp_path), check_files=True)
+
+    def replace(content):
+        tree.write("/a", content)
+        tree.set_attributes("/a", ns=(1, 1))  # as a copy that preserves times does
+
+    replace(b"old")
+    with cache.open("cached/a") as cached, fs.open("cached/a") as file:
+        assert cached.read() == b"old"
+        pickled = pickle.dumps(file)
+    replace(b"new")
+    with cache.open("cached/a") as cached:
+        assert cached.read() == b"new"
+    with pytest.raises(PreconditionFailed):
+        pickle.loads(pickled)

@@ -45,7 +45,7 @@ def _reopen(
     fs: BlockstoreFileSystem, path: str, block_size: int | None, details: Info, position: int
 ) -> ReadFile:
     file: ReadFile = fs.open(path, "rb", block_size=block_size)
-    if file.details != details:
+    if any(file.details.get(key) != value for key, value in details.items()):  # older pickles have fewer keys
         file.close()
         raise PreconditionFailed(f"{path} was replaced since the file was opened that was sent here.")
     file.seek(position)

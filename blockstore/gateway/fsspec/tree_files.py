@@ -61,7 +61,7 @@ class TreeFiles:
         info = {"name": self._path(name), "size": 0 if kind == "directory" else found.st_size, "type": kind}
         return info | {
             "mtime": found.st_mtime, "mode": found.st_mode, "uid": found.st_uid, "gid": found.st_gid,
-            "ino": found.st_ino,
+            "ino": found.st_ino, "ctime_ns": found.st_ctime_ns,
         }  # fmt: skip
 
     # --- looking
