@@ -123,6 +123,13 @@ def test_a_move_that_would_lose_a_file_is_refused(fs, folder, sources, targets):
     assert contents(fs, folder) == {name: name for name in sources}
 
 
+@pytest.mark.parametrize("as_list", [False, True])
+def test_a_directory_keeps_its_name_in_the_target(fs, folder, as_list):
+    write(fs, folder, "d/only/x", "t/x")
+    fs.mv([f"{folder}/d/only"] if as_list else f"{folder}/d/*", f"{folder}/t", recursive=True)
+    assert contents(fs, folder) == {"t/only/x": "d/only/x", "t/x": "t/x"}
+
+
 def test_a_directory_in_a_list_needs_recursive(fs, folder):
     write(fs, folder, "a", "d/b")
     with pytest.raises(IsADirectoryError):

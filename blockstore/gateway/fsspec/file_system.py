@@ -270,7 +270,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
     def mv(
         self, path1: Any, path2: Any, recursive: bool = False, maxdepth: int | None = None, **options: Any
     ) -> None:
-        """Move files to the paths that `copy` would give them.
+        """Move files and, with `recursive`, directories.
 
         Within a volume a file is renamed atomically, and so is a directory of a tree. Files that other
         clients write meanwhile are either moved or left at the source.
@@ -284,10 +284,10 @@ class BlockstoreFileSystem(ReadingFileSystem):
             return
         if isinstance(path1, list) and isinstance(path2, list):
             pairing = self._pair_lists(path1, path2, recursive, maxdepth)
-        else:
+        elif is_literal or not is_single(path2):
             pairing = self._pair(self, path1, path2, recursive, maxdepth)
-            if not is_literal and is_single(path2):
-                pairing = self._exclude_target(pairing, path1, self._strip_protocol(path2))
+        else:
+            pairing = self._pair_matches(path1, path2, recursive, maxdepth)
         for place in by_place([pair.source for pair in pairing.pairs]):
             self._change(place, lambda *_: None)  # refuses a snapshot
         directories = [
@@ -340,16 +340,25 @@ class BlockstoreFileSystem(ReadingFileSystem):
             pairing.pairs.extend(Pair(path, target + path[len(source) :]) for path in entries)
         return pairing
 
-    def _exclude_target(self, pairing: Pairing, source: Any, target: str) -> Pairing:
-        """Leave the target directory alone if it is among the sources, as in `mv d/* d/train/`."""
-        is_below_pattern = is_single(source) and target.startswith(
-            split_pattern(self, self._strip_protocol(source))[0]
-        )
-        contents = (f"{target}/",) if is_below_pattern else ()
-        pairs = [
-            pair for pair in pairing.pairs if pair.source != target and not pair.source.startswith(contents)
-        ]
+    def _pair_matches(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> Pairing:
+        """Pair a pattern or a list with one target.
+
+        `copy` drops the name of a directory that is listed or is the only match, and would overwrite the
+        target's own files with its contents. A move keeps that name. It also leaves the target alone if
+        that is among the sources, as in `mv d/* d/train/`."""
+        target = self._strip_protocol(path2)
+        if not is_single(path1) or (recursive and maxdepth is None and self._has_one_match(path1, path2)):
+            sources = [path for path in expand(self, path1) if path != target]
+            targets = [f"{target}/{path.rpartition('/')[2]}" for path in sources]
+            return self._pair_lists(sources, targets, recursive, maxdepth)
+        pairing = self._pair(self, path1, path2, recursive, maxdepth)
+        if not target.startswith(split_pattern(self, self._strip_protocol(path1))[0]):
+            return pairing
+        pairs = [pair for pair in pairing.pairs if not f"{pair.source}/".startswith(f"{target}/")]
         return pairing._replace(pairs=pairs)
+
+    def _has_one_match(self, pattern: Any, directory: Any) -> bool:
+        return (has_final_slash(directory) or self.isdir(directory)) and len(expand(self, pattern)) == 1
 
     def rm_file(self, path: str) -> None:
         """Delete one file. `path` is never a pattern."""
