@@ -83,6 +83,13 @@ def test_a_pattern_that_matches_the_target_leaves_it_alone(fs, folder, existing)
     }
 
 
+def test_a_match_is_not_moved_into_itself(fs, folder):
+    write(fs, folder, "a", "d/b")
+    with pytest.raises(OSError, match=f"Errno {errno.EINVAL}"):
+        fs.mv(f"{folder}/*", f"{folder}/d/e/", recursive=True)
+    assert contents(fs, folder) == {"a": "a", "d/b": "d/b"}
+
+
 def test_moving_a_directory_into_its_parent_changes_nothing(fs, folder):
     write(fs, folder, "s/a", "s/sub/b")
     fs.mv(f"{folder}/s", folder, recursive=True)

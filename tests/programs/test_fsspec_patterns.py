@@ -54,6 +54,14 @@ def test_a_pattern_is_expanded_if_no_file_has_its_name(fs, folder):
     assert list(contents(fs, folder)) == ["img0.jpg"]
 
 
+@pytest.mark.parametrize("method", ["cp", "mv"])
+def test_a_recursive_transfer_fails_if_one_pattern_has_no_match(fs, folder, method):
+    fs.pipe(f"{folder}/a", b"")
+    with pytest.raises(FileNotFoundError):
+        getattr(fs, method)([f"{folder}/a", f"{folder}/missing[1]"], f"{folder}/d/", recursive=True)
+    assert list(contents(fs, folder)) == ["a"]
+
+
 def test_an_existing_directory_in_a_pattern_is_literal(fs, folder):
     fs.pipe({f"{folder}/{path}": b"" for path in ("run[1]/a.tmp", "run[1]/b", "run1/a.tmp")})
     fs.rm(f"{folder}/run[1]/*.tmp")

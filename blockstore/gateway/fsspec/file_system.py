@@ -348,12 +348,18 @@ class BlockstoreFileSystem(ReadingFileSystem):
         that is among the sources, as in `mv d/* d/train/`."""
         target = self._strip_protocol(path2)
         if not is_single(path1) or (recursive and maxdepth is None and self._has_one_match(path1, path2)):
-            sources = [path for path in expand(self, path1) if path != target]
+            groups = [path1] if is_single(path1) or not recursive else path1  # each group needs a match
+            sources = sorted({path for group in groups for path in expand(self, group)} - {target})
             targets = [f"{target}/{path.rpartition('/')[2]}" for path in sources]
             return self._pair_lists(sources, targets, recursive, maxdepth)
         pairing = self._pair(self, path1, path2, recursive, maxdepth)
-        if not target.startswith(split_pattern(self, self._strip_protocol(path1))[0]):
+        base = split_pattern(self, self._strip_protocol(path1))[0]
+        if not target.startswith(base):
             return pairing
+        if any(
+            pair.source.startswith(base) and target.startswith(f"{pair.source}/") for pair in pairing.pairs
+        ):
+            raise refused(errno.EINVAL, target)  # a match would move into itself
         pairs = [pair for pair in pairing.pairs if not f"{pair.source}/".startswith(f"{target}/")]
         return pairing._replace(pairs=pairs)
 

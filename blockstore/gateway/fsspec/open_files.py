@@ -171,7 +171,7 @@ class Packer(io.BufferedIOBase):
         self._buffer = io.BufferedWriter(compr[compression](file, mode="w"))
 
     @property
-    def raw(self) -> io.RawIOBase:
+    def raw(self) -> Any:
         return self._buffer.raw
 
     @property

@@ -64,7 +64,7 @@ def expand(
     slash matches only directories, as in `glob`; fsspec's other methods ignore that slash.
 
     Raises:
-        FileNotFoundError: The result would be empty.
+        FileNotFoundError: The result would be empty, or, with `recursive`, one pattern matches nothing.
     """
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
@@ -89,6 +89,8 @@ def _match(fs: Any, pattern: str, recursive: bool, maxdepth: int | None) -> dict
     matches: dict[str, Info] = fs.glob(glob.escape(base) + rest, maxdepth=maxdepth, detail=True)
     entries = dict(matches)
     if recursive and maxdepth != 1:  # the pattern itself counts as one level
+        if not matches:
+            raise missing(pattern)
         for name, info in matches.items():
             if info.get("type") != "file":
                 entries |= _list_recursively(fs, name, None if maxdepth is None else maxdepth - 1)
