@@ -94,7 +94,7 @@ lowest: $(VENV)-lowest/installed
 	  tests/backup/test_s3.py tests/backup/test_s3_answers.py tests/backup/test_s3_import.py \
 	  tests/programs/test_fsspec.py tests/programs/test_file_objects.py \
 	  tests/programs/test_fsspec_patterns.py tests/programs/test_fsspec_moving.py tests/programs/test_fsspec_metadata.py \
-	  tests/programs/test_fsspec_safety.py \
+	  tests/programs/test_fsspec_safety.py tests/programs/test_fsspec_differential.py \
 	  "tests/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
 
 # What `make test` runs a part of, or skips because these libraries are large. The clients of S3 run beside the
