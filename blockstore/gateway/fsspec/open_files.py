@@ -15,6 +15,7 @@ from fsspec.transaction import Transaction
 from blockstore.api.objects.drafts import MEMORY_BYTES, Draft
 from blockstore.api.objects.file_mode import parse_mode
 from blockstore.api.objects.object_file import ObjectWriter
+from blockstore.api.objects.store_writer import StoreWriter
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.gateway.fsspec.files import Content, Info, Opened
@@ -160,19 +161,13 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             self.fs = None
 
 
-class Packer(io.BufferedIOBase):
+class Packer(StoreWriter):
     """A file that compresses what is written. Closing it also closes the underlying file, which fsspec leaves
-    to the garbage collector.
-
-    It must not be an `io.BufferedWriter`, which pandas 2 takes for the local file of the same name."""
+    to the garbage collector."""
 
     def __init__(self, file: Any, compression: str) -> None:
         self._file = file
-        self._buffer = io.BufferedWriter(compr[compression](file, mode="w"))
-
-    @property
-    def raw(self) -> Any:
-        return self._buffer.raw
+        super().__init__(compr[compression](file, mode="w"))
 
     @property
     def name(self) -> Any:
@@ -181,28 +176,6 @@ class Packer(io.BufferedIOBase):
     @property
     def mode(self) -> Any:
         return self._buffer.mode
-
-    @property
-    def closed(self) -> bool:
-        return self._buffer.closed
-
-    def writable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return self._buffer.seekable()
-
-    def write(self, data: Any, /) -> int:
-        return self._buffer.write(data)
-
-    def seek(self, offset: int, whence: int = io.SEEK_SET, /) -> int:
-        return self._buffer.seek(offset, whence)
-
-    def tell(self) -> int:
-        return self._buffer.tell()
-
-    def flush(self) -> None:
-        self._buffer.flush()
 
     def close(self) -> None:
         if not self.closed:
