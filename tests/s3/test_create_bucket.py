@@ -69,3 +69,10 @@ def test_unsupported_configuration_is_refused(s3, store):
 def test_host_is_matched_against_the_longest_domain(host, domains, expected):
     call = call_of(Request("PUT", b"/logs/x", "", {"host": host}, keep_alive=True), domains)
     assert (call.bucket, call.name) == expected
+
+
+@pytest.mark.parametrize("query", ["encoding-type=url", "delimiter=%2F&prefix=a", "list-type=2"])
+def test_object_listing_for_an_unknown_host_is_not_answered_with_buckets(ask, query):
+    response = ask("GET", f"/?{query}", b"", UNKNOWN_HOST)
+    assert response.status in (400, 501)
+    assert b"--domain" in response.body

@@ -41,9 +41,14 @@ _EVERYTHING: Final = (
 )
 
 
+_OBJECT_LISTING_PARAMETERS = ("delimiter", "encoding-type", "marker", "max-keys")
+
+
 async def list_buckets(call: Call, store: Store) -> Response:
     """Those that the key may use. The store does not know when a bucket was made."""
     assert call.key is not None
+    if not call.query.keys().isdisjoint(_OBJECT_LISTING_PARAMETERS):  # a client would see an empty bucket
+        raise S3Error("InvalidRequest", f"This lists objects, but its path names no bucket. {DOMAIN_HINT}")
     own, prefix = call.key.buckets, call.query.get("prefix", "")
     found = [
         tag("Bucket", leaf("Name", one.name), leaf("CreationDate", iso_date(0)))

@@ -34,8 +34,8 @@ _CODES_BY_STATUS: Final = {
 STATUS: Final = {code: status for status, codes in _CODES_BY_STATUS.items() for code in codes.split()}
 
 DOMAIN_HINT: Final = (
-    "If this was meant to store an object, the client probably names the bucket in the host: configure it "
-    "for path-style addressing, or start the gateway with --domain."
+    "If this was meant for objects, the client probably names the bucket in the host: configure it for "
+    "path-style addressing, or start the gateway with --domain."
 )
 
 _MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload"}

@@ -12,7 +12,7 @@ from blockstore.gateway.s3.allow_list import check_allow_list
 from blockstore.gateway.s3.buckets import ABSENT_SETTINGS, EMPTY_SETTINGS
 from blockstore.gateway.s3.call import Call
 from blockstore.gateway.s3.copying import SOURCE, source_of
-from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
 from blockstore.gateway.s3.object_headers import check_nothing_is_promised
 from blockstore.gateway.s3.objects import check_version
 from blockstore.gateway.s3.snapshot_folder import FOLDER, check_may_change
@@ -108,6 +108,8 @@ def operation_of(call: Call) -> Operation:
         return _COPIES.get(operation, operation) if SOURCE in call.headers else operation
     if chooses == "versioning":
         raise not_implemented(f"versions of every overwritten object. Take snapshots, and read {FOLDER}NAME/")
+    if chooses and what == "store":
+        raise not_implemented(f"{method} ?{chooses} without a bucket. {DOMAIN_HINT.removesuffix('.')}")
     if chooses:
         raise not_implemented(f"{method} ?{chooses}")
     if (what, method) == ("bucket", "POST"):
