@@ -9,6 +9,7 @@ import pytest
 
 from blockstore.api.objects import s3_import
 from blockstore.codec.checksum import crc32c
+from blockstore.errors import NotFound
 from blockstore.runtime.bucket_reader import BucketReader
 
 HEADERS = {
@@ -35,8 +36,8 @@ def run_import(port, key, source, bucket):
         "AWS_SECRET_ACCESS_KEY": key.secret,
         "AWS_REGION": "us-east-1",
     }
-    return lambda: s3_import.import_objects(
-        f"s3://{source.name}", bucket, "", lambda *_: None, settings=settings
+    return lambda path="": s3_import.import_objects(
+        f"s3://{source.name}/{path}", bucket, "", lambda *_: None, settings=settings
     )
 
 
@@ -157,3 +158,11 @@ def test_object_with_unreadable_headers_is_reported_and_others_are_copied(source
     source.put("y", b"2")
     assert list(run_import().left_out) == ["x"]
     assert [info.name for info in bucket.list()] == ["y"]
+
+
+@pytest.mark.parametrize("path", ["typo", "folder/object", "fold"])
+def test_a_source_without_objects_is_an_error(source, run_import, path):
+    source.put("folder/object", b"1")
+    with pytest.raises(NotFound):
+        run_import(path)
+    assert run_import("folder").copied == 1

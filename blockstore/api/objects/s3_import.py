@@ -90,7 +90,12 @@ def import_objects(
 
     with ThreadPoolExecutor(AT_ONCE, "import") as pool:
         try:
-            running = [pool.submit(copy, one) for one in source.list() if not _marks_folder(one)]
+            entries = list(source.list())
+            if path and not entries:
+                error = NotFound(f"folder {source.prefix!r} in {source}", "folder", source.prefix)
+                error.next_step = "Check the prefix. An import copies a bucket or a folder, not one object."
+                raise error
+            running = [pool.submit(copy, one) for one in entries if not _marks_folder(one)]
             for job in running:
                 job.result()
         except BaseException:
