@@ -19,7 +19,7 @@ LEVELS: Final = {
     3: "Owners say which keys change.",
     4: "Uploads in parts; access keys for single buckets; the roles edit and join; "
     "doors ask about certificates.",
-    5: "Exact diffs and rollbacks; safe inode numbers in restored trees.",
+    5: "Exact diffs and rollbacks; safe inode numbers in restored trees; zones by default.",
 }
 
 LEVEL: Final = max(LEVELS)
