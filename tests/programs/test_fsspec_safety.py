@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import pickle
+import warnings
 
 import fsspec
 import pytest
@@ -176,3 +178,14 @@ def test_a_replaced_tree_file_with_the_same_size_and_mtime_is_noticed(fs, store,
         assert cached.read() == b"new"
     with pytest.raises(PreconditionFailed):
         pickle.loads(pickled)
+
+
+def test_a_file_system_in_a_reference_cycle_releases_its_store_without_a_warning(tmp_path):
+    fs = fsspec.filesystem("blockstore", store=str(tmp_path / "store"), skip_instance_cache=True)
+    fs.mkdir("bucket")
+    fs.cycle = fs  # as the traceback of a caught exception can create
+    del fs
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        gc.collect()
+    assert [warning for warning in caught if str(tmp_path) in str(warning.message)] == []

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterable
 from functools import cache
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 from blockstore.api import blocking
 from blockstore.api.location import Cluster, Directories, PathLike, resolve
@@ -20,10 +20,9 @@ Location = PathLike | tuple[PathLike, ...] | None
 class OpenStore:
     def __init__(self, store: blocking.Store) -> None:
         self.store = store
-
-    def __del__(self) -> None:
-        """In any thread, in the midst of whatever it does: nothing here waits for another."""
-        self.store.bridge.let_go()
+        # Not `__del__`: in a reference cycle the bridge's own could run first and warn of an unclosed store.
+        # `let_go` waits for nothing, so any thread may run it at any time. At exit the bridge closes itself.
+        finalize(self, store.bridge.let_go).atexit = False
 
 
 @cache
