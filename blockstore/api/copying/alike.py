@@ -6,6 +6,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
+import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -24,6 +25,14 @@ from blockstore.api.copying.outward import (
 )
 from blockstore.api.copying.outward import Tree as TreeToRead
 from blockstore.api.copying.planned import Facts, Step, find_steps
+from blockstore.api.copying.protected import (
+    STORE_IN_USE,
+    StoreNotCopied,
+    check_source,
+    check_target,
+    find_protected,
+    why_protected,
+)
 from blockstore.api.copying.surplus import Listing, Surplus, find_surplus
 from blockstore.api.objects.selection import EVERYTHING, Selection
 from blockstore.errors import InvalidRequest, NotFound
@@ -72,7 +81,10 @@ def directory_out(
     """What `FileTree.copy_out` does."""
     path, here, chosen = text_of(source), os.fspath(target), _select(rules, names)
     if delete:
-        return alike_out(tree, path, here, on_progress, on_left_out, chosen).carry_out()
+        alike = alike_out(tree, path, here, on_progress, on_left_out, chosen)
+        for spared, reason in alike.spared.items():
+            warnings.warn(f"{spared} is not deleted: it is {reason}.", stacklevel=2)
+        return alike.carry_out()
     return copy_out(tree, path, here, on_progress, on_left_out, chosen, replace=replace)
 
 
@@ -91,6 +103,8 @@ class Alike:
     ) -> None:
         self._surplus, self._target, self._remove = surplus, target, remove
         self._copy, self._finish = copy, finish
+        self.spared: Mapping[str, str] = {}
+        """Descriptions of the protected paths in the target, which are never deleted."""
 
     @property
     def surplus(self) -> list[str]:
@@ -124,7 +138,8 @@ def alike_in(
     selection: Selection = EVERYTHING,
 ) -> Alike:
     """A directory of the tree becomes like one of this machine. NotFound when there is nothing to copy."""
-    here, there = partial(_facts_here, source), partial(_facts_there, tree, target)
+    check_source(source)
+    here, there = partial(_facts_to_upload, source), partial(_facts_there, tree, target)
     surplus = find_surplus(_folders(here), _folders(there), selection, source)
 
     def remove(path: str) -> None:
@@ -151,8 +166,24 @@ def alike_out(
 ) -> Alike:
     """A directory of this machine becomes like one of the tree. NotFound when there is nothing to copy."""
     there = partial(_facts_there, tree, source)
-    here = partial(_facts_here, target) if os.path.isdir(target) else _nothing
+    check_target(target)
+    spared = find_protected(target)
+    kept = {os.path.relpath(path, target) for path in spared}
+
+    def here(folder: str) -> Mapping[str, os.stat_result]:
+        entries = _facts_here(target, folder) if os.path.isdir(target) else {}
+        return {name: status for name, status in entries.items() if os.path.join(folder, name) not in kept}
+
+    def deletable(names: Iterable[str]) -> Iterator[str]:
+        """Replace each directory that contains something protected by its other entries."""
+        for name in names:
+            if any(path.startswith(f"{name}/") for path in kept):
+                yield from deletable(f"{name}/{child}" for child in here(name))
+            else:
+                yield name
+
     surplus = find_surplus(_folders(there), _folders(here), selection, source)
+    surplus = Surplus(list(deletable(surplus.in_the_way)), list(deletable(surplus.others)))
 
     def remove(path: str) -> None:
         if stat.S_ISDIR(os.lstat(path).st_mode):
@@ -166,7 +197,9 @@ def alike_out(
             take_attributes(tree, path, os.path.join(target, folder), tree.stat(path), on_left_out)
 
     copy = partial(copy_out, tree, source, target, on_progress, on_left_out, selection, replace=True)
-    return Alike(surplus, target, remove, copy, finish)
+    alike = Alike(surplus, target, remove, copy, finish)
+    alike.spared = spared
+    return alike
 
 
 @contextmanager
@@ -190,7 +223,9 @@ def steps_in(tree: TreeToRead, source: str, target: str, selection: Selection) -
     def is_equal(here: os.stat_result, there: os.stat_result) -> bool:
         return is_as(there, here.st_mode, here.st_size, here.st_mtime_ns)
 
-    return find_steps(partial(_facts_here, source), partial(_facts_there, tree, target), selection, is_equal)
+    return find_steps(
+        partial(_facts_to_upload, source), partial(_facts_there, tree, target), selection, is_equal
+    )
 
 
 def steps_out(tree: TreeToRead, source: str, target: str, selection: Selection) -> Iterator[Step]:
@@ -206,6 +241,13 @@ def _nothing(folder: str) -> Mapping[str, os.stat_result]:
 def _facts_here(root: str, folder: str) -> Mapping[str, os.stat_result]:
     with os.scandir(os.path.join(root, folder)) as found:
         return {entry.name: entry.stat(follow_symlinks=False) for entry in found}
+
+
+def _facts_to_upload(root: str, folder: str) -> Mapping[str, os.stat_result]:
+    """Treat a store that is in use like an unreadable directory: nothing in it is copied or compared."""
+    if folder and why_protected(path := os.path.join(root, folder)) == STORE_IN_USE:
+        raise StoreNotCopied(path)
+    return _facts_here(root, folder)
 
 
 def _facts_there(tree: TreeToRead | TreeToClear, root: str, folder: str) -> Mapping[str, os.stat_result]:

@@ -26,6 +26,7 @@ from blockstore.api.copying.outward import (
     new_draft_name,
     refuse_to_leave_out,
 )
+from blockstore.api.copying.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
 from blockstore.api.copying.steady import copy_steadily, read_small
 from blockstore.api.devices.sparse_file import read_stream
 from blockstore.api.objects.selection import EVERYTHING, Selection
@@ -92,6 +93,7 @@ def copy_in(
     so a copy that was cut short may be repeated. With `replace` such a name gets what it should have, each at
     once; but not a directory that is to be a file. What somebody removes from `source` meanwhile is not
     missed."""
+    check_source(source)
     copying = _CopyingIn(tree, on_progress, on_left_out, Chosen(selection, source), replace)
     entries = copying.entries(source)
     tree.mkdir(target, parents=True, exist_ok=True)
@@ -136,6 +138,9 @@ class _CopyingIn:
                     self._copy(entry, f"{target}/{entry.name}", there, names)
         names.make()
         for entry in folders:
+            if why_protected(entry.path) == STORE_IN_USE:
+                self._on_left_out(entry.path, StoreNotCopied(entry.path))
+                continue
             with self._left_out(entry.path):
                 below, path = self.entries(entry.path), f"{target}/{entry.name}"
                 former, n_before = there.get(entry.name), self.n_names - self._n_equal

@@ -14,12 +14,14 @@ import fcntl
 import os
 import secrets
 import stat
+import warnings
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
 from blockstore.api.copying.chosen import Chosen
+from blockstore.api.copying.protected import StoreNotCopied, check_target, why_protected
 from blockstore.api.copying.small_files import SMALL_BYTES_MAX, SmallFiles
 from blockstore.api.devices.sparse_file import copy_from_tree
 from blockstore.api.objects.selection import EVERYTHING, Selection
@@ -45,8 +47,10 @@ def tell_nobody(n_names: int, n_bytes: int) -> None:
 
 
 def refuse_to_leave_out(path: str, error: Exception) -> None:
-    """For who wants all or an error."""
-    raise error
+    """For who wants all or an error. A store that is in use is never part of "all"."""
+    if not isinstance(error, StoreNotCopied):
+        raise error
+    warnings.warn(f"{path} was not copied: it is {error.strerror}.", stacklevel=2)
 
 
 class Entry(Protocol):
@@ -96,6 +100,7 @@ def copy_out(
     gone on with. FileExistsError. Owners are kept if this process may give files away. With `replace` the
     target may be there, and what it has gets what it should have, but not a directory that is to be a file.
     Nobody else should change it meanwhile."""
+    check_target(target)
     chosen, facts = Chosen(selection, source), tree.stat(source)
     with nullcontext(True) if replace and os.path.isdir(target) else _unfinished(target) as is_begun:
         copying = _CopyingOut(tree, is_begun, on_progress, on_left_out, chosen, replace)
@@ -140,6 +145,8 @@ class _CopyingOut:
         for entry in entries:
             below = os.path.join(into, entry.name)
             with self._left_out(entry.path):
+                if self._is_begun and (reason := why_protected(below)):
+                    raise PermissionError(errno.EPERM, f"its target is {reason}", below)
                 if entry.is_dir():
                     _make_folder(below, self._is_begun, self._replaces)
                     self.fill(entry.path, below, entry.stat(), entry.xattrs)

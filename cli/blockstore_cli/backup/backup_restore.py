@@ -16,6 +16,7 @@ from pathlib import Path
 import click
 
 from blockstore.api.advice.stored_policy import pin_stored_domain
+from blockstore.api.copying.protected import check_target
 from blockstore.backup.comparing import find_differing
 from blockstore.backup.histories import Found, choose
 from blockstore.backup.listing import Kept
@@ -33,6 +34,7 @@ from blockstore_cli.backup.backup_key import key_option, opened
 from blockstore_cli.backup.backup_tree import restore_tree
 from blockstore_cli.files.comparing import parse_mtime
 from blockstore_cli.files.history import undo_command
+from blockstore_cli.files.own_files import protect_own_files
 from blockstore_cli.files.tree import TargetTree, as_folder, why_no_path
 from blockstore_cli.moment import LIKE, check_unambiguous, parse_moments, when
 from blockstore_cli.output import Progress, answer, confirm, note, shown, size
@@ -84,6 +86,10 @@ def restore(
     place = parse_place(source)
     if ":" not in source:
         raise InvalidRequest(f"Which objects of {source}? Write {source}: for all of them.")
+    if target != "-" and not is_place(target):
+        key = {str(key_file): "the key file that is in use"} if key_file else {}
+        protect_own_files({repository: "the backup repository that is being read", **key})
+        check_target(target)
     files = opened(repository, key_file)
     found = choose_version(files, place.bucket, at, cluster)
     skipped = _find_damaged_newer_versions(files, found, at)

@@ -14,6 +14,7 @@ from blockstore_cli.files.comparing import LeftOut
 from blockstore_cli.files.directions import Direction
 from blockstore_cli.files.history import object_facts
 from blockstore_cli.files.objects import exact_option, get, put
+from blockstore_cli.files.own_files import protect_own_files
 from blockstore_cli.files.selecting import Selecting, selecting_options, wanted
 from blockstore_cli.files.sources import direction_of, direction_of_several
 from blockstore_cli.files.tree import MARKS, deletion, refuse
@@ -77,6 +78,7 @@ def cp(
                 f"cp copies into a bucket, out of one, or between two; {source!r} and {target!r} are both "
                 "paths. Write a bucket with a colon, like photos: or photos:NAME."
             )
+    protect_own_files()
     if exact and (recursive or len(sources) > 1):
         raise InvalidRequest("--exact is for one object; with -r, or of several, the target is a folder.")
     if not recursive:

@@ -7,12 +7,14 @@ Each lists what is there on both sides by its name below the two roots, and copi
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Protocol, cast
 
 import trio
 
 from blockstore import aio
+from blockstore.api.copying.protected import check_source, check_target, find_protected, why_protected
 from blockstore.api.objects.checksums import checksum_in_etag
 from blockstore.api.objects.selection import EVERYTHING, Selection
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
@@ -29,6 +31,7 @@ from blockstore_cli.files.copying import (
     reading,
 )
 from blockstore_cli.files.fetching import Fetching, left_out
+from blockstore_cli.files.own_files import report_spared
 from blockstore_cli.files.tree import TargetTree, as_folder, plan_downloads
 from blockstore_cli.output import Progress
 
@@ -94,6 +97,7 @@ class Inward:
     async def list_sources(
         self, store: aio.Store, progress: Progress
     ) -> tuple[dict[str, Facts], list[LeftOut]]:
+        check_source(self._directory)
         return source_tree.scan(self._directory, progress, self._selection, follow_named=bool(self._followed))
 
     async def list_targets(
@@ -152,6 +156,16 @@ class Outward:
     ) -> tuple[dict[str, Facts], list[LeftOut]]:
         objects, missing = await _list_objects(store, self._place, progress, self._selection)
         files, left_out = plan_downloads(objects, self._lead)
+        check_target(self._directory)
+
+        @cache
+        def why_unwritable(name: str) -> str:
+            return name and (why_unwritable(name.rpartition("/")[0]) or why_protected(self._directory / name))
+
+        for name in list(files):
+            if reason := why_unwritable(name):
+                left_out.append(LeftOut(self._lead + name, f"it would change {reason}", name))
+                del files[name]
         return files, missing + left_out
 
     async def list_targets(
@@ -160,7 +174,11 @@ class Outward:
         if not self._directory.is_dir():
             return {}
         if everything:
-            return source_tree.scan(self._directory)[0]
+            spared = find_protected(str(self._directory))
+            report_spared(spared)
+            kept = {str(Path(path).relative_to(self._directory)) for path in spared}
+            files = source_tree.scan(self._directory)[0]  # which does not enter a store
+            return {name: facts for name, facts in files.items() if name not in kept}
         return source_tree.find(self._directory, names)
 
     async def find_different(

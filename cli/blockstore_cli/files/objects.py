@@ -18,6 +18,7 @@ from blockstore_cli.ended import ended_as_interrupted
 from blockstore_cli.files import copying
 from blockstore_cli.files.history import object_facts
 from blockstore_cli.files.outlets import outlet
+from blockstore_cli.files.own_files import protect_own_files
 from blockstore_cli.files.source_tree import open_source
 from blockstore_cli.files.tree import TargetTree, as_folder, regular_file, why_no_path
 from blockstore_cli.moment import when
@@ -76,6 +77,7 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
     Folders on the way to it are made. What --end says beyond the object's end is left out.
     """
     place = parse_place(source, name_needed=True)
+    protect_own_files()
     if end is not None and end < start:
         raise InvalidRequest(f"--end {end} lies before --start {start}.")
     with (

@@ -11,9 +11,11 @@ import os
 import stat
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from blockstore.api.copying.protected import STORE_IN_USE, why_enclosed, why_protected
 from blockstore.api.objects.selection import EVERYTHING, Selection
 from blockstore.errors import InvalidRequest
 from blockstore_cli.files.comparing import Facts, LeftOut
@@ -41,6 +43,8 @@ def scan(
             return
         if not _is_utf8(name):
             left_out.append(LeftOut(path, "its name is not UTF-8", name))
+        elif stat.S_ISDIR(facts.st_mode) and why_protected(path) == STORE_IN_USE:
+            left_out.append(LeftOut(path, STORE_IN_USE, name))
         elif stat.S_ISDIR(facts.st_mode):
             pending.append((path, name + "/"))
         elif stat.S_ISREG(facts.st_mode):
@@ -57,6 +61,7 @@ def scan(
     if selection.names is None:
         pending.append((os.fspath(directory), ""))
     is_folder = _folders_below(directory)
+    why_parent_protected = cache(why_enclosed)
     for name in sorted(selection.names or ()):
         path = os.path.join(directory, name)
         try:
@@ -64,7 +69,12 @@ def scan(
         except OSError as error:
             left_out.append(LeftOut(path, _why(error), name))
             continue
-        if is_folder(name.rpartition("/")[0]):
+        if (
+            why_parent_protected(path if stat.S_ISDIR(facts.st_mode) else os.path.dirname(path))
+            == STORE_IN_USE
+        ):
+            left_out.append(LeftOut(path, f"part of {STORE_IN_USE}", name))
+        elif is_folder(name.rpartition("/")[0]):
             see(path, name, facts)
         else:
             left_out.append(LeftOut(path, "behind a symbolic link", name, asks=True))

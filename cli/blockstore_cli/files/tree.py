@@ -19,6 +19,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from blockstore.api.copying.protected import check_target, why_protected
 from blockstore.errors import NO_SPACE, InvalidRequest, NoSpace
 from blockstore_cli.files.comparing import Facts, LeftOut
 
@@ -80,6 +81,7 @@ class TargetTree:
     """Writes files below one directory. A context manager; use from one thread."""
 
     def __init__(self, directory: Path) -> None:
+        check_target(directory)
         try:
             directory.mkdir(parents=True, exist_ok=True)
             self._root = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -94,12 +96,14 @@ class TargetTree:
         assert not why_no_path(parts), "plan_downloads lets only safe names through"
         if parts[:-1] != self._folder:
             self._enter(parts[:-1])
+        self._refuse_protected(parts)
         return PartFile(self._folder_fd, parts[-1], self.directory.joinpath(*parts))
 
     def remove(self, parts: tuple[str, ...]) -> None:
         """Delete a file, and the folders that it leaves empty. InvalidRequest when it cannot be."""
         try:
             self._enter(parts[:-1])
+            self._refuse_protected(parts)
             os.unlink(parts[-1], dir_fd=self._folder_fd)
             for depth in range(len(parts) - 1, 0, -1):
                 self._enter(parts[: depth - 1])
@@ -108,10 +112,16 @@ class TargetTree:
             if error.errno not in {errno.ENOENT, errno.ENOTEMPTY, errno.EEXIST, errno.EBUSY}:
                 raise _in_the_way(self.directory.joinpath(*parts), error) from error
 
+    def _refuse_protected(self, parts: tuple[str, ...]) -> None:
+        path = os.path.join(self.directory, *parts)
+        if reason := why_protected(path):
+            raise InvalidRequest(f"{path} is {reason}.")
+
     def _enter(self, folder: tuple[str, ...]) -> None:
         here = os.dup(self._root)
         for depth, part in enumerate(folder, 1):
             try:
+                self._refuse_protected(folder[:depth])
                 with suppress(FileExistsError):
                     os.mkdir(part, dir_fd=here)
                 below = os.open(part, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=here)

@@ -18,12 +18,14 @@ from blockstore.api.copying.alike import Alike, alike_in, alike_out, steps_in, s
 from blockstore.api.copying.inward import copy_file, copy_in, copy_stream
 from blockstore.api.copying.outward import OnLeftOut, OnProgress, copy_file_out, copy_out, is_of_one_file
 from blockstore.api.copying.planned import Step
+from blockstore.api.copying.protected import check_target
 from blockstore.api.objects.selection import Selection
 from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, InvalidRequest, NotFound
 from blockstore_cli.address import is_place
 from blockstore_cli.files.comparing import LeftOut
 from blockstore_cli.files.omissions import end_with, omission, tell
 from blockstore_cli.files.outlets import outlet
+from blockstore_cli.files.own_files import protect_own_files, report_spared
 from blockstore_cli.files.selecting import Selecting, Wanted, selecting_options, wanted
 from blockstore_cli.files.sources import is_content
 from blockstore_cli.files.tree import MARKS, deletion
@@ -119,6 +121,7 @@ def cp(
         left_out.append(omission(path, error))
 
     blockstore.keep_freed_memory()
+    protect_own_files()
     with settings().open() as store:
         copying = Copying(progress.advance, leave_out, replace=replace, delete=delete)
         if into:
@@ -243,6 +246,7 @@ class Copying:
         self._plans.append(steps)
 
     def _add(self, path: str, alike: Alike) -> None:
+        report_spared(alike.spared)
         self.surplus += alike.surplus
         self._jobs.append((path, alike.carry_out))
 
@@ -318,6 +322,7 @@ class Copying:
             selection = chosen.of_source(partial(_exists_in_tree, tree, place.path))
             self._add_from_tree(tree, place.path, facts, path, selection)
             return
+        check_target(target)
         self._jobs.append((target, partial(self._make, partial(os.makedirs, target))))
         for place in places:
             tree, selection = opened_tree(store, place), Selection(chosen.rules)
@@ -345,6 +350,7 @@ class Copying:
         selection: Selection,
     ) -> None:
         here = os.fspath(target)
+        check_target(here)
         if not stat.S_ISDIR(facts.st_mode):
             self._plan_file(here, os.path.lexists, facts.st_size)
             self._jobs.append((path, partial(self._copy_file_out, tree, path, here, facts)))

@@ -1,0 +1,125 @@
+"""Local paths that a copy must not write to or delete: stores that are in use, and files the caller needs.
+
+A store is recognised by its files and by its lock being held, so it does not matter which process has it open
+or by which path. Paths given to `protecting` are compared by device and inode.
+"""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from collections.abc import Generator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from pathlib import Path
+from types import MappingProxyType
+
+from blockstore.errors import InvalidRequest
+from blockstore.runtime.disk.directory_lock import LOCK_NAME
+
+STORE_IN_USE = "the directory of a store that is in use"
+
+_reasons: ContextVar[Mapping[tuple[int, int], str]] = ContextVar("protected", default=MappingProxyType({}))
+
+
+class StoreNotCopied(PermissionError):
+    """An upload skipped a store that is in use: a copy of its changing files would be inconsistent."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(errno.EPERM, STORE_IN_USE, path)
+
+
+@contextmanager
+def protecting(paths: Mapping[str, str]) -> Generator[None]:
+    """Protect more paths in this context. The values describe them in messages."""
+    reasons = dict(_reasons.get())
+    for path, reason in paths.items():
+        for follow in (False, True):
+            with suppress(OSError, ValueError):
+                status = os.stat(path, follow_symlinks=follow)
+                reasons[status.st_dev, status.st_ino] = reason
+    token = _reasons.set(reasons)
+    try:
+        yield
+    finally:
+        _reasons.reset(token)
+
+
+def why_protected(path: str | Path) -> str:
+    """Describe the protected file or directory at `path`, or return "". Its parents are not examined."""
+    try:
+        status = os.lstat(path)
+    except (OSError, ValueError):
+        return ""
+    if reason := _reasons.get().get((status.st_dev, status.st_ino)):
+        return reason
+    return STORE_IN_USE if stat.S_ISDIR(status.st_mode) and _is_store_in_use(os.fspath(path)) else ""
+
+
+def why_enclosed(path: str | Path) -> str:
+    """Like `why_protected`, but resolve symbolic links and examine every parent too."""
+    resolved = Path(os.path.realpath(path))
+    return next(filter(None, map(why_protected, (resolved, *resolved.parents))), "")
+
+
+def check_target(path: str | Path) -> None:
+    """Raise InvalidRequest if writing to `path` would change something protected."""
+    if reason := why_enclosed(path):
+        raise InvalidRequest(f"Writing to {path} would change {reason}. Choose another target.")
+
+
+def check_source(directory: str | Path) -> None:
+    """Raise InvalidRequest if the directory belongs to a store that is in use."""
+    if why_enclosed(directory) == STORE_IN_USE:
+        raise InvalidRequest(
+            f"{directory} is part of {STORE_IN_USE}, so a copy would be inconsistent. Use `backup` instead."
+        )
+
+
+def find_protected(directory: str) -> dict[str, str]:
+    """Return the topmost protected paths below `directory`, with their descriptions."""
+    protected: dict[str, str] = {}
+    pending = [directory]
+    while pending:
+        with suppress(OSError), os.scandir(pending.pop()) as entries:
+            for entry in entries:
+                if reason := why_protected(entry.path):
+                    protected[entry.path] = reason
+                elif entry.is_dir(follow_symlinks=False):
+                    pending.append(entry.path)
+    return protected
+
+
+def _is_store_in_use(directory: str) -> bool:
+    if os.path.lexists(f"{directory}/node.json") and _is_locked(f"{directory}/control"):
+        return True
+    if _is_disk_in_use(directory):
+        return True
+    if os.path.lexists(f"{directory}/control-members") and _is_locked(directory):
+        return True
+    if _is_disk_in_use(f"{directory}/disk"):  # an embedded store's further directories hold only this
+        with suppress(OSError):
+            return set(os.listdir(directory)) <= {"disk", "lost+found"}
+    return False
+
+
+def _is_disk_in_use(directory: str) -> bool:
+    return os.path.lexists(f"{directory}/superblock") and _is_locked(directory)
+
+
+def _is_locked(directory: str) -> bool:
+    """Return True if a process holds the directory's lock, or if that cannot be determined."""
+    try:
+        descriptor = os.open(f"{directory}/{LOCK_NAME}", os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        return error.errno not in (errno.ENOENT, errno.ENOTDIR)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+    except OSError:
+        return True
+    finally:
+        os.close(descriptor)
+    return False

@@ -1,0 +1,32 @@
+"""Keeps a command from overwriting or deleting the local files that it runs on."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+import click
+
+from blockstore.api.copying.protected import STORE_IN_USE, protecting
+from blockstore.api.location import Directories
+from blockstore.errors import InvalidRequest
+from blockstore_cli.output import note, shown
+from blockstore_cli.settings import settings
+
+
+def protect_own_files(others: Mapping[str, str] | None = None) -> None:
+    """Protect the store, the credentials and `others` (descriptions by path) until the command ends."""
+    paths = dict(others or {})
+    with suppress(InvalidRequest):  # restoring a backup to a directory needs no store
+        place = settings().place()
+        if isinstance(place, Directories):
+            if (place.paths[0] / "node.json").exists():
+                paths.update({str(path): STORE_IN_USE for path in place.paths})
+        elif place.credentials:
+            paths[place.credentials] = "the credentials file that is in use"
+    click.get_current_context().with_resource(protecting(paths))
+
+
+def report_spared(spared: Mapping[str, str]) -> None:
+    for path, reason in sorted(spared.items()):
+        note(f"not deleted: {shown(path)}: {reason}")
