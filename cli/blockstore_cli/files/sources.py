@@ -8,13 +8,14 @@ import os
 from collections.abc import Collection, Sequence
 from contextlib import ExitStack
 from functools import cache
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 import blockstore
 from blockstore import aio
 from blockstore.api.objects.selection import Selection
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore_cli.address import Place, is_place, parse_head, parse_place
+from blockstore_cli.files.collisions import refuse_collisions
 from blockstore_cli.files.comparing import Change, Facts, LeftOut
 from blockstore_cli.files.directions import Across, Direction, Inward, LeaveOut, Outward
 from blockstore_cli.files.objects import reading
@@ -69,12 +70,15 @@ def _select(source: str, wanted: Wanted) -> Selection:
 def direction_of_several(
     sources: Sequence[str], target: str, rules: Sequence[str], *, recursive: bool, delete: bool
 ) -> Direction:
-    """Each under its own name. Of two that would have one name in the target, the first is copied."""
+    """Each under its own name. Listing them fails if two would have one name in the target."""
     if not recursive:
         _check_folder(target)
     named: dict[Path | Place, list[str]] = {}
+    spellings: dict[str, Path] = {}
     for source in sources:
         root, name = _place_of(source, recursive) if is_place(source) else _path_of(source, recursive)
+        if isinstance(root, Path):
+            root = spellings.setdefault(os.path.realpath(root), root)
         named.setdefault(root, []).append(name)
     parts: list[Direction] = []
     for root, names in named.items():
@@ -132,6 +136,10 @@ def _place_of(source: str, recursive: bool) -> tuple[Place, str]:
     return Place(place.bucket, place.name[:end], place.snapshot), place.name[end:]
 
 
+def _source_name(part: Direction, name: str) -> str:
+    return part.source + name if part.source.endswith((":", "/")) else f"{part.source}/{name}"
+
+
 class Several:
     """Directions that lead to one target."""
 
@@ -152,12 +160,23 @@ class Several:
     ) -> tuple[dict[str, Facts], list[LeftOut]]:
         found: dict[str, Facts] = {}
         left_out: list[LeftOut] = []
+        collisions: list[list[str]] = []
         for part in self._parts:
             sources, others = await part.list_sources(store, progress)
             left_out += others
             for name, facts in sources.items():
                 if self._part_of.setdefault(name, part) is part:
                     found[name] = facts
+                else:
+                    collisions.append([_source_name(self._part_of[name], name), _source_name(part, name)])
+        if self.has_folders:
+            for name, part in self._part_of.items():
+                for folder in map(str, PurePosixPath(name).parents):
+                    if folder in found:
+                        collisions.append(
+                            [_source_name(self._part_of[folder], folder), _source_name(part, name)]
+                        )
+        refuse_collisions(collisions)
         return found, left_out
 
     async def list_targets(

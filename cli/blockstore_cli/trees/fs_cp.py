@@ -22,6 +22,7 @@ from blockstore.api.copying.protected import check_target
 from blockstore.api.objects.selection import Selection
 from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, InvalidRequest, NotFound
 from blockstore_cli.address import is_place
+from blockstore_cli.files.collisions import SourceEntry, find_collisions, refuse_collisions
 from blockstore_cli.files.comparing import LeftOut
 from blockstore_cli.files.omissions import end_with, omission, tell
 from blockstore_cli.files.outlets import outlet
@@ -31,6 +32,7 @@ from blockstore_cli.files.sources import is_content
 from blockstore_cli.files.tree import MARKS, deletion
 from blockstore_cli.output import Progress, answer, confirm, shown, size
 from blockstore_cli.settings import example, settings
+from blockstore_cli.trees.fs_sources import local_entry, tree_entry
 from blockstore_cli.trees.tree_place import (
     Place,
     TreeCommand,
@@ -216,6 +218,7 @@ class Copying:
     ) -> None:
         self._on_progress, self._on_left_out = on_progress, on_left_out
         self._replaces, self._deletes = replace or delete, delete
+        self._merges = False  # several sources may fill one local directory
         self._jobs: list[tuple[str, Job]] = []
         self._plans: list[Iterable[Step]] = []
         self.surplus: list[str] = []
@@ -268,16 +271,26 @@ class Copying:
                 self._add_to_tree(tree, source, path, selection)
             return
         self._jobs.append((str(place), partial(self._make, partial(tree.mkdir, place.path, parents=True))))
-        for text in sources:
+        entries: list[tuple[str, SourceEntry]] = []
+        for text in dict.fromkeys(sources):
             source, selection = Path(text), Selection(chosen.rules)
             if not os.path.lexists(source):
                 self._on_left_out(text, FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), text))
             elif source.is_dir() and is_content(text):
+                entries += local_entry(text, True, selection).read_children()
                 self._add_to_tree(tree, source, place.path, selection)
             elif selection.takes(source.name, is_folder=source.is_dir()):
                 self.n_names += source.is_dir()
                 below = f"{place.path.rstrip('/')}/{source.name}"
+                entries.append(
+                    (source.name, local_entry(text, source.is_dir(), selection.below(source.name)))
+                )
                 self._add_to_tree(tree, source, below, selection.below(source.name))
+        self._refuse_collisions(entries)
+
+    def _refuse_collisions(self, entries: Iterable[tuple[str, SourceEntry]]) -> None:
+        # With --delete, each of two merged directories would delete the other's files.
+        refuse_collisions(find_collisions(entries, merge=not self._deletes))
 
     def _add_to_tree(self, tree: blockstore.FileTree, source: Path, path: str, selection: Selection) -> None:
         here = os.fspath(source)
@@ -324,6 +337,9 @@ class Copying:
             return
         check_target(target)
         self._jobs.append((target, partial(self._make, partial(os.makedirs, target))))
+        entries: list[tuple[str, SourceEntry]] = []
+        names = [place.path.rpartition("/")[2] for place in places]
+        self._merges = "" in names or len(set(names)) < len(names)
         for place in places:
             tree, selection = opened_tree(store, place), Selection(chosen.rules)
             name = place.path.rpartition("/")[2]
@@ -336,10 +352,13 @@ class Copying:
                 continue
             is_directory = stat.S_ISDIR(facts.st_mode)
             if is_directory and not name:
+                entries += tree_entry(tree, place, place.path, facts, selection).read_children()
                 self._add_from_tree(tree, place.path, facts, Path(target), selection)
             elif selection.takes(name, is_folder=is_directory):
                 self.n_names += is_directory
+                entries.append((name, tree_entry(tree, place, place.path, facts, selection.below(name))))
                 self._add_from_tree(tree, place.path, facts, Path(target, name), selection.below(name))
+        self._refuse_collisions(entries)
 
     def _add_from_tree(
         self,
@@ -351,20 +370,20 @@ class Copying:
     ) -> None:
         here = os.fspath(target)
         check_target(here)
+        # A target that is new now can only be created by another source of this copy.
+        replace = self._replaces or (self._merges and not os.path.lexists(here))
         if not stat.S_ISDIR(facts.st_mode):
             self._plan_file(here, os.path.lexists, facts.st_size)
-            self._jobs.append((path, partial(self._copy_file_out, tree, path, here, facts)))
+            self._jobs.append((path, partial(self._copy_file_out, tree, path, here, facts, replace)))
             return
         self._plan(here, steps_out(tree, path, here, selection))
         if self._deletes:
             self._add(path, alike_out(tree, path, here, self._on_progress, self._on_left_out, selection))
         else:
             copy = partial(copy_out, tree, path, here, self._on_progress, self._on_left_out, selection)
-            self._jobs.append((path, partial(copy, replace=self._replaces)))
+            self._jobs.append((path, partial(copy, replace=replace)))
 
     def _copy_file_out(
-        self, tree: blockstore.FileTree, path: str, target: str, facts: os.stat_result
+        self, tree: blockstore.FileTree, path: str, target: str, facts: os.stat_result, replace: bool
     ) -> tuple[int, int]:
-        return 1, copy_file_out(
-            tree, path, target, facts, self._advance, self._on_left_out, replace=self._replaces
-        )
+        return 1, copy_file_out(tree, path, target, facts, self._advance, self._on_left_out, replace=replace)

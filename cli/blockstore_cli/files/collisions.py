@@ -1,0 +1,47 @@
+"""Detects different sources of one copy that would get the same name in the target."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import NamedTuple
+
+from blockstore.errors import InvalidRequest
+from blockstore_cli.output import note, shown
+
+
+class SourceEntry(NamedTuple):
+    """A file or directory, local or in a tree."""
+
+    path: str
+    identity: Hashable
+    is_directory: bool
+    read_children: Callable[[], Iterable[tuple[str, SourceEntry]]]
+
+
+def find_collisions(entries: Iterable[tuple[str, SourceEntry]], *, merge: bool) -> Iterator[Sequence[str]]:
+    """Yield the paths of sources that share a name. With `merge`, directories may share one."""
+    by_name: dict[str, dict[Hashable, SourceEntry]] = {}
+    for name, entry in entries:
+        by_name.setdefault(name, {}).setdefault(entry.identity, entry)
+    for distinct in by_name.values():
+        rivals = list(distinct.values())
+        if len(rivals) == 1:
+            continue
+        if merge and all(entry.is_directory for entry in rivals):
+            yield from find_collisions(
+                (child for entry in rivals for child in entry.read_children()), merge=True
+            )
+        else:
+            yield [entry.path for entry in rivals]
+
+
+def refuse_collisions(collisions: Iterable[Sequence[str]]) -> None:
+    """List the colliding sources and raise InvalidRequest, if there are any."""
+    descriptions = [" and ".join(map(shown, paths)) for paths in collisions]
+    for description in descriptions[1:]:
+        note(f"same name in the target: {description}")
+    if descriptions:
+        raise InvalidRequest(
+            f"{descriptions[0]} would have the same name in the target. "
+            "Nothing was changed: copy them to different targets, or exclude that name."
+        )

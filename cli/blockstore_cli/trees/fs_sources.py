@@ -1,0 +1,42 @@
+"""Describes the sources of `fs cp` for collision detection."""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import stat
+from collections.abc import Iterator
+from contextlib import suppress
+
+import blockstore
+from blockstore.api.objects.selection import Selection
+from blockstore_cli.files.collisions import SourceEntry
+from blockstore_cli.trees.tree_place import Place
+
+
+def local_entry(path: str, is_directory: bool, selection: Selection) -> SourceEntry:
+    def read_children() -> Iterator[tuple[str, SourceEntry]]:
+        with suppress(PermissionError), os.scandir(path) as children:  # the copy reports what is unreadable
+            for child in children:
+                is_folder = child.is_dir(follow_symlinks=False)
+                if selection.takes(child.name, is_folder=is_folder):
+                    yield child.name, local_entry(child.path, is_folder, selection.below(child.name))
+
+    parent, name = os.path.split(path)
+    identity = os.path.realpath(path) if is_directory else os.path.join(os.path.realpath(parent), name)
+    return SourceEntry(path, identity, is_directory, read_children)
+
+
+def tree_entry(
+    tree: blockstore.FileTree, place: Place, path: str, status: os.stat_result, selection: Selection
+) -> SourceEntry:
+    def read_children() -> Iterator[tuple[str, SourceEntry]]:
+        for child in tree.scandir(path):
+            if selection.takes(child.name, is_folder=child.is_dir()):
+                below = posixpath.join(path, child.name)
+                yield child.name, tree_entry(tree, place, below, child.stat(), selection.below(child.name))
+
+    volume = f"{place.tree}@{place.snapshot}" if place.snapshot else place.tree
+    return SourceEntry(
+        f"{volume}:{path}", (volume, status.st_ino), stat.S_ISDIR(status.st_mode), read_children
+    )
