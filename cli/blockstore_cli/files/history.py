@@ -10,6 +10,7 @@ import click
 
 import blockstore
 from blockstore.api.trees.tree_log import PathVersion
+from blockstore.errors import NotFound
 from blockstore_cli.address import Place, last_name, parse_head
 from blockstore_cli.files.tree import as_folder
 from blockstore_cli.moment import parse_moment, when
@@ -54,12 +55,15 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
     A safety snapshot is taken first, and the command that undoes it all is printed.
     """
     place = parse_head(target, name_needed=not recursive)
-    names, prefix = (None, as_folder(place.name)) if recursive else (place.name, None)
     if to is not None:
         to = as_folder(to) if recursive else to + last_name(place.name) * to.endswith("/")
     with settings().open() as store:
         bucket = store.bucket(place.bucket)
         moment = parse_moment(bucket, at)
+        if recursive and place.name and _means_object(bucket, bucket.at(moment), place, deletes=to is None):
+            recursive = False
+            to = None if to is None else to + last_name(place.name)
+        names, prefix = (None, as_folder(place.name)) if recursive else (place.name, None)
         looking = Progress("compared", 0, 0)
         show = telling(settings()) if dry_run else advancing(looking)
         found = bucket.restore(names, prefix=prefix, at=moment, to=to, dry_run=True, on_changes=show)
@@ -75,6 +79,18 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
     undo = Place(place.bucket, place.name if to is None else to)
     options = ["-r"] if recursive else []
     tell_restored(done, ["restore", *options, str(undo), "--at", done.safety])
+
+
+def _means_object(
+    bucket: blockstore.Bucket, snapshot: blockstore.Snapshot, place: Place, *, deletes: bool
+) -> bool:
+    """Return True if `place` is an object but no folder. Raise NotFound if it is neither."""
+    states: list[blockstore.Bucket | blockstore.Snapshot] = [snapshot, bucket] if deletes else [snapshot]
+    if any(next(iter(state.list(prefix=as_folder(place.name))), None) is not None for state in states):
+        return False
+    if any(state.exists(place.name) for state in states):
+        return True
+    raise NotFound(f"object or folder {str(place)!r} at that time", "object", place.name)
 
 
 def telling(chosen: Settings) -> Callable[[Sequence[blockstore.Change]], None]:
