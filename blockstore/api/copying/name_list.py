@@ -58,8 +58,11 @@ def parse_name_list(content: bytes) -> NameList:
             raise ValueError(_UNKNOWN_ENCODING)
         return NameList(names, is_exact=True)
     lines = text.removesuffix(_DOS_END_OF_FILE).split("\n" if "\n" in text else "\r")
+    # Next to lines that end in a bare LF, a CR may belong to the name, as in macOS's `Icon\r`.
+    if all(line.endswith("\r") for line in lines[:-1] if line):
+        lines = [line.rstrip("\r") for line in lines]
     # Concatenated files have a byte order mark at the start of each part.
-    names = [line.rstrip("\r").removeprefix(_BYTE_ORDER_MARK) for line in lines]
+    names = [line.removeprefix(_BYTE_ORDER_MARK) for line in lines]
     return NameList([name for name in names if name], is_exact=False)
 
 
