@@ -35,7 +35,7 @@ from blockstore_cli.backup.backup_tree import restore_tree
 from blockstore_cli.files.comparing import parse_mtime
 from blockstore_cli.files.history import undo_command
 from blockstore_cli.files.own_files import protect_own_files
-from blockstore_cli.files.tree import TargetTree, as_folder, why_no_path
+from blockstore_cli.files.tree import TargetTree, as_folder, is_folder_marker, why_no_path
 from blockstore_cli.moment import LIKE, check_unambiguous, parse_moments, when
 from blockstore_cli.output import Progress, answer, confirm, note, shown, size
 from blockstore_cli.settings import Command, example, settings
@@ -127,6 +127,8 @@ def _restore_version(
         restore_device(files, found, target, dry_run, yes)
         return
     one = find_object(files, found.version, place.name) if place.name else None
+    if one is not None and target != "-" and is_folder_marker(one.name, one.size):
+        one = None  # the name means the folder
     prefix = place.name if one is not None else as_folder(place.name)
     if one is None and next(objects(files, found.version, prefix), None) is None and prefix:
         raise NotFound(f"{place} in the backup of {when(found.version.taken)}", "object", place.name)
@@ -185,6 +187,8 @@ def _to_directory(
 
     def files(tree: TargetTree | None) -> Iterator[BackedUp]:
         for item in wanted:
+            if is_folder_marker(item.name, item.size):
+                continue
             parts = tuple(item.name[len(lead) :].split("/"))
             if reason := why_no_path(parts):
                 problems.append((item.name, reason))

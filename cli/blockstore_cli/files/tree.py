@@ -39,6 +39,8 @@ def plan_downloads(objects: Mapping[str, Facts], lead: str = "") -> tuple[dict[s
     left_out: list[LeftOut] = []
     folders: set[str] = set()
     for name, facts in objects.items():
+        if is_folder_marker(lead + name, facts.size):
+            continue
         reason = why_no_path(tuple(name.split("/")))
         if reason:
             left_out.append(LeftOut(lead + name, reason, asks=True))
@@ -53,6 +55,11 @@ def plan_downloads(objects: Mapping[str, Facts], lead: str = "") -> tuple[dict[s
     for name in both:
         del files[name]
     return files, left_out
+
+
+def is_folder_marker(name: str, size: int) -> bool:
+    """Return True for the empty object with which S3 tools represent a directory."""
+    return size == 0 and name.endswith("/")
 
 
 def as_folder(prefix: str) -> str:
