@@ -102,6 +102,8 @@ async def put(bucket: Objects, draft: Draft, timeout: Limit) -> ObjectInfo:
     metadata = draft.metadata
     if former is not None:
         metadata = without_content_entries(former.metadata if metadata is None else metadata)
+        if metadata.get("mtime") == former.metadata.get("mtime"):
+            metadata.pop("mtime", None)  # copies skip an object whose size and mtime are unchanged
     draft.file.seek(0)
     try:
         return await bucket.put(
