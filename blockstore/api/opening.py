@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
+from blockstore.api.copying.protected import protect_credentials
 from blockstore.api.location import Cluster, Directories, PathLike, resolve
 from blockstore.api.store import Opened
 from blockstore.client.cluster import BACKOFF_SECONDS_MAX, ClusterSession
@@ -82,6 +83,7 @@ def load_identity(place: Cluster) -> Identity:
     from blockstore.client import credentials  # slow to import, and not needed without TLS
 
     context, check_server = credentials.load(place.credentials)
+    protect_credentials(place.credentials)
     return Identity(context, None, check_server)
 
 

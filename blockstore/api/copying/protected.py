@@ -20,7 +20,9 @@ from blockstore.errors import InvalidRequest
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
 
 STORE_IN_USE = "the directory of a store that is in use"
+CREDENTIALS_IN_USE = "the credentials file that is in use"
 
+_credential_files: frozenset[str] = frozenset()
 _reasons: ContextVar[Mapping[tuple[int, int], str]] = ContextVar("protected", default=MappingProxyType({}))
 
 
@@ -29,6 +31,12 @@ class StoreNotCopied(PermissionError):
 
     def __init__(self, path: str) -> None:
         super().__init__(errno.EPERM, STORE_IN_USE, path)
+
+
+def protect_credentials(path: str) -> None:
+    """Protect a credentials file that this process has loaded, until the process ends."""
+    global _credential_files
+    _credential_files |= {os.path.abspath(path), os.path.realpath(path)}
 
 
 @contextmanager
@@ -55,6 +63,10 @@ def why_protected(path: str | Path) -> str:
         return ""
     if reason := _reasons.get().get((status.st_dev, status.st_ino)):
         return reason
+    for credentials in _credential_files:
+        with suppress(OSError):
+            if os.path.samestat(status, os.lstat(credentials)):
+                return CREDENTIALS_IN_USE
     return STORE_IN_USE if stat.S_ISDIR(status.st_mode) and _is_store_in_use(os.fspath(path)) else ""
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import click
 
-from blockstore.api.copying.protected import STORE_IN_USE, protecting
+from blockstore.api.copying.protected import CREDENTIALS_IN_USE, STORE_IN_USE, protecting
 from blockstore.api.location import Directories
 from blockstore.errors import InvalidRequest
 from blockstore_cli.output import note, shown
@@ -23,7 +23,7 @@ def protect_own_files(others: Mapping[str, str] | None = None) -> None:
             if (place.paths[0] / "node.json").exists():
                 paths.update({str(path): STORE_IN_USE for path in place.paths})
         elif place.credentials:
-            paths[place.credentials] = "the credentials file that is in use"
+            paths[place.credentials] = CREDENTIALS_IN_USE
     click.get_current_context().with_resource(protecting(paths))
 
 

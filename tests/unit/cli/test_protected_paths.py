@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.copying.protected import protecting
+from blockstore.api.copying.protected import protect_credentials
 from tests.unit.cli.embedded_cli import read_files, run, write_files
 
 
@@ -39,7 +39,11 @@ def test_delete_spares_store(
 
 def test_python_copy_spares_every_disk_and_named_files(inner: blockstore.Store) -> None:
     write_files(".", {"me.pem": b"key", "old": b"x"})
-    with blockstore.open(["one", "two"]), protecting({"me.pem": "credentials"}), pytest.warns(UserWarning):
+    protect_credentials("me.pem")
+    with (
+        blockstore.open(["one", "two"]),
+        pytest.warns(match="in use|credentials"),
+    ):
         inner.file_tree("t").copy_out("/", ".", delete=True)
     assert {"one/node.json", "two/disk/superblock", "me.pem", "f"} <= read_files(".").keys()
     assert not Path("old").exists()
@@ -64,7 +68,7 @@ def test_uploads_leave_store_out(inner: blockstore.Store) -> None:
     assert run("cp -r var/data k:") == 64
     assert [info.name for info in inner.bucket("k").list()] == ["f", "var/a"]
     assert run("fs cp --skip . t:/") == 0
-    with pytest.warns(UserWarning):
+    with pytest.warns(match="in use|credentials"):
         inner.file_tree("t").copy_in(".", "/")
     assert [entry.name for entry in inner.file_tree("t").scandir("/var")] == ["a"]
 
