@@ -120,7 +120,7 @@ class _PackChecker:
         except Unavailable:
             raise
         except BlockStoreError as error:
-            log.warning("pack_not_reused pack=%s why=%s", pack.digest.hex(), error)
+            log.info("pack_not_reused pack=%s why=%s", pack.digest.hex(), error)
             self._verdicts[pack] = False
             if isinstance(error, Corrupt):
                 self._repository.record_damaged(pack.digest)

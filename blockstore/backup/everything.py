@@ -14,6 +14,7 @@ from datetime import tzinfo
 from blockstore.api.blocking import Store
 from blockstore.api.shared_bridge import SharedBridge
 from blockstore.api.volumes.volume_backup import VolumeBackup
+from blockstore.backup.damage import fetch_affected
 from blockstore.backup.fetching import Done, OnProgress
 from blockstore.backup.histories import (
     Found,
@@ -33,6 +34,9 @@ from blockstore.errors import BlockStoreError, Corrupt, NotFound
 from blockstore.schedules.retention import Rules, remaining
 
 log = logging.getLogger("blockstore.backup")
+
+PASSES_MAX = 3
+"""A run repeats while it finds more damage, but must end on a disk that damages all that is written."""
 
 NICENESS = 10
 """Not more: a machine that is always busy would never have a backup."""
@@ -75,6 +79,55 @@ def back_up(
     begin: Callable[[str], OnProgress],
     *,
     is_alone: bool = True,
+    on_notice: Callable[[str], None] = log.warning,
+) -> Iterator[tuple[str, Done | BlockStoreError]]:
+    """Back up the named volumes, or all, and yield the result of each.
+
+    If a pass finds a damaged pack that one of its own versions needs, the whole pass is repeated, so that the
+    newest versions still show one instant. A volume then has several results. Finally, Corrupt is yielded for
+    each volume whose newest version still needs a damaged pack. Deleted volumes and those of other stores
+    count only for damage that this run found, because no later run of this store can repair them."""
+    known_at_start = known = set(repository.damaged_packs())
+    for n_passes in range(1, PASSES_MAX + 1):
+        completed: set[str] = set()
+        for name, result in _run_pass(store, repository, names, credentials, begin, is_alone):
+            if isinstance(result, Done):
+                completed.add(result.path)
+            yield name, result
+        known_before, known = known, set(repository.damaged_packs())
+        affected = fetch_affected(repository, known - known_before)
+        repairable = [history.name for history in affected if history.newest.path in completed]
+        if not repairable or n_passes == PASSES_MAX:
+            break
+        on_notice(f"The repository has damaged data of {', '.join(repairable)}. Repeating the backup.")
+    if known:
+        yield from _report_damage(store, repository, known, known - known_at_start)
+
+
+def _report_damage(
+    store: Store, repository: Repository, packs: set[str], new_packs: set[str]
+) -> Iterator[tuple[str, Corrupt]]:
+    views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
+    newly_affected = {history.newest.path for history in fetch_affected(repository, new_packs)}
+    for history in fetch_affected(repository, packs):
+        name, place = history.name, repository.files
+        error = Corrupt(f"The newest backup of {name!r}", "it needs a pack that failed its checksum")
+        if name in views and Volume(store.bridge, views[name]).cluster in history.clusters:
+            error.next_step = f"Run `blockstore backup run {place} {name}` to store its data again."
+        elif history.newest.path in newly_affected:
+            error.next_step = f"`blockstore backup verify {place} --read-data` lists the affected objects."
+        else:
+            continue
+        yield name, error
+
+
+def _run_pass(
+    store: Store,
+    repository: Repository,
+    names: Sequence[str],
+    credentials: Callable[[], Iterable[tuple[str, str, str]]],
+    begin: Callable[[str], OnProgress],
+    is_alone: bool,
 ) -> Iterator[tuple[str, Done | BlockStoreError]]:
     """A version of each volume of these names, all of one instant; or of all that there is: then a set says
     so, with the `credentials` of the store (name, role, fingerprint). `begin` is told of each volume. One of
@@ -147,7 +200,7 @@ def back_up_for_program(
     """What `Store.backup` does."""
     secret = read_secret(key.encode(), "The passphrase") if isinstance(key, str) else read_key_file(key)
     files = open_repository(place_of(repository, log.warning), secret)
-    made, failed = list[VolumeBackup](), list[BlockStoreError]()
+    made, failed = dict[str, VolumeBackup](), list[BlockStoreError]()
     begin: Callable[[str], OnProgress] = lambda _: lambda n_keys, n_bytes: None  # noqa: E731
     for name, done in back_up(store, files, names, lambda: valid_credentials(store), begin, is_alone=False):
         if (error := why_incomplete(name, done)) is not None:
@@ -155,10 +208,10 @@ def back_up_for_program(
         if not isinstance(done, BlockStoreError):
             version = done.path.rpartition("/")[2]
             sizes = done.n_keys, done.n_bytes, done.n_changed, done.n_read_bytes, done.n_stored_bytes
-            made.append(VolumeBackup(name, version, *sizes))
+            made[name] = VolumeBackup(name, version, *sizes)
     if failed:
         raise failed[0]
-    return made
+    return list(made.values())
 
 
 def valid_credentials(store: Store) -> list[tuple[str, str, str]]:

@@ -15,11 +15,13 @@ from datetime import datetime
 
 import msgspec
 
+from blockstore.api.blocking import Store
 from blockstore.api.blocking import open as open_store
+from blockstore.backup.damage import fetch_affected
 from blockstore.backup.everything import back_up, own_versions, step_back, why_incomplete, why_kept
 from blockstore.backup.places import place_of
 from blockstore.backup.prune import prune
-from blockstore.backup.repository import open_repository
+from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.verifying import mend_later, verify_files
 from blockstore.errors import BlockStoreError, Busy, Corrupt
 from blockstore.schedules.slots import Schedule, parse_schedule
@@ -44,12 +46,7 @@ def carry_out(job: Job) -> None:
     schedule = parse_schedule(job.keep, job.zone, job.minute)
     repository = open_repository(place_of(job.place), job.secret)
     with open_store(job.store, credentials=job.bundle or None, create=False) as store:
-        failed: list[BlockStoreError] = []
-        for name, done in back_up(
-            store, repository, (), lambda: job.credentials, lambda _: lambda keys, n_bytes: None
-        ):
-            if (error := why_incomplete(name, done)) is not None:
-                failed.append(error)
+        failed = _back_up_all(job, store, repository)
         ours = own_versions(repository.versions("", {}), store)
     now = time.time()
     with suppress(BlockStoreError):  # the repository's clock may be right when this machine's is ahead
@@ -65,6 +62,9 @@ def carry_out(job: Job) -> None:
     )
     if damaged:
         mend_later(repository, damaged.keys())
+        if fetch_affected(repository, damaged.keys()):
+            with open_store(job.store, credentials=job.bundle or None, create=False) as store:
+                failed += _back_up_all(job, store, repository)
         name, why = next(iter(damaged.items()))
         failed.append(
             Corrupt(
@@ -73,6 +73,11 @@ def carry_out(job: Job) -> None:
         )
     if failed:
         raise failed[0]
+
+
+def _back_up_all(job: Job, store: Store, repository: Repository) -> list[BlockStoreError]:
+    results = back_up(store, repository, (), lambda: job.credentials, lambda _: lambda keys, n_bytes: None)
+    return [error for name, done in results if (error := why_incomplete(name, done)) is not None]
 
 
 def share_of(schedule: Schedule, slot: float) -> tuple[int, int]:

@@ -94,12 +94,13 @@ def run(repository: str, names: tuple[str, ...], key_file: Path | None) -> None:
     with opening(repository, key_file) as opened_one, settings().open() as store:
         files = opened_one()
         is_empty = True
-        for name, done in back_up(store, files, names, lambda: valid_credentials(store), begin):
+        results = back_up(store, files, names, lambda: valid_credentials(store), begin, on_notice=note)
+        for name, done in results:
             progress.end()
             is_empty = False
             if isinstance(done, BlockStoreError):
                 note(f"{name} is not backed up: {done} {done.next_step}")
-                code = code or done.exit_code
+                code = done.exit_code if isinstance(done, Corrupt) else code or done.exit_code
                 continue
             _tell_done(name, done, progress)
             for key, why in done.unread.items():
