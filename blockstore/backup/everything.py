@@ -138,6 +138,7 @@ def _run_pass(
         views = {view.name: view for view in (*store.buckets(), *store.block_devices(), *store.file_trees())}
         versions: list[str] = []
         in_set: list[str] = []  # their names
+        numbers: list[tuple[str, int]] = []
         follows: list[Former] = []  # versions of this very store that name no cluster
         wanted = list(dict.fromkeys(names or sorted(views)))
         for name in wanted:
@@ -171,6 +172,7 @@ def _run_pass(
             in_set.append(name)
             try:
                 version = repository.read_version(done.path)
+                numbers.append((done.path, version.number))
                 follows += [one for one in version.follows if one.taken == math.inf and one not in follows]
                 store.note_backup(views[name].volume, str(repository.files), version.taken)
             except BlockStoreError as error:  # status does not know then; the version is there
@@ -190,6 +192,7 @@ def _run_pass(
                 follows=(*follows, *repository.heir(cluster).follows.get("", ())),
                 deleted=list_deleted(earlier, views),
                 failed=tuple(name for name in failed if name not in in_set),
+                numbers=tuple(numbers),
             )
             repository.put_set(found)
 

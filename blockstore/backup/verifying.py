@@ -111,7 +111,7 @@ def _lost(repository: Repository, found: Iterable[Found], wrong: dict[str, str])
                 continue
             if folder_of(path) not in by_folder:
                 lost[path] = f"it is missing, and so is every other version of {name or 'that volume'}"
-            elif all(is_lost_version(path, history) for history in by_folder[folder_of(path)]):
+            elif all(is_lost_version(path, history, newest) for history in by_folder[folder_of(path)]):
                 lost[path] = f"it is missing, and only older versions of {name or 'that volume'} remain"
     return lost
 

@@ -72,7 +72,7 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
     for name, path in expected.items():
         if name not in own:
             plan.unrestorable[name] = "no version of it can be read"
-        elif is_lost_version(path, own[name]):
+        elif is_lost_version(path, own[name], full):
             plan.outdated[name] = path
 
     irrelevant = {path for one in sets[:-1] for path in one.versions}  # superseded by the newest set

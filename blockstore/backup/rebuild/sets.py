@@ -20,9 +20,12 @@ from blockstore.backup.repository import Repository, sequence_of, taken_of
 from blockstore.codec.files.backup_file import VersionSet
 
 
-def is_lost_version(path: str, history: History) -> bool:
+def is_lost_version(path: str, history: History, listed_in: VersionSet) -> bool:
     """Return True if the version at `path` is gone, and no newer one replaces it."""
     if any(found.path == path for found in history.versions):
+        return False
+    number = dict(listed_in.numbers).get(path)
+    if number and history.newest.version.number > number:
         return False
     return not _is_older(path, history.newest)
 
@@ -83,7 +86,7 @@ def remove_from_sets(repository: Repository, dropped: Collection[str]) -> None:
             if folder_of(path) not in dropped_folders:
                 entries.append((path, name))
             elif history is not None:
-                is_replaced = path in dropped and is_lost_version(path, history)
+                is_replaced = path in dropped and is_lost_version(path, history, old)
                 entries.append((history.newest.path if is_replaced else path, name))
         deleted = old.deleted
         if deleted is not None:

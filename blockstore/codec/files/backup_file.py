@@ -273,6 +273,8 @@ class VersionSet(msgspec.Struct, frozen=True):
     """Files of the newest and the unfinished versions of volumes that the store did not have. None in sets
     from before release 0.3.0."""
     failed: tuple[str, ...] = ()  # names of volumes that could not be read and have no earlier version
+    numbers: tuple[tuple[str, int], ...] = ()
+    """Files of the versions that the run wrote, each with its `Version.number`. From release 0.3.0 on."""
 
 
 class Heir(msgspec.Struct, frozen=True):
