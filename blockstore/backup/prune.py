@@ -109,7 +109,9 @@ def prune(
         former = None
     elif number and clock - marked_at < MARK_SECONDS:
         hours = (MARK_SECONDS - (clock - marked_at)) / 3600
-        raise Busy(f"What was marked last may be deleted in {math.ceil(hours)} h")
+        too_early = Busy(f"What was marked last may be deleted in {math.ceil(hours)} h")
+        too_early.next_step = "Prune again then, or add --now if nothing else uses the repository."
+        raise too_early
     held = repository.held()
     if former is not None:
         former = Mark(tuple(repository.marked(former, marked_at, clock)), former.dead)
@@ -120,7 +122,10 @@ def prune(
     found = list(repository.versions("", damaged))
     for path, why in damaged.items():
         if path not in dropped:
-            raise Corrupt(f"Version {path}", f"{why} Say its name to drop it")
+            error = Corrupt(f"Version {path}", why.rstrip("."))
+            drop = f"blockstore backup prune {files} {path.rpartition('/')[2]}"
+            error.next_step = f"Nothing was pruned. To drop this version, run `{drop}`."
+            raise error
     if not dry_run:
         files.drop_unfinished(clock - UNFINISHED_SECONDS)
         outlived = {*_outlived(repository, found), *repository.older_marks(MARKS_KEPT, clock - MARKS_SECONDS)}
@@ -137,7 +142,9 @@ def prune(
     if not now:
         is_ours = _put_mark(repository, number + 1, judged)
         if not is_ours or repository.latest_mark()[0] != number + 1:
-            raise Busy("Somebody else prunes this repository")
+            concurrent = Busy("Somebody else prunes this repository")
+            concurrent.next_step = "Let that prune finish, and prune again in 20 hours."
+            raise concurrent
     if judged.files:
         come = [one for one in repository.versions("", {}) if one.path not in needed]
         alive = set[str]().union(*_needed(repository, come, ()).values())
@@ -211,7 +218,11 @@ def _needed(repository: Repository, found: Iterable[Found], dropped: Collection[
         names = set[str]()
         for ref in one.version.listings if one.path not in dropped else ():
             if ref.digest not in of_listing:
-                packs = repository.listing(ref).directory.packs
+                try:
+                    packs = repository.listing(ref).directory.packs
+                except Corrupt as error:
+                    error.next_step = "`blockstore backup verify` names the damaged versions; prune those."
+                    raise
                 of_listing[ref.digest] = {path_of("pack", pack.digest) for pack in packs}
                 of_listing[ref.digest].add(path_of("listing", ref.digest))
             names |= of_listing[ref.digest]

@@ -1,8 +1,8 @@
 """Is a repository what it was, and is all there that `rebuild` needs? Which files are missing or damaged, and
 which names of which versions they touch.
 
-And a drill: some values are restored, and compared with what the store has. So one knows that it works before
-it has to."""
+And a drill: some values are restored, and compared with the backup's snapshot. This shows that a
+restore works before one is needed."""
 
 from __future__ import annotations
 
@@ -213,7 +213,7 @@ def drill(
             if part.error is not None:
                 wrong[kept.key] = str(part.error)
             elif part.data != _theirs(volume, kept, snapshot.sequence, part.start, len(part.data)):
-                wrong[kept.key] = "the store has something else"
+                wrong[kept.key] = "it differs from the backup's snapshot in the store"
             on_progress(int(part.is_last), len(part.data))
     return Drilled(len(chosen), n_bytes, wrong)
 

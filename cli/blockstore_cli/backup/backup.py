@@ -373,7 +373,10 @@ def _copy(source: str, target: str, *, overrule: bool) -> None:
 @click.option("--values", "n_values", type=click.IntRange(1, 1_000_000), default=100, show_default=True)
 @key_option
 def drill_versions(repository: str, names: tuple[str, ...], n_values: int, key_file: Path | None) -> None:
-    """Restore values drawn by chance from the newest version, and compare them with the store."""
+    """Restore values drawn by chance from the newest version, and compare them with its snapshot.
+
+    The store keeps the snapshot from which that version was made. Later changes are not compared.
+    """
     step_back()
     files = opened(repository, key_file)
     is_wrong = False

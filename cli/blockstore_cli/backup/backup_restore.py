@@ -82,6 +82,9 @@ def restore(
     TARGET is a directory, which needs no store; BUCKET:[NAME] in the store; or - for standard output. What is
     equal there already is not written, so it may be interrupted and repeated. Restored to the place that it
     came from, a folder is what it was then: what came since is deleted, and kept in a snapshot.
+
+    A file tree is restored to a local path that does not exist yet. An interrupted restore can be repeated; a
+    finished one needs a new path.
     """
     place = parse_place(source)
     if ":" not in source:

@@ -69,6 +69,13 @@ def restore_tree(
             raise
         except FileNotFoundError as error:  # the target's directory
             raise NotFound(f"file or directory {error.filename!r}", "file", str(error.filename)) from error
+        except FileExistsError as error:
+            refusal = of_path(error, target)
+            refusal.next_step = (
+                "Name a target that does not exist yet. Only an interrupted restore of a directory can be "
+                "repeated with the same target."
+            )
+            raise refusal from error
         except OSError as error:
             raise of_path(error, target) from error
         progress.end()
