@@ -14,7 +14,6 @@ from datetime import tzinfo
 from blockstore.api.blocking import Store
 from blockstore.api.shared_bridge import SharedBridge
 from blockstore.api.volumes.volume_backup import VolumeBackup
-from blockstore.backup.damage import fetch_affected
 from blockstore.backup.fetching import Done, OnProgress
 from blockstore.backup.histories import (
     Found,
@@ -26,6 +25,7 @@ from blockstore.backup.planning import free_name, is_under_way
 from blockstore.backup.rebuild.sets import list_deleted
 from blockstore.backup.repository import Repository, open_repository
 from blockstore.backup.run import Run
+from blockstore.backup.verifying import fetch_affected
 from blockstore.backup.volume import Volume, check_may_back_up, take_at_once
 from blockstore.backup.ways import read_secret
 from blockstore.codec.files.backup_file import Credential, Former, Schedule, VersionSet

@@ -17,12 +17,11 @@ import msgspec
 
 from blockstore.api.blocking import Store
 from blockstore.api.blocking import open as open_store
-from blockstore.backup.damage import fetch_affected
 from blockstore.backup.everything import back_up, own_versions, step_back, why_incomplete, why_kept
 from blockstore.backup.places import place_of
 from blockstore.backup.prune import prune
 from blockstore.backup.repository import Repository, open_repository
-from blockstore.backup.verifying import mend_later, verify_files
+from blockstore.backup.verifying import fetch_affected, mend_later, verify_files
 from blockstore.errors import BlockStoreError, Busy, Corrupt
 from blockstore.schedules.slots import Schedule, parse_schedule
 

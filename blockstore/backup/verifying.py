@@ -19,8 +19,8 @@ from blockstore.backup.reading import read_values
 from blockstore.backup.rebuild.sets import is_lost_version
 from blockstore.backup.repository import README, Repository, digest_of, path_of
 from blockstore.backup.volume import Volume
-from blockstore.codec.files.backup_file import ListingRef, PackRef
-from blockstore.errors import BlockStoreError, NotFound
+from blockstore.codec.files.backup_file import ListingRef, PackRef, Version
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, UnknownFormat
 from blockstore.runtime.object_store import Stored
 
 T = TypeVar("T")
@@ -151,6 +151,28 @@ def mend_later(repository: Repository, damaged: Set[str]) -> None:
     # Releases before 0.3.0 read only these notes.
     for volume in {one.version.name for one in repository.versions("", {})} if packs else ():
         repository.leave(volume, packs)
+
+
+def fetch_affected(repository: Repository, packs: Set[str]) -> list[History]:
+    """Return the histories whose newest version has a value in one of `packs`, which are paths."""
+    if not packs:
+        return []
+    candidates = histories(repository.versions("", {}))
+    return [history for history in candidates if _needs(repository, history.newest.version, packs)]
+
+
+def _needs(repository: Repository, version: Version, packs: Set[str]) -> bool:
+    try:
+        listed = {pack for ref in version.listings for pack in repository.listing(ref).directory.packs}
+        damaged: set[PackRef] = {pack for pack in listed if path_of("pack", pack.digest) in packs}
+        # A listing also names the packs of values that were overwritten since.
+        return bool(damaged) and any(
+            isinstance(place.pack, PackRef) and place.pack in damaged
+            for item in repository.items(version)
+            for place in item.places
+        )
+    except (Corrupt, NotFound, UnknownFormat):  # `verify` reports unreadable listings
+        return False
 
 
 def verify_values(
