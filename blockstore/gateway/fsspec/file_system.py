@@ -20,18 +20,23 @@ from fsspec.implementations.local import LocalFileSystem
 from blockstore.api.objects.file_mode import ENCODING
 from blockstore.api.objects.object_file import ObjectWriter, TextObjectWriter
 from blockstore.errors import InvalidRequest
-from blockstore.gateway.fsspec.files import Content, Files, refused
+from blockstore.gateway.fsspec.files import Content, Files, missing, refused
+from blockstore.gateway.fsspec.mapper import LiteralMapper
 from blockstore.gateway.fsspec.metadata import check_metadata, without_binary_values
 from blockstore.gateway.fsspec.moving import Move
 from blockstore.gateway.fsspec.open_files import Packer, ReadFile, WholeTransaction, WrittenFile
 from blockstore.gateway.fsspec.paths import (
+    LiteralPath,
     Pair,
     Pairing,
+    check_collisions,
     expand,
+    find_covered,
     has_final_slash,
     is_pattern,
     is_single,
     order_pairs,
+    pair_lists,
     pair_paths,
     parents_of,
     split_pattern,
@@ -55,6 +60,33 @@ class BlockstoreFileSystem(ReadingFileSystem):
     def _choose_metadata(self, options: dict[str, Any]) -> dict[str, str] | None:
         """`fsspec.open(url, metadata=...)` passes its arguments to the file system, not to `open`."""
         return check_metadata(options.get("metadata", self.storage_options.get("metadata")))
+
+    def get_mapper(
+        self, root: str = "", check: bool = False, create: bool = False, missing_exceptions: Any = None
+    ) -> LiteralMapper:
+        """Return a mapping of the files below `root`. Its keys are never patterns."""
+        return LiteralMapper(root, self, check, create, missing_exceptions)
+
+    def _normalize(self, path: str) -> str:
+        try:
+            name = self._ask(path, lambda files, name: files.normalize(name))
+        except FileNotFoundError:  # the volume may still be created
+            return path
+        return f"{path.partition('/')[0]}/{name}" if name else path.partition("/")[0]
+
+    def _refuse_pending(self, paths: Any, *, recursive: bool = False, literal: bool = False) -> None:
+        """Refuse to copy, move, replace or delete a file that the transaction has yet to store."""
+        if not self._intrans:
+            return
+        pending = {self._normalize(path) for path in self.transaction.pending_paths()}
+        for path in ([paths] if is_single(paths) else paths) if pending else ():
+            name = self._normalize(self._strip_protocol(path))
+            if literal or isinstance(path, LiteralPath):
+                name = LiteralPath(name)
+            if covered := find_covered(self, name, pending, recursive=recursive):
+                raise InvalidRequest(
+                    f"{covered[0]!r} has a pending write. Copy, move or delete it after the transaction."
+                )
 
     # --- content
 
@@ -204,10 +236,15 @@ class BlockstoreFileSystem(ReadingFileSystem):
         **options: Any,
     ) -> None:
         """Upload files. A local path that exists is not a pattern."""
-        if not (isinstance(lpath, list) and isinstance(rpath, list)):
-            pairs = self._pair(LocalFileSystem(), lpath, rpath, recursive, maxdepth).pairs
-            lpath, rpath = [pair.source for pair in pairs], [pair.target for pair in pairs]
-        super().put(lpath, rpath, callback=callback, **options)
+        local = LocalFileSystem()
+        if is_single(lpath) or is_single(rpath):
+            pairs = self._pair(local, lpath, rpath, recursive, maxdepth).pairs
+        else:
+            targets = self._strip_protocol(list(rpath))
+            pairs = pair_lists(local, lpath, targets, recursive=recursive, maxdepth=maxdepth).pairs
+        check_collisions((Pair(source, self._normalize(target)) for source, target in pairs), local.isfile)
+        sources, targets = [pair.source for pair in pairs], [pair.target for pair in pairs]
+        super().put(sources, targets, callback=callback, **options)
 
     def _pair(self, fs: Any, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> Pairing:
         """Pair sources in `fs` with targets in this file system."""
@@ -228,17 +265,43 @@ class BlockstoreFileSystem(ReadingFileSystem):
         on_error: str | None = None,
         **options: Any,
     ) -> None:
-        """Copy files. With `recursive` or `on_error="ignore"`, missing sources are skipped."""
-        if not (isinstance(path1, list) and isinstance(path2, list)):
-            pairs = order_pairs(self._pair(self, path1, path2, recursive, maxdepth).pairs)
-            path1, path2 = [pair.source for pair in pairs], [pair.target for pair in pairs]
+        """Copy files. With `recursive` or `on_error="ignore"`, missing sources are skipped.
+
+        Raises:
+            OSError: With EINVAL if the files would overwrite each other. No file was copied.
+        """
         skips_missing = recursive if on_error is None else on_error != "raise"
-        for source, target in zip(path1, path2, strict=True):
+        are_lists = not (is_single(path1) or is_single(path2))
+        self._refuse_pending(path1, recursive=recursive, literal=are_lists)
+        if are_lists:
+            targets = self._strip_protocol(list(path2))
+            pairing = pair_lists(
+                self, path1, targets, recursive=recursive, maxdepth=maxdepth, missing_ok=skips_missing
+            )
+        else:
+            pairing = self._pair(self, path1, path2, recursive, maxdepth)
+            if recursive and not skips_missing and not is_single(path1):
+                for source in self._strip_protocol(list(path1)):
+                    if source not in pairing.sources and not is_pattern(self, source):
+                        raise missing(source)
+        self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
+        for source, target in self._order_copies(pairing):
             try:
                 self.cp_file(source, target, **options)
             except FileNotFoundError:
                 if not skips_missing or self.exists(source):  # then it is the target volume that is missing
                     raise
+
+    def _order_copies(self, pairing: Pairing) -> list[Pair]:
+        """Return the directories, and then the files in an order that reads each before it is replaced."""
+        directories, files = list[Pair](), dict[Pair, Pair]()
+        for pair in pairing.pairs:
+            if pairing.sources[pair.source].get("type") == "directory":
+                directories.append(pair)
+            else:
+                files[Pair(*map(self._normalize, pair))] = pair
+        check_collisions(files, self.isfile)
+        return directories + [files[pair] for pair in order_pairs(list(files))]
 
     def cp_file(self, path1: str, path2: str, **options: Any) -> None:
         """Copy a file with its metadata, or with `metadata=` instead. Within a bucket no bytes are moved,
@@ -246,6 +309,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
         source, target = self._strip_protocol(path1), self._strip_protocol(path2)
         place, _, name = target.partition("/")
         metadata = check_metadata(options.get("metadata"))
+        self._refuse_pending([source, target], literal=True)
         try:
             if "/" not in source:
                 raise refused(errno.EISDIR, source)
@@ -279,15 +343,18 @@ class BlockstoreFileSystem(ReadingFileSystem):
             OSError: With EINVAL if a directory would move into itself, or if the files would overwrite each
                 other. No file was moved. After other errors, every file is at its source, its target or both.
         """
+        are_lists = not (is_single(path1) or is_single(path2))
+        self._refuse_pending(path1, recursive=True, literal=are_lists)
         is_literal = is_single(path1) and not is_pattern(self, self._strip_protocol(path1))
         if is_literal and is_single(path2) and self._rename(path1, path2, recursive, maxdepth):
             return
-        if isinstance(path1, list) and isinstance(path2, list):
-            pairing = self._pair_lists(path1, path2, recursive, maxdepth)
+        if are_lists:
+            pairing = self._pair_lists(list(path1), list(path2), recursive, maxdepth)
         elif is_literal or not is_single(path2):
             pairing = self._pair(self, path1, path2, recursive, maxdepth)
         else:
             pairing = self._pair_matches(path1, path2, recursive, maxdepth)
+        self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
         for place in by_place([pair.source for pair in pairing.pairs]):
             self._change(place, lambda *_: None)  # refuses a snapshot
         directories = [
@@ -314,6 +381,7 @@ class BlockstoreFileSystem(ReadingFileSystem):
         if target.startswith(f"{source}/") and self.isdir(source):
             raise refused(errno.EINVAL, target)
         place, _, name = target.partition("/")
+        self._refuse_pending(target, recursive=True, literal=True)
         is_in_volume = name and source.startswith(f"{place}/")
         if (
             is_in_volume
@@ -328,16 +396,14 @@ class BlockstoreFileSystem(ReadingFileSystem):
     def _pair_lists(
         self, sources: list[Any], targets: list[Any], recursive: bool, maxdepth: int | None
     ) -> Pairing:
-        """Pair two lists of literal paths. With `recursive`, a directory takes its contents along."""
-        if len(sources) != len(targets):
-            raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(targets)} targets")
-        pairing = Pairing([], {})
-        for source, target in zip(self._strip_protocol(sources), self._strip_protocol(targets), strict=True):
-            entries = expand(self, source, recursive=recursive, maxdepth=maxdepth, literal=True)
-            if target.startswith(f"{source}/") and len(entries) > 1:
+        """Pair two lists for a move, and refuse to move a directory into itself."""
+        pairing = pair_lists(
+            self, sources, self._strip_protocol(targets), recursive=recursive, maxdepth=maxdepth
+        )
+        parents = {path.rpartition("/")[0] for path in pairing.sources}
+        for source, target in pairing.pairs:
+            if source in parents and target.startswith(f"{source}/"):
                 raise refused(errno.EINVAL, target)
-            pairing.sources.update(entries)
-            pairing.pairs.extend(Pair(path, target + path[len(source) :]) for path in entries)
         return pairing
 
     def _pair_matches(self, path1: Any, path2: Any, recursive: bool, maxdepth: int | None) -> Pairing:
@@ -368,12 +434,15 @@ class BlockstoreFileSystem(ReadingFileSystem):
 
     def rm_file(self, path: str) -> None:
         """Delete one file. `path` is never a pattern."""
+        self._refuse_pending(path, literal=True)
         self._remove([self._strip_protocol(path)], recursive=False)
 
     def rm(self, path: Any, recursive: bool = False, maxdepth: int | None = None) -> None:
         """With `recursive` all that is in a directory; with `maxdepth` only files. Of a bucket or a tree
         itself its contents: it stays, with its snapshots."""
-        paths = list(expand(self, path, slash_means_directory=True))
+        path = path if is_single(path) else list(path)
+        self._refuse_pending(path, recursive=recursive)
+        paths = list(expand(self, path, slash_means_directory=True, literal_brackets=True))
         if recursive and maxdepth is not None:
             paths = sorted({file for root in paths for file in self._find_without_following(root, maxdepth)})
             recursive = False

@@ -10,11 +10,10 @@ from __future__ import annotations
 import errno
 from collections import Counter
 from collections.abc import Callable, Sequence
-from graphlib import CycleError
 from typing import NamedTuple
 
 from blockstore.gateway.fsspec.files import Files, Info, missing, refused
-from blockstore.gateway.fsspec.paths import Pair, Pairing, order_pairs, parents_of
+from blockstore.gateway.fsspec.paths import Pair, Pairing, check_collisions, order_pairs, parents_of
 
 
 class Move:
@@ -97,15 +96,8 @@ class Move:
 
     def _order(self, pairs: Sequence[Pair]) -> list[Pair]:
         normalized = {Pair(*map(self._normalize, pair)): pair for pair in pairs}
-        for target, n_sources in Counter(pair.target for pair in normalized).items():
-            if n_sources > 1:
-                raise OSError(errno.EINVAL, "Several files would be moved to the same name", target)
-        try:
-            ordered = order_pairs(list(normalized))
-        except CycleError:
-            raise OSError(
-                errno.EINVAL, "The files would overwrite each other; use a temporary name"
-            ) from None
+        check_collisions(normalized)
+        ordered = order_pairs(list(normalized))
         stays = {pair.source for pair in ordered if pair.source == pair.target}
         if any(pair.source in stays and pair.target not in stays for pair in ordered):
             raise OSError(errno.EINVAL, "A file cannot both stay and be moved")

@@ -136,8 +136,11 @@ class WholeTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
             while len(self.files) > n_files:
                 self.files.pop().discard()
 
+    def pending_paths(self) -> set[str]:
+        return {file.path for file in self.files if file.is_complete or not file.closed}
+
     def will_write(self, path: str) -> bool:
-        return any(file.path == path and (file.is_complete or not file.closed) for file in self.files)
+        return path in self.pending_paths()
 
     def complete(self, commit: bool = True) -> None:
         fs = self.fs

@@ -9,13 +9,22 @@ from __future__ import annotations
 import errno
 import glob
 import os
-from collections.abc import Sequence
-from graphlib import TopologicalSorter
+import re
+from collections.abc import Callable, Iterable, Sequence
+from graphlib import CycleError, TopologicalSorter
 from typing import Any, NamedTuple
 
-from fsspec.utils import other_paths
+from fsspec.utils import glob_translate, other_paths
 
 from blockstore.gateway.fsspec.files import Info, missing
+
+BRACKET = re.compile(r"\[!?\]?[^\]/]*\]")
+
+
+class LiteralPath(str):
+    """A path that is never a pattern, even if it does not exist."""
+
+    __slots__ = ()
 
 
 class Pair(NamedTuple):
@@ -56,12 +65,14 @@ def expand(
     maxdepth: int | None = None,
     literal: bool = False,
     slash_means_directory: bool = False,
+    literal_brackets: bool = False,
 ) -> dict[str, Info]:
     """Return the paths that a path, a pattern or a list of them stands for, sorted, with their details.
 
     Without `recursive`, a name that is no pattern is not looked up: its details are empty, and it may be
     missing. With `literal`, no name is a pattern. With `slash_means_directory`, a pattern that ends in a
-    slash matches only directories, as in `glob`; fsspec's other methods ignore that slash.
+    slash matches only directories, as in `glob`; fsspec's other methods ignore that slash. With
+    `literal_brackets`, a bracket around one ordinary character, such as `[1]`, matches only itself.
 
     Raises:
         FileNotFoundError: The result would be empty, or, with `recursive`, one pattern matches nothing.
@@ -72,9 +83,12 @@ def expand(
     names = [fs._strip_protocol(argument) for argument in arguments]
     entries = dict[str, Info]()
     for argument, name in zip(arguments, names, strict=True):
-        if not literal and is_pattern(fs, name):
+        is_literal = literal or isinstance(argument, LiteralPath)
+        if literal_brackets and not glob.has_magic(_replace_plain_brackets(name, lambda _: "")):
+            is_literal = True
+        if not is_literal and is_pattern(fs, name):
             slash = "/" if slash_means_directory and has_final_slash(argument) else ""
-            entries |= _match(fs, name + slash, recursive, maxdepth)
+            entries |= _match(fs, name + slash, recursive, maxdepth, literal_brackets)
         elif recursive:
             entries |= _list_recursively(fs, name, maxdepth)
         else:
@@ -84,8 +98,37 @@ def expand(
     return dict(sorted(entries.items()))
 
 
-def _match(fs: Any, pattern: str, recursive: bool, maxdepth: int | None) -> dict[str, Info]:
+def _replace_plain_brackets(pattern: str, replace: Callable[[str], str]) -> str:
+    """Replace brackets such as `[1]`. Escapes such as `[*]` stay."""
+    return BRACKET.sub(
+        lambda match: replace(match[0]) if len(match[0]) == 3 and match[0][1] not in "*?[]" else match[0],
+        pattern,
+    )
+
+
+def find_covered(fs: Any, path: Any, candidates: Iterable[str], *, recursive: bool) -> list[str]:
+    """Return the candidates that one path or pattern would stand for if they existed."""
+    name = fs._strip_protocol(path)
+    expression = re.escape(name)
+    if not isinstance(path, LiteralPath) and is_pattern(fs, name):
+        base, rest = split_pattern(fs, name)
+        expression += "|" + re.escape(base) + glob_translate(rest)
+    return [
+        candidate
+        for candidate in candidates
+        if any(
+            re.fullmatch(expression, prefix)
+            for prefix in [candidate, *(parents_of(candidate) if recursive else ())]
+        )
+    ]
+
+
+def _match(
+    fs: Any, pattern: str, recursive: bool, maxdepth: int | None, literal_brackets: bool
+) -> dict[str, Info]:
     base, rest = split_pattern(fs, pattern)
+    if literal_brackets:
+        rest = _replace_plain_brackets(rest, glob.escape)
     matches: dict[str, Info] = fs.glob(glob.escape(base) + rest, maxdepth=maxdepth, detail=True)
     entries = dict(matches)
     if recursive and maxdepth != 1:  # the pattern itself counts as one level
@@ -127,17 +170,63 @@ def pair_paths(
         keeps_name = len(sources) == 1
     else:
         keeps_name = source_is_single and is_directory and not has_final_slash(source)
-    if not isinstance(target, str) and len(target) != len(sources):
-        raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(target)} targets")
-    targets = other_paths(sources, target, exists=keeps_name, flatten=not source_is_single)
+    if not isinstance(target, str):
+        _check_lengths(sources, target)
+    # fsspec replaces the common prefix of the paths. That must be the source, even if it has one file only.
+    root = [fs._strip_protocol(source)] if is_literal and isinstance(target, str) else []
+    targets = other_paths(root + sources, target, exists=keeps_name, flatten=not source_is_single)[
+        len(root) :
+    ]
     return Pairing([Pair(*pair) for pair in zip(sources, targets, strict=True)], entries)
+
+
+def pair_lists(
+    fs: Any,
+    sources: Sequence[Any],
+    targets: Sequence[Any],
+    *,
+    recursive: bool,
+    maxdepth: int | None,
+    missing_ok: bool = False,
+) -> Pairing:
+    """Pair two lists of literal paths. With `recursive`, a directory takes its contents along."""
+    _check_lengths(sources, targets)
+    pairing = Pairing([], {})
+    for source, target in zip(map(fs._strip_protocol, sources), targets, strict=True):
+        try:
+            entries = expand(fs, source, recursive=recursive, maxdepth=maxdepth, literal=True)
+        except FileNotFoundError:
+            if missing_ok:
+                continue
+            raise
+        pairing.sources.update(entries)
+        pairing.pairs.extend(
+            Pair(path, target if path == source else f"{os.fspath(target)}{path[len(source) :]}")
+            for path in entries
+        )
+    return pairing
+
+
+def _check_lengths(sources: Sequence[Any], targets: Sequence[Any]) -> None:
+    if len(sources) != len(targets):
+        raise OSError(errno.EINVAL, f"There are {len(sources)} sources, but {len(targets)} targets")
+
+
+def check_collisions(pairs: Iterable[Pair], is_file: Callable[[str], bool] = lambda _: True) -> None:
+    """Raise EINVAL if two different files have the same target. Directories may be merged."""
+    sources = dict[str, set[str]]()
+    for pair in pairs:
+        sources.setdefault(pair.target, set()).add(pair.source)
+    for target, paths in sources.items():
+        if len(paths) > 1 and sum(map(is_file, paths)) > 1:
+            raise OSError(errno.EINVAL, "Several files would get the same name", target)
 
 
 def order_pairs(pairs: Sequence[Pair]) -> list[Pair]:
     """Order the pairs so that every source is read before another pair overwrites it.
 
     Raises:
-        graphlib.CycleError: There is no such order.
+        OSError: With EINVAL if there is no such order.
     """
     readers = dict[str, list[int]]()
     sorter = TopologicalSorter[int]()
@@ -147,7 +236,10 @@ def order_pairs(pairs: Sequence[Pair]) -> list[Pair]:
             readers.setdefault(pair.source, []).append(index)
     for index, pair in enumerate(pairs):
         sorter.add(index, *readers.get(pair.target, ()))
-    return [pairs[index] for index in sorter.static_order()]
+    try:
+        return [pairs[index] for index in sorter.static_order()]
+    except CycleError:
+        raise OSError(errno.EINVAL, "The files would overwrite each other; use a temporary name") from None
 
 
 def has_final_slash(path: Any) -> bool:

@@ -9,6 +9,8 @@ import errno
 import os
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
 from typing import Any, TypeVar
 
 from fsspec.callbacks import DEFAULT_CALLBACK
@@ -20,7 +22,15 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.fsspec.bucket_files import BucketFiles
 from blockstore.gateway.fsspec.files import Files, Info, Range, refused
 from blockstore.gateway.fsspec.open_stores import OpenStore, absolute, open_store
-from blockstore.gateway.fsspec.paths import expand, has_final_slash, is_single, pair_paths
+from blockstore.gateway.fsspec.paths import (
+    Pair,
+    check_collisions,
+    expand,
+    has_final_slash,
+    is_single,
+    pair_lists,
+    pair_paths,
+)
 from blockstore.gateway.fsspec.tree_files import TreeFiles
 from blockstore.kinds.bucket import check_volume_name
 
@@ -241,17 +251,24 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
         **options: Any,
     ) -> None:
         """Download files. A name that would be written outside the directory `lpath` is refused."""
-        if not (isinstance(rpath, list) and isinstance(lpath, list)):
-            root = make_path_posix(os.fspath(lpath)) if is_single(lpath) else None
-            is_directory = root is not None and (has_final_slash(lpath) or os.path.isdir(root))
+        if is_single(lpath):
+            root = make_path_posix(os.fspath(lpath))
+            is_directory = has_final_slash(lpath) or os.path.isdir(root)
             pairs = pair_paths(
-                self, rpath, root or lpath, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
+                self, rpath, root, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
             ).pairs
-            rpath, lpath = [pair.source for pair in pairs], [pair.target for pair in pairs]
-            for source, target in pairs if root else ():
-                if os.path.relpath(target or "/", root).split(os.sep)[0] == os.pardir:
-                    raise InvalidRequest(f"{source!r} would be written outside {root!r}; rename it first.")
-        super().get(rpath, lpath, callback=callback, **options)
+            roots = {_locate(root)}
+        else:
+            pair = partial(pair_paths, is_directory=False) if is_single(rpath) else pair_lists
+            pairs = pair(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth).pairs
+            roots = {_locate(path) for path in lpath}
+        located = [Pair(source, _locate(target)) for source, target in pairs]
+        for source, target in located:
+            if target not in roots and roots.isdisjoint(map(str, Path(target).parents)):
+                raise InvalidRequest(f"{source!r} would be written outside the target; rename it first.")
+        check_collisions(located, self.isfile)
+        sources, targets = [pair.source for pair in pairs], [pair.target for pair in pairs]
+        super().get(sources, targets, callback=callback, **options)
 
     def cat_ranges(
         self,
@@ -298,6 +315,11 @@ class ReadingFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec has
             if isinstance(none := found[index], OSError):
                 raise none
         return [found[index] for index in range(len(paths))]
+
+
+def _locate(target: Any) -> Any:
+    """Return the absolute path of a local target, or the target itself if it is an open file."""
+    return os.path.abspath(target or "/") if is_single(target) else target
 
 
 def by_place(paths: Sequence[str]) -> dict[str, list[int]]:
