@@ -24,7 +24,8 @@ OBJECT = {"name", "size", "etag", "modified", "metadata"}
 RESTORED = {"snapshot", "added", "changed", "removed", "safety"}
 SNAPSHOT = {"name", "sequence", "created", "held", "size_bytes"}
 BACKED_UP = {
-    "bucket", "version", "objects", "bytes", "changed", "read_bytes", "stored_bytes", "seconds", "unread",
+    "bucket", "version", "objects", "bytes", "changed", "reread", "read_bytes", "stored_bytes", "seconds",
+    "unread",
 }  # fmt: skip
 
 LINES: list[tuple[str, set[str]]] = [
