@@ -9,8 +9,8 @@ import pytest
 
 import blockstore
 from tests.backup.conftest import SECRET
+from tests.processes.command import Command
 from tests.processes.release import released
-from tests.processes.test_command import Command
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 import blockstore
 from blockstore.backup.repository import Repository
 from tests.backup.conftest import damage
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -8,8 +8,8 @@ import pytest
 
 import blockstore
 from blockstore.backup import prune as prune_module
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -13,7 +13,7 @@ from blockstore.backup.verifying import mend_later, verify_files
 from blockstore.codec.checksum import crc32c
 from blockstore.ids import MiB
 from tests.backup.conftest import SECRET, Bench, damage
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

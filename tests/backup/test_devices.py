@@ -11,8 +11,8 @@ import pytest
 
 import blockstore
 from blockstore.ids import KiB, MiB
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -20,7 +20,7 @@ from blockstore.codec.files.backup_file import VersionSet
 from blockstore.runtime.object_store import DirectoryStore
 from tests.backup import reader
 from tests.backup.conftest import SECRET, Bench, damage
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 from tests.released.test_released import unpack
 
 __all__ = ["command"]

@@ -16,7 +16,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore_cli.dev import wait_until_settled
 from tests.backup.conftest import damage
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

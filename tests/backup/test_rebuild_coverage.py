@@ -18,7 +18,7 @@ from blockstore.errors import Unavailable
 from blockstore.ids import MiB
 from blockstore.runtime.object_store import DirectoryStore
 from tests.backup.conftest import SECRET, damage
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

@@ -14,7 +14,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore.schedules.slots import parse_schedule
 from tests.backup.conftest import content_of
-from tests.processes.test_command import Command
+from tests.processes.command import Command
 from tests.processes.waiting import wait_until
 
 SECRET = "correct horse"

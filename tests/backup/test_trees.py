@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 from tests.trees.test_blocks import write_blocks
 from tests.trees.test_copying import facts, fill
 

@@ -17,7 +17,7 @@ from blockstore.backup.volume import Volume
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import KiB, MiB
 from tests.backup.conftest import SECRET, Bench
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

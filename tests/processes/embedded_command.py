@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from tests.processes.test_command import Command
+from tests.processes.command import Command
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ import pytest
 
 from blockstore.ids import KiB, MiB
 from blockstore_cli.volumes import kept_space
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -15,7 +15,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import TakenOver
 from blockstore.ids import GiB, KiB, MiB
 from blockstore_cli.dev import wait_until_settled
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

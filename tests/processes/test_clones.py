@@ -14,7 +14,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
 from blockstore_cli.dev import wait_until_settled
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

@@ -12,10 +12,8 @@ import shlex
 import signal
 import subprocess
 import sys
-import time
 from datetime import datetime, timedelta
 from pathlib import Path
-from typing import Any
 from urllib.error import HTTPError
 from urllib.request import Request, urlopen
 
@@ -24,46 +22,11 @@ import pytest
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli import main
+from tests.processes.command import Command, command
+
+__all__ = ["command"]
 
 pytestmark = pytest.mark.usefixtures("configured")
-
-
-class Spoken:
-    """What one call of the command answered."""
-
-    def __init__(self, code: int, out: str, err: str) -> None:
-        self.code, self.out, self.err = code, out, err
-
-    def json(self) -> Any:
-        return json.loads(self.out)
-
-    def lines(self) -> list[Any]:
-        return [json.loads(line) for line in self.out.splitlines()]
-
-
-class Command:
-    def __init__(self, capfd: pytest.CaptureFixture[str]) -> None:
-        self._capfd = capfd
-
-    def __call__(self, *arguments: str | Path, code: int = 0) -> Spoken:
-        """Run it and check its exit code."""
-        got = main.run([str(argument) for argument in arguments])
-        sys.stdout.flush()
-        said = self._capfd.readouterr()
-        assert got == code, said.err + said.out
-        return Spoken(got, said.out, said.err)
-
-    def until_whole(self) -> None:
-        """Wait until status has nothing to say: on a busy machine a heartbeat may be late."""
-        until = time.monotonic() + 60
-        while main.run(["cluster", "status"]):
-            assert time.monotonic() < until, self._capfd.readouterr().out
-        self._capfd.readouterr()
-
-
-@pytest.fixture
-def command(capfd: pytest.CaptureFixture[str]) -> Command:
-    return Command(capfd)
 
 
 def test_buckets_are_made_listed_shown_and_deleted(command: Command) -> None:

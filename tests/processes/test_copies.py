@@ -17,8 +17,8 @@ from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli import main, output
 from blockstore_cli.files import copying, directions
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.processes.command import Command, tree_of
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command, tree_of
 
 __all__ = ["command", "directory", "store"]
 

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from blockstore_cli import main
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory"]
 

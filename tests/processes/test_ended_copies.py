@@ -12,8 +12,8 @@ import blockstore
 from blockstore.api.copying import outward
 from blockstore_cli import ended
 from blockstore_cli.files.tree import PartFile
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

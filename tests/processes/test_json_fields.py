@@ -15,8 +15,8 @@ import blockstore
 from blockstore.ids import KiB
 from blockstore_cli import main
 from tests.drawn import ROOT
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -13,8 +13,8 @@ import pytest
 import blockstore
 from blockstore.ids import KiB
 from blockstore_cli import main
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 from tests.written import written
 
 __all__ = ["command", "directory", "store"]

@@ -15,7 +15,7 @@ from blockstore_cli.trees.fs import fs
 from blockstore_cli.volumes.block import block
 from blockstore_cli.volumes.bucket import bucket
 from tests.drawn import ROOT
-from tests.processes.test_command import Command, command
+from tests.processes.command import Command, command
 
 __all__ = ["command"]
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory"]
 

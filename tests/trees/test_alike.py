@@ -14,8 +14,8 @@ from blockstore import aio
 from blockstore.api.copying.alike import steps_in, steps_out
 from blockstore.api.objects.selection import EVERYTHING
 from blockstore.errors import NotFound
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 from tests.trees.test_copying import facts, fill
 
 __all__ = ["command", "directory", "store"]

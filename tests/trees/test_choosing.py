@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "store"]
 

@@ -15,8 +15,8 @@ from blockstore.api import store as store_module
 from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.gateway.fuse.mount_options import flags_of
 from blockstore_cli.mount_helper import words_of
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory, store
-from tests.processes.test_command import Command
 from tests.trees.test_blocks import older_tree
 
 __all__ = ["command", "directory", "store"]

@@ -11,9 +11,9 @@ import pytest
 from blockstore.api.copying import inward
 from blockstore.errors import FileChanged
 from blockstore.kinds.tree_rules import DEPTH_MAX
+from tests.processes.command import Command
 from tests.processes.embedded_command import command, directory
 from tests.processes.embedded_command import store as opened
-from tests.processes.test_command import Command
 
 __all__ = ["command", "directory", "opened"]
 
