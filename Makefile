@@ -13,18 +13,20 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # Hundreds of processes begin here, most of them daemons: compiling the source takes half of their start.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test lint types unit lowest newcomer machines programs pythons bench chaos mutants soak reference wheel deb image containers clean
+.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak reference wheel deb image containers clean
 
 help:
 	@echo "make demo    a local cluster of six daemons, real files, a snapshot, a kill -9, everything verified"
-	@echo "make test    ruff, mypy, pytest"
+	@echo "make test    ruff, mypy and the fast tests: unit, api, regression, smoke"
+	@echo "make test-all  make test, then make test-integration: real processes, mounts, simulations, all API variants"
+	@echo "make test-system  make lowest, newcomer, machines, programs and containers (as root on a Debian)"
 	@echo "make lint    ruff check and ruff format --check"
 	@echo "make types   mypy, strict, on the source"
-	@echo "make unit    the quick tests only (no daemon processes)"
+	@echo "make unit    the unit tests only"
 	@echo "make lowest  some tests with the oldest dependencies that pyproject.toml allows"
 	@echo "make newcomer  type README and quickstart on a bare Debian (as root on a Debian)"
 	@echo "make machines  install, reboot and upgrade the package on three booted machines (as root on a Debian)"
-	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, all rules of fsspec, examples, S3 and NBD clients, a browser (1 GB)"
+	@echo "make programs  pandas, pyarrow, zarr, datasets, DuckDB, torch, examples, S3 and NBD clients, a browser (1 GB)"
 	@echo "make pythons  set up the other Pythons that are installed, for the tests that fork"
 	@echo "make bench   put, get and read_many beside the raw disk and the raw loopback"
 	@echo "make chaos   kill and freeze daemons under load, then check every acknowledged write"
@@ -47,23 +49,34 @@ chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
 
 mutants: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.mutants
+	@$(BIN)/python -m tests.search.mutants
 
 soak: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.soak --minutes $(MINUTES)
+	@$(BIN)/python -m tests.search.soak --minutes $(MINUTES)
 
-# --- checks: stop at the first that fails
+# --- tests: the folder decides which target runs a test (CONTRIBUTING.md)
 
-# Which worker runs what is in tests/turns.py. One process compiles all tests before, as mypy runs: each worker would
-# do that by itself.
-SPREAD := --dist loadfile --no-loadscope-reorder --numprocesses
-NO_CLIENTS := --ignore=tests/s3/clients --ignore=tests/nbd/clients
+# A fixed hash seed makes the order of sets, and so every seeded test, the same in each run.
+PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest
+# Tests with stores and daemons wait often, so three workers keep two cores busy.
+WORKERS ?= 3
+PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+
+# Collecting every tier finds broken imports early, and compiles the tests once for all workers.
 test: lint
-	@$(BIN)/python -m pytest $(NO_CLIENTS) --collect-only >$(VENV)/collected.log 2>&1 & collected=$$!; \
+	@$(PYTEST) --collect-only >$(VENV)/collected.log 2>&1 & collecting=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \
-	  wait $$collected || { cat $(VENV)/collected.log; exit 1; }
-	@echo "== pytest"
-	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 4
+	  wait $$collecting || { cat $(VENV)/collected.log; exit 1; }
+	@echo "== pytest: unit, api, regression, smoke"
+	@$(PYTEST) $(PARALLEL) --variants=default tests/regression tests/smoke tests/api tests/unit
+
+test-integration: $(VENV)/installed-dev
+	@echo "== pytest: integration, and the other variants of api"
+	@$(PYTEST) $(PARALLEL) -rfEs --variants=others tests/integration tests/api
+
+test-all: test test-integration
+
+test-system: lowest newcomer machines programs containers
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"
@@ -85,31 +98,27 @@ pythons:
 	done; true
 
 unit: $(VENV)/installed-dev
-	@$(BIN)/python -m pytest $(NO_CLIENTS) $(SPREAD) 3 --ignore=tests/processes
+	@$(PYTEST) $(PARALLEL) tests/unit
 
 # Each dependency once, and a small cluster. Also pandas 2, which treats file objects differently from pandas 3.
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
-	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/schedules/test_slots.py \
-	  tests/backup/test_s3.py tests/backup/test_s3_answers.py tests/backup/test_s3_import.py \
-	  tests/programs/test_fsspec.py tests/programs/test_file_objects.py \
-	  tests/programs/test_fsspec_patterns.py tests/programs/test_fsspec_moving.py tests/programs/test_fsspec_metadata.py \
-	  tests/programs/test_fsspec_safety.py tests/programs/test_fsspec_differential.py \
-	  "tests/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
+	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
+	  tests/integration/backup/test_s3.py tests/integration/backup/test_s3_answers.py tests/integration/backup/test_s3_import.py \
+	  tests/api/fsspec/test_fsspec.py tests/api/fsspec/test_file_objects.py \
+	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
+	  tests/api/fsspec/test_fsspec_safety.py tests/api/fsspec/test_fsspec_differential.py \
+	  "tests/integration/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
 
-# What `make test` runs a part of, or skips because these libraries are large. The clients of S3 run beside the
-# rest, under the name of a worker that draws other ports (tests/conftest.py).
 programs: $(VENV)/installed-programs $(VENV)-clients/installed
-	@echo "== pytest with programs that read through fsspec, clients of S3 and NBD, and a browser"
-	@PYTEST_XDIST_WORKER=gw1 $(BIN)/python -m pytest -rfEs tests/s3/clients >$(VENV)/clients.log 2>&1 & clients=$$!; \
-	  $(BIN)/python -m pytest -rfEs tests/programs tests/nbd/clients tests/web; others=$$?; \
-	  wait $$clients; clients=$$?; cat $(VENV)/clients.log; exit $$((clients | others))
+	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
+	@$(PYTEST) --numprocesses 2 --dist loadfile -rfEs tests/system
 
 newcomer: | $(BIN)/python
-	@$(BIN)/python -m tests.newcomer
+	@$(BIN)/python -m tests.system.newcomer
 
 machines: $(VENV)/installed
-	@$(BIN)/python -m tests.machines
+	@$(BIN)/python -m tests.system.machines
 
 reference: $(VENV)/installed-dev
 	@$(BIN)/python docs/reference.py build/reference
@@ -126,7 +135,7 @@ image: $(if $(DEB),,deb)
 
 # Debian's own Python, for it gets its reader of YAML from Debian.
 containers: image
-	@/usr/bin/python3 -m tests.containers dist/blockstore-image.tar
+	@/usr/bin/python3 -m tests.system.containers dist/blockstore-image.tar
 
 # --- setting up: the stamps are older than pyproject.toml only when something in it changed
 
@@ -151,7 +160,7 @@ $(VENV)/installed-programs: $(VENV)/installed-dev
 	@$(BIN)/python -m pip install $(QUICKLY) --editable '.[dev,programs]'
 	@touch $@
 
-$(VENV)-clients/installed: tests/s3/clients/requirements.txt | $(BIN)/python
+$(VENV)-clients/installed: tests/system/s3/requirements.txt | $(BIN)/python
 	@echo "== installing aws-cli and s3fs into $(VENV)-clients"
 	@$(BIN)/python -m venv --clear --without-pip $(VENV)-clients
 	@$(BIN)/python -m pip --python $(VENV)-clients/bin/python install $(QUICKLY) --requirement $<
@@ -160,7 +169,7 @@ $(VENV)-clients/installed: tests/s3/clients/requirements.txt | $(BIN)/python
 $(VENV)-lowest/installed: pyproject.toml | $(BIN)/python
 	@echo "== installing the oldest dependencies into $(VENV)-lowest"
 	@$(BIN)/python -m venv --clear $(VENV)-lowest
-	@$(BIN)/python -m tests.lowest >$(VENV)-lowest/constraints.txt
+	@$(BIN)/python -m tests.system.lowest >$(VENV)-lowest/constraints.txt
 	@$(VENV)-lowest/bin/python -m pip install $(QUICKLY) --constraint $(VENV)-lowest/constraints.txt --editable '.[dev]' \
 	  pandas pyarrow
 	@touch $@

@@ -31,7 +31,7 @@ takes its version back, its packs are under the rules above like any. *Release 1
 pack, and builds on such a version by its listings; its prunes keep each pack that a listing names, and
 have the same two marks. `prune --now` is for times without runs.
 
-`may_be_taken` is pure, and a random model of prunes and runs uses it (`tests/backup/test_prune.py`)."""
+`may_be_taken` is pure, and a random model of prunes and runs tests it (`test_prune.py`)."""
 
 from __future__ import annotations
 

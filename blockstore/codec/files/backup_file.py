@@ -1,7 +1,7 @@
 """Files of a backup repository: a header, then sealed frames; and the records in them.
 
 Pure. `docs/formats/backup.md` has every byte, and a reader that needs that page alone
-(`tests/backup/reader.py`) is tried on what this writes.
+(`tests/support/backup/reader.py`) is tried on what this writes.
 
 A frame is compressed, then encrypted under a key of its file's own, with its offset as nonce: so no nonce is
 used twice, and no frame decrypts in another's place, nor in another file."""

@@ -21,7 +21,7 @@ NO_DISK = DiskId(0)
 
 GROUPS_DRAWN = 8
 """Among thousands of disks the fullest then has 2 % more than the mean; of two it had 17 %
-(tests/properties/test_large_cluster.py)."""
+(tests/integration/properties/test_large_cluster.py)."""
 
 
 def choose_placement(

@@ -13,7 +13,7 @@ from blockstore.codec.files.control_record import encode_record
 from blockstore.control.state.views import disk_key
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
-from tests.node_harness import Running, running
+from tests.support.node_harness import Running, running
 
 
 async def test_each_object_has_its_own_chunks_and_an_empty_one_has_none(tmp_path: Path) -> None:

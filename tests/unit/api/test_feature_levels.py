@@ -15,7 +15,7 @@ from blockstore.codec.messages import Vitals
 from blockstore.control.health.machine_facts import release_facts
 from blockstore.ids import NodeId
 from blockstore.version import RELEASE
-from tests.pages import ROOT
+from tests.support.paths import ROOT
 from tests.unit.api.test_upgrade_plan import status
 
 FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0"}

@@ -10,7 +10,7 @@ import pytest
 
 import blockstore.asyncio
 from blockstore import aio
-from tests.drawn import ROOT
+from tests.support.paths import ROOT
 
 
 def test_the_reference_has_every_public_name(tmp_path):

@@ -18,8 +18,8 @@ from blockstore.errors import TakenOver, Unavailable
 from blockstore.ids import GiB, KiB, MiB, TiB
 from blockstore.volume.upkeep import flatten_shell, upkeep_shell
 from blockstore_cli.volumes import block, flattening
-from tests.processes.command import Command
-from tests.processes.embedded_command import command, directory
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory
 
 __all__ = ["command", "directory"]
 

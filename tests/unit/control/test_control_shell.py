@@ -43,7 +43,6 @@ from blockstore.errors import (
 )
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Peer
-from tests.drawn import one_of
 from tests.unit.control.sim_cluster import SimCluster, refused, sim_cluster
 
 
@@ -221,7 +220,7 @@ async def test_a_node_cut_off_loses_its_lease_before_others_own_its_volumes_and_
         await cluster.until(lambda: cut.lease_valid(cluster.clock.now()))
 
 
-@pytest.mark.parametrize("seed", one_of(range(4)))
+@pytest.mark.parametrize("seed", range(4))
 async def test_leases_never_overlap_whatever_is_killed_cut_and_healed(
     autojump_clock: MockClock, seed: int
 ) -> None:

@@ -16,7 +16,7 @@ from blockstore.control.health.safety import Safety
 from blockstore.control.state.group_table import parity_of
 from blockstore.errors import LastCopy
 from blockstore.ids import NodeId
-from tests.simulation.safety_truth import Chunk, is_readable, survives
+from tests.support.simulation.safety_truth import Chunk, is_readable, survives
 from tests.unit.control.cluster_state import Chunks, Cluster, told_by_owners
 from tests.unit.control.test_assignment import with_journal
 from tests.unit.control.test_health import observed

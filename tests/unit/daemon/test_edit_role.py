@@ -19,7 +19,7 @@ from blockstore.ids import MiB, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.volume.serving.rights import Rights
-from tests.node_harness import Running, running
+from tests.support.node_harness import Running, running
 
 EDITOR = Peer("client", "app", "edit")
 LARGE = bytes(range(256)) * 8_192

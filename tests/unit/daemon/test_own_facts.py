@@ -7,7 +7,7 @@ from pathlib import Path
 from blockstore.codec.messages import FetchVitals, Vitals
 from blockstore.ids import KiB, NodeId
 from blockstore.runtime.interfaces import Peer
-from tests.node_harness import VOLUME, running, until
+from tests.support.node_harness import VOLUME, running, until
 from tests.unit.daemon.test_roles import Call
 
 

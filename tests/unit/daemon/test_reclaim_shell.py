@@ -14,7 +14,7 @@ from blockstore.daemon import node_shell
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
 from blockstore.volume.upkeep.flatten_shell import FlattenShell
-from tests.node_harness import VOLUME, Running, running, until
+from tests.support.node_harness import VOLUME, Running, running, until
 
 VALUE = random.Random(1).randbytes(300 * KiB)
 

@@ -23,8 +23,8 @@ from blockstore.errors import ControlLost, Corrupt, InvalidRequest, StoreLocked
 from blockstore.ids import KiB, NodeId
 from blockstore.node.disk.disk_shell import DiskShell
 from blockstore.runtime.sim.disk import PowerLost, SimDisk
-from tests.node_harness import VOLUME, Running, running, until
-from tests.sparse_copies import copy_store
+from tests.support.node_harness import VOLUME, Running, running, until
+from tests.support.sparse_copies import copy_store
 
 VALUE = random.Random(1).randbytes(200 * KiB)
 

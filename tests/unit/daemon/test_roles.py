@@ -19,7 +19,7 @@ from blockstore.codec.messages import VolumeCall, VolumeOp, WireMessage
 from blockstore.errors import BlockStoreError, OpenedReadOnly, PermissionDenied, ProtocolViolation
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Buffer, Message, Payload, Peer
-from tests.node_harness import Running, running, until
+from tests.support.node_harness import Running, running, until
 
 Role = Literal["read", "edit", "write", "admin", "node"]
 ROLES: tuple[Role, ...] = get_args(Role)

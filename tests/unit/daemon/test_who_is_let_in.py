@@ -20,7 +20,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import BlockStoreError, OpenedReadOnly, PermissionDenied
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Address, Peer
-from tests.node_harness import client, running
+from tests.support.node_harness import client, running
 from tests.unit.control.cluster_state import Cluster
 
 

@@ -21,7 +21,7 @@ from blockstore.kinds.tree_blocks import (
     write,
 )  # fmt: skip
 from blockstore.volume.journal.state import with_numbers
-from tests.drawn import drawn_seeds
+from tests.support.seeds import seeds
 
 HOME, NUMBER = b"eHOME", 7
 
@@ -99,7 +99,7 @@ def carry_out_one_run(owner: Owner, seen: tuple[Home, dict[int, Head]], run, *, 
 
 
 def test_nobodys_bytes_are_lost() -> None:
-    for seed in drawn_seeds(3):
+    for seed in seeds(3):
         rng = random.Random(seed)
         model = bytearray(rng.randbytes(2 * SPAN_BYTES + 300_000))
         owner = Owner(bytes(model))

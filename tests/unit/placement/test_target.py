@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import asdict
-from pathlib import Path
 
 import pytest
 
@@ -15,8 +14,9 @@ from blockstore.placement.durability import nines
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import burst_loss, choose, forecast, parse_target
 from blockstore.placement.topology import Disk, Topology
+from tests.support.paths import ROOT
 
-PAGE = Path(__file__).parent.parent.parent.parent / "docs" / "design" / "durability.md"
+PAGE = ROOT / "docs" / "design" / "durability.md"
 
 
 def cluster(n_nodes: int, n_disks: int = 1, n_zones: int = 1, tib: int = 4) -> Topology:

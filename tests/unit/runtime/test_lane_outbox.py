@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from blockstore.runtime.net.lane_outbox import Outbox
-from tests.certificates import Authority
+from tests.support.certificates import Authority
 
 sizes = st.sampled_from([0, 1, 5, 1_000, 16_384, 16_385, 40_000, 300_000])
 

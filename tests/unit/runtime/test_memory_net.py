@@ -12,7 +12,7 @@ from blockstore.runtime.interfaces import Address, Answer, IncomingCall, Peer
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.loop.step import step_of_loop
 from blockstore.runtime.net.memory_net import MemoryNetwork, RoutedNetwork
-from tests.lane_harness import LaneHarness
+from tests.support.lane_harness import LaneHarness
 
 HERE = Address("memory", 1)
 PEER = Peer("local", "me", "admin")

@@ -20,7 +20,7 @@ from blockstore.runtime.net.lane_server import RealListener, serve_lanes
 from blockstore.runtime.net.lane_socket import FRAMES_PER_FLUSH
 from blockstore.runtime.net.real_net import RealNetwork
 from blockstore.runtime.net.sockets import connect_unix, listen_unix
-from tests.lane_harness import HELLO, LaneHarness
+from tests.support.lane_harness import HELLO, LaneHarness
 
 
 @pytest.fixture

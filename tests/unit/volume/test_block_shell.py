@@ -20,8 +20,8 @@ from blockstore.volume.chunks.world import OnRead, OwnerWorld
 from blockstore.volume.journal.block_shell import BlockShell, with_blocks
 from blockstore.volume.lsm.block_cache import BlockCache, Held
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, SortedRun
-from tests import map_runs
-from tests.map_runs import RunStore
+from tests.support import map_runs
+from tests.support.map_runs import RunStore
 
 VOLUME = VolumeId(1)
 ENTRIES: list[RunEntry] = [

@@ -27,7 +27,7 @@ from blockstore.volume.journal.checkpoint import (
     serves_clone,
 )
 from blockstore.volume.journal.state import VolumeState
-from tests.map_runs import RunStore
+from tests.support.map_runs import RunStore
 
 VOLUME = VolumeId(3)
 JOURNAL = ChunkId(VOLUME, 1, 1)

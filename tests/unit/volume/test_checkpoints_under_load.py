@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from blockstore.volume.upkeep import upkeep_shell
-from tests.node_harness import running, until
-from tests.sparse_copies import copy_store
+from tests.support.node_harness import running, until
+from tests.support.sparse_copies import copy_store
 
 N_WRITERS, N_COPIES = 6, 8
 

@@ -22,7 +22,7 @@ from blockstore.volume.upkeep import clone_shell, flatten_shell, upkeep_shell
 from blockstore.volume.upkeep.clone_shell import CloneShell
 from blockstore.volume.upkeep.flatten_shell import FlattenShell
 from blockstore.volume.upkeep.packing_shell import Packer
-from tests.node_harness import SECONDS_MAX, VOLUME, Running, running, until
+from tests.support.node_harness import SECONDS_MAX, VOLUME, Running, running, until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 CLONE = VolumeId(2)

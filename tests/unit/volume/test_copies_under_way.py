@@ -16,7 +16,7 @@ from blockstore.volume.chunks.chunk_table import DATA, OPEN, PACKED, ChunkEntry
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.upkeep import flatten_shell, packing, upkeep_shell
 from blockstore.volume.upkeep.packing_shell import Packer
-from tests.node_harness import running, until
+from tests.support.node_harness import running, until
 
 VALUE = random.Random(1).randbytes(9 * MiB)
 """Three appends, of which a chunk has room for one."""

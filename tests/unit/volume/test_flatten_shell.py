@@ -19,7 +19,7 @@ from blockstore.volume.chunks import copy_room
 from blockstore.volume.upkeep import flatten_shell, packing, upkeep_shell
 from blockstore.volume.upkeep.flatten_shell import FlattenShell
 from blockstore.volume.upkeep.packing_shell import Packer
-from tests.node_harness import SECONDS_MAX, Running, running, until
+from tests.support.node_harness import SECONDS_MAX, Running, running, until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 

@@ -9,7 +9,7 @@ from blockstore.codec.messages import Grant, Granted, VolumeCall
 from blockstore.errors import BlockStoreError
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer
-from tests.node_harness import VOLUME, Running, running, until
+from tests.support.node_harness import VOLUME, Running, running, until
 from tests.unit.daemon.test_roles import Call
 
 

@@ -1,4 +1,4 @@
-"""The journal's phases, one by one. What it guarantees over any history is in tests/properties."""
+"""The journal's phases, one by one. State machines in tests/integration/properties cover whole histories."""
 
 from __future__ import annotations
 

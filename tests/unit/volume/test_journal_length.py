@@ -23,7 +23,7 @@ from blockstore.runtime.disk.real_disk import RealDisk
 from blockstore.volume.journal.checkpoint_shell import Checkpointer
 from blockstore.volume.journal.record_shell import JournalList, RecordShell
 from blockstore.volume.upkeep.upkeep_shell import Upkeep
-from tests.node_harness import SECONDS_MAX, VOLUME, Running, running, until
+from tests.support.node_harness import SECONDS_MAX, VOLUME, Running, running, until
 
 N_OPENINGS = 3 * CHECKPOINT_JOURNAL_CHUNKS
 LONG_BYTES = 300

@@ -16,7 +16,7 @@ from blockstore.ids import DiskId, GiB
 from blockstore.node.disk.disk_shell import DiskShell
 from blockstore.placement.policy import Policy
 from blockstore.volume.journal.journal_shell import is_full
-from tests.node_harness import VOLUME, running
+from tests.support.node_harness import VOLUME, running
 from tests.unit.control.cluster_state import Cluster
 
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from blockstore.volume.upkeep import examining_shell, upkeep_shell
-from tests.node_harness import running, until
+from tests.support.node_harness import running, until
 
 NAMES = [f"{number:03}" for number in range(50)]
 

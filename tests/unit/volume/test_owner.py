@@ -35,7 +35,7 @@ from blockstore.volume.journal.owner import REFUSED_SECONDS, Ended, OwnerCore
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.lsm.versioned_map import VersionedMap
-from tests.map_runs import RunStore
+from tests.support.map_runs import RunStore
 
 VOLUME = VolumeId(7)
 PLACEMENT = Placement(1, 1, (DiskId(1), DiskId(2)))

@@ -29,7 +29,7 @@ from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import KiB, MiB, RequestId, SessionId
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.upkeep import packing, upkeep_shell
-from tests.node_harness import SECONDS_MAX, running, until
+from tests.support.node_harness import SECONDS_MAX, running, until
 
 
 @pytest.fixture(autouse=True)

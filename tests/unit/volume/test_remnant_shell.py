@@ -16,7 +16,7 @@ from blockstore.ids import ChunkId, KiB, VolumeId
 from blockstore.volume.journal.checkpoint_shell import Checkpointer
 from blockstore.volume.upkeep import clone_shell, flatten_shell, upkeep_shell
 from blockstore.volume.upkeep.upkeep_shell import Upkeep
-from tests.node_harness import VOLUME, Running, client, running, until
+from tests.support.node_harness import VOLUME, Running, client, running, until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 LATER = random.Random(2).randbytes(300 * KiB)

@@ -15,7 +15,7 @@ from blockstore.control.control_shell import Control
 from blockstore.ids import ChunkId, DiskId, GiB, KiB
 from blockstore.volume.chunks.chunk_table import DATA, ChunkTable
 from blockstore.volume.upkeep import repair_shell, upkeep_shell
-from tests.node_harness import SECONDS_MAX, VOLUME, Running, running, until
+from tests.support.node_harness import SECONDS_MAX, VOLUME, Running, running, until
 
 VALUE = random.Random(1).randbytes(300 * KiB)
 THIRD = DiskId(3)

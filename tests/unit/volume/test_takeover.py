@@ -28,7 +28,7 @@ from blockstore.volume.journal.takeover import (
     open_tail,
 )
 from blockstore.volume.lsm.versioned_map import VersionedMap
-from tests.map_runs import RunStore
+from tests.support.map_runs import RunStore
 
 VOLUME = VolumeId(7)
 DISKS = (DiskId(11), DiskId(12), DiskId(13))

@@ -1,0 +1,1 @@
+"""Benchmarks beside other programs. `docs/measured.md` has their commands and results."""

@@ -1,0 +1,94 @@
+"""`python -m benchmarks.asyncio_rate [ROUNDS]`: gets of 4 KiB a second, 64 at a time, of a program on
+three daemons: under trio and under asyncio, in turns."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import statistics
+import sys
+import tempfile
+import time
+from collections.abc import Awaitable, Callable
+from itertools import cycle, islice
+from pathlib import Path
+
+import trio
+import uvloop
+
+import blockstore.asyncio
+from blockstore import aio
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import KiB
+from blockstore_cli.dev import wait_until_settled
+
+N_GETS, N_AT_ONCE = 6_000, 64
+NAMES = [f"{number}" for number in range(500)]
+
+Get = Callable[[str], Awaitable[bytes]]
+
+
+async def under_trio(get: Get, n_gets: int) -> None:
+    wanted = islice(cycle(NAMES), n_gets)
+
+    async def get_some() -> None:
+        for name in wanted:
+            await get(name)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(N_AT_ONCE):
+            nursery.start_soon(get_some)
+
+
+async def under_asyncio(get: Get, n_gets: int) -> None:
+    wanted = islice(cycle(NAMES), n_gets)
+
+    async def get_some() -> None:
+        for name in wanted:
+            await get(name)
+
+    await asyncio.gather(*(get_some() for _ in range(N_AT_ONCE)))
+
+
+async def rate(opening: aio.Store, gets: Callable[[Get, int], Awaitable[None]]) -> float:
+    async with opening as store:
+        bucket = await store.bucket("b")
+        await gets(bucket.get, len(NAMES))
+        start = time.perf_counter()
+        await gets(bucket.get, N_GETS)
+        return N_GETS / (time.perf_counter() - start)
+
+
+def rate_under_asyncio(cluster: LocalCluster, new_loop: Callable[[], asyncio.AbstractEventLoop]) -> float:
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        return runner.run(
+            rate(blockstore.asyncio.connect(cluster.location, credentials=cluster.credentials), under_asyncio)
+        )
+
+
+def main(n_rounds: int = 10) -> None:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalCluster.create(Path(folder) / "cluster", 3) as cluster,
+    ):
+        wait_until_settled(cluster)
+        where = cluster.location
+        with blockstore.connect(where, credentials=cluster.credentials) as store:
+            bucket = store.create_bucket("b")
+            for name in NAMES:
+                bucket.put(name, os.urandom(4 * KiB))
+        ways = {
+            "trio": lambda: trio.run(rate, aio.connect(where, credentials=cluster.credentials), under_trio),
+            "asyncio": lambda: rate_under_asyncio(cluster, asyncio.new_event_loop),
+            "uvloop": lambda: rate_under_asyncio(cluster, uvloop.new_event_loop),
+        }
+        turns = [{name: way() for name, way in ways.items()} for _ in range(n_rounds)]
+    for name in ways:
+        median = statistics.median(turn[name] for turn in turns)
+        ratios = sorted(turn[name] / turn["trio"] for turn in turns)
+        spread = f"{ratios[0]:.2f} to {ratios[-1]:.2f}"
+        print(f"{name}: {median:,.0f} gets/s, {statistics.median(ratios):.2f} times trio ({spread})")
+
+
+if __name__ == "__main__":
+    main(*map(int, sys.argv[1:]))

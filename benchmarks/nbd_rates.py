@@ -1,0 +1,157 @@
+"""How fast the NBD door is, and how much memory it takes: `python -m benchmarks.nbd_rates`.
+
+Three daemons with TLS run on this machine. The two sides of a row are measured in turns, and the ratio is the
+median of the turns' ratios. docs/measured.md has the results."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import random
+import re
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import trio
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import KiB, MiB
+from blockstore_cli.dev import wait_until_settled
+from tests.system.nbd.doors import Door, uri_of
+from tests.system.nbd.programs import fio_report, fio_words, run, running, script, wait_for
+
+BLOCK = 4 * KiB
+SMALL_DEVICE = 64 * MiB
+PIECE = 16 * MiB
+N_CONNECTIONS = 200
+PARTS = ("writes", "reads", "copy", "memory")
+
+
+class Bench:
+    def __init__(self, cluster: LocalCluster, store: blockstore.Store, options: argparse.Namespace) -> None:
+        self.cluster, self.store, self.options = cluster, store, options
+
+    def writes(self, door: Door, _: Path) -> None:
+        for name in "by-door", "direct":
+            self.store.create_block_device(name, SMALL_DEVICE)
+        self._fio(door.uri("by-door"), "randwrite", 16)  # the door becomes the writer
+        for depth in 1, 16, 64:
+            ours = partial(self._fio, door.uri("by-door"), "randwrite", depth)
+            theirs = partial(trio.run, self._write_directly, depth)
+            self._compare(f"4 KiB writes/s, {depth} in flight; `BlockDevice`", ours, theirs, 0.7)
+
+    def reads(self, door: Door, directory: Path) -> None:
+        image, socket, ready = directory / "image", directory / "qemu.sock", directory / "qemu.pid"
+        image.write_bytes(os.urandom(SMALL_DEVICE))
+        self.store.create_block_device("read", SMALL_DEVICE)
+        run("nbdcopy", "--flush", image, door.uri("read"))
+        options = ["--persistent", "--format=raw", f"--socket={socket}", f"--pid-file={ready}"]
+        with running("qemu-nbd", *options, image) as qemu:
+            wait_for(ready.exists, qemu)
+            sides = door.uri("read"), uri_of(socket)
+            for uri in sides:
+                self._fio(uri, "randread", 16)  # warms what is remembered
+            for depth in 16, 64:
+                ours, theirs = (partial(self._fio, uri, "randread", depth) for uri in sides)
+                self._compare(f"4 KiB reads/s, {depth} in flight; `qemu-nbd` on a file", ours, theirs, 0.5)
+
+    def copy(self, door: Door, directory: Path) -> None:
+        size, image = self.options.copy_mib * MiB, directory / "image"
+        self.store.create_block_device("copied", size)
+        spans = self.store.create_block_device("spans", size)
+        with image.open("wb") as file:
+            for offset in range(0, size, PIECE):
+                file.write(piece := os.urandom(min(PIECE, size - offset)))
+                spans.write(offset, piece)
+        began = time.monotonic()
+        run("nbdcopy", "--flush", image, door.uri("copied"))
+        print(f"| nbdcopy writes, MB/s, once | {size / 1e6 / (time.monotonic() - began):,.0f} | | | |")
+        image.unlink()
+
+        def read(name: str) -> float:
+            began = time.monotonic()
+            run("nbdcopy", "--no-extents", door.uri(name), "null:")
+            return size / 1e6 / (time.monotonic() - began)
+
+        for name in "copied", "spans":
+            self.store.block_device(name).snapshot("done")  # the door remembers as much of both
+        ours, theirs = partial(read, "copied@done"), partial(read, "spans@done")
+        self._compare("reading what nbdcopy wrote, MB/s; what `BlockDevice` wrote", ours, theirs, 0.7)
+
+    def memory(self, door: Door, _: Path) -> None:
+        self.store.create_block_device("crowded", N_CONNECTIONS * 32 * MiB)
+        run(*script("crowd.py"), door.uri("crowded"), N_CONNECTIONS, self.options.large_writes)
+        [peak] = re.findall(r"VmHWM:\s*(\d+) kB", Path(f"/proc/{door.process.pid}/status").read_text())
+        what = f"peak memory, MB, {N_CONNECTIONS} connections that write 32 MiB at a time"
+        print(f"| {what} | {int(peak) * KiB / 1e6:.0f} | | | below 500 |")
+
+    def _compare(
+        self, what: str, ours: Callable[[], float], theirs: Callable[[], float], goal: float
+    ) -> None:
+        rates: dict[Callable[[], float], list[float]] = {ours: [], theirs: []}
+        for turn in range(self.options.turns):
+            for side in (theirs, ours) if turn % 2 else (ours, theirs):
+                rates[side].append(side())
+        ratios = [one / other for one, other in zip(rates[ours], rates[theirs], strict=True)]
+        both = f"{median(rates[ours]):,.0f} | {median(rates[theirs]):,.0f}"
+        ratio = f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        print(f"| {what} | {both} | {ratio} | {goal} |", flush=True)
+
+    def _fio(self, uri: str, how: str, depth: int) -> float:
+        timed = ["--time_based", f"--runtime={self.options.seconds * 1000:.0f}ms", "--randrepeat=0"]
+        job = [
+            f"--rw={how}",
+            f"--bs={BLOCK}",
+            f"--iodepth={depth}",
+            f"--size={SMALL_DEVICE}",
+            "--norandommap",
+        ]
+        return fio_report(run(*fio_words(uri, *timed, *job)))[how.removeprefix("rand")]["iops"]
+
+    async def _write_directly(self, depth: int) -> float:
+        data, n_written = os.urandom(BLOCK), 0
+
+        async def write(until: float) -> None:
+            nonlocal n_written
+            while trio.current_time() < until:
+                await device.write(random.randrange(0, SMALL_DEVICE, BLOCK), data)
+                n_written += 1
+
+        async with blockstore.aio.connect(
+            self.cluster.location, credentials=self.cluster.credentials
+        ) as store:
+            device = await store.block_device("direct", writable=True)
+            await device.write(0, data)
+            began = trio.current_time()
+            async with trio.open_nursery() as nursery:
+                for _ in range(depth):
+                    nursery.start_soon(write, began + self.options.seconds)
+            return n_written / (trio.current_time() - began)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", action="append", choices=PARTS)
+    parser.add_argument("--turns", type=int, default=5)
+    parser.add_argument("--seconds", type=float, default=1.0, help="of each side in a turn")
+    parser.add_argument("--copy-mib", type=int, default=1024)
+    parser.add_argument("--large-writes", type=int, default=40, help="to wait for, of 32 MiB each")
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory() as place, LocalCluster.create(Path(place, "lab"), 3) as cluster:
+        wait_until_settled(cluster)
+        print("| what; beside what | door | other | ratio | goal |\n| --- | ---: | ---: | ---: | ---: |")
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            for part in options.only or PARTS:
+                (directory := Path(place, part)).mkdir()
+                with Door(cluster, directory) as door:
+                    getattr(Bench(cluster, store, options), part)(door, directory)
+    print(f"\n{os.cpu_count()} cores, load {os.getloadavg()[0]:.0f}")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,60 @@
+"""File trees go into backups, and come back: all of one, or a directory without a store."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.api.trees.test_blocks import write_blocks
+from tests.api.trees.test_copying import facts, fill
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+
+@pytest.fixture(autouse=True)
+def passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+
+
+def test_a_tree_comes_back(command: Command, store: blockstore.Store, tmp_path: Path) -> None:
+    repository, there = tmp_path / "repository", tmp_path / "there"
+    fill(there, random.Random(3), 120)
+    home = store.create_file_tree("home")
+    home.copy_in(there, "/docs")
+    write_blocks(home, "/docs/large")
+    home.copy_out("/docs", tmp_path / "with-blocks")
+    there = tmp_path / "with-blocks"
+    command("backup", "init", repository)
+    command("backup", "run", repository, "home")
+    home.write("/docs/new", b"1")
+    home.rename("/docs", "/papers")
+    command("backup", "run", repository, "home")
+    first = command("backup", "list", repository, "--json").json()["versions"][0]["version"]
+
+    command("backup", "restore", repository, "home:/docs", tmp_path / "back", "--at", first)
+    assert facts(tmp_path / "back") == facts(there)
+    assert command("backup", "restore", repository, "home:/papers/new", "-").out == "1"
+    assert (
+        "no file or directory '/docs'"
+        in command("backup", "restore", repository, "home:/docs", tmp_path / "x", code=66).err
+    )
+
+    assert "home is a file tree, not a bucket" in command("backup", "list", repository, "home:", code=64).err
+    nowhere = tmp_path / "none" / "new"
+    assert (
+        f"no file or directory '{nowhere.parent}'"
+        in command("backup", "restore", repository, "home:/papers/new", nowhere, code=66).err
+    )
+    command("backup", "restore", repository, "home:", "other:", "--at", first)
+    other = store.file_tree("other")
+    assert (other.listdir("/"), other.check()) == (["docs"], ([], 0))
+    assert other.read("/docs/large") == (there / "large").read_bytes()
+    command("backup", "restore", repository, "home:", "home:", "--at", first, "--yes")
+    assert (home.listdir("/"), home.check()) == (["docs"], ([], 0))
+    home.write("/docs/more", b"2")
+    assert command("backup", "drill", repository, "home", "--json").json()["wrong"] == 0

@@ -1,0 +1,24 @@
+"""`restore -r` of a name that is no folder."""
+
+from __future__ import annotations
+
+import blockstore
+from tests.support.embedded_cli import run, shared_store, store
+
+__all__ = ["shared_store", "store"]
+
+
+def test_recursive_restore_of_object_or_missing_name(store: blockstore.Store) -> None:
+    bucket = store.create_bucket("k")
+    bucket.put("R/x", b"old")
+    bucket.snapshot("s")
+    bucket.put("R/x", b"new")
+    bucket.put("later/y", b"new")
+    assert run("restore -r k:R/x --at s --yes --to found/") == 0
+    assert (bucket.get("found/x"), bucket.get("R/x")) == (b"old", b"new")
+    assert run("restore -r k:R/x --at s --yes") == 0
+    assert bucket.get("R/x") == b"old"
+    assert run("restore -r k:typo --at s --yes") == 66
+    assert run("restore -r k:later --at s --yes --to found/") == 66
+    assert run("restore -r k:later --at s --yes") == 0
+    assert not bucket.exists("later/y")

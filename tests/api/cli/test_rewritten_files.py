@@ -1,0 +1,121 @@
+"""Commands that store a file while another program rewrites it: one of its versions, or an error that names
+it."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import cast
+
+import pytest
+
+import blockstore
+from blockstore.client.steady_file import Look, look_at
+from blockstore.ids import MiB
+from blockstore_cli import main
+from tests.support.processes.waiting import wait_until
+
+SIZE = 20 * MiB
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "store"))
+    monkeypatch.delenv("BLOCKSTORE_CREDENTIALS", raising=False)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    with blockstore.open(tmp_path / "store") as made:
+        made.create_bucket("b")
+        made.create_block_device("vm", SIZE)
+    return tmp_path / "store"
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Iterator[Path]:
+    """Rewritten all the time: each version has one byte throughout."""
+    path = tmp_path / "files" / "changing"
+    path.parent.mkdir()
+    path.write_bytes(bytes(SIZE))
+    has_begun, is_over = threading.Event(), threading.Event()
+
+    def rewrite() -> None:
+        version = 0
+        with path.open("r+b", buffering=0) as writing:
+            while not is_over.is_set():
+                version = version % 250 + 1
+                writing.seek(0)
+                for _ in range(0, SIZE, MiB):
+                    writing.write(bytes((version,)) * MiB)
+                    has_begun.set()
+
+    writer = threading.Thread(target=rewrite)
+    writer.start()
+    has_begun.wait()
+    yield path
+    is_over.set()
+    writer.join()
+
+
+def was_there(data: bytes) -> bool:
+    """Whether the file had this content at some moment: it is rewritten from its beginning, MiB by MiB."""
+    pieces = [data[at : at + MiB] for at in range(0, len(data), MiB)]
+    versions = [piece[0] for piece in pieces]
+    first, last = versions[0], versions[-1]
+    return (
+        len(data) == SIZE
+        and all(piece == piece[:1] * MiB for piece in pieces)
+        and versions == [first] * versions.count(first) + [last] * (len(versions) - versions.count(first))
+        and first in (last, last % 250 + 1)
+    )
+
+
+@pytest.mark.parametrize("command", ["put {file} b:x", "cp {file} b:x", "cp -r {folder} b:"])
+def test_no_command_stores_a_mixture(
+    store: Path, file: Path, capsys: pytest.CaptureFixture[str], command: str
+) -> None:
+    code = main.run(command.format(file=file, folder=file.parent).split())
+    with blockstore.open(store) as opened:
+        stored = [opened.bucket("b").get(entry.name) for entry in opened.bucket("b").list()]
+    if code == 0:  # the writer stood still for a moment
+        assert list(map(was_there, stored)) == [True]
+    else:
+        assert (code, stored) == (75, [])
+        said = capsys.readouterr().err
+        assert f"{file} changed while it was read" in said
+        assert "Try again when that program has finished with the file" in said
+
+
+def test_nor_does_a_device_get_one_unheard(
+    store: Path, file: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    code = main.run(["block", "write", "vm", str(file)])
+    if code == 0:
+        with blockstore.open(store) as opened:
+            assert was_there(opened.block_device("vm").read(0, SIZE))
+    else:
+        assert code == 75
+        said = capsys.readouterr().err
+        assert f"{file} changed while it was read" in said
+        assert "vm now has parts of several versions of it" in said
+
+
+@pytest.mark.parametrize("is_new", [True, False])
+def test_of_a_longer_version_a_device_keeps_nothing(
+    store: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_new: bool
+) -> None:
+    file = tmp_path / "shrinks"
+    file.write_bytes(b"A" * 8192)
+    if not is_new:
+        with file.open("rb") as opened_file:
+            wait_until(lambda: not cast("Look", look_at(opened_file)).is_fresh())
+    write = blockstore.BlockDevice.write
+
+    def write_and_rewrite(device: blockstore.BlockDevice, offset: int, data: bytes) -> None:
+        write(device, offset, data)
+        if data.startswith(b"A"):
+            file.write_bytes(b"B" * 4096)
+
+    monkeypatch.setattr(blockstore.BlockDevice, "write", write_and_rewrite)
+    assert main.run(["block", "write", "vm", str(file), "--offset", "4096"]) == 0
+    with blockstore.open(store) as opened:
+        assert opened.block_device("vm").read(0, 12_288) == bytes(4096) + b"B" * 4096 + bytes(4096)

@@ -1,0 +1,118 @@
+"""`blockstore schedule` on an embedded store whose clock runs ahead."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+
+import pytest
+
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory
+
+__all__ = ["command", "directory"]
+
+HOUR = 3_600.0
+
+
+@pytest.fixture
+def later(monkeypatch: pytest.MonkeyPatch) -> Callable[[float], None]:
+    """Lets time pass, by the clock on the wall."""
+    right, ahead = time.time, [HOUR / 2 - time.time() % HOUR]  # half past the hour
+    monkeypatch.setattr(time, "time", lambda: right() + ahead[0])
+
+    def pass_time(seconds: float) -> None:
+        ahead[0] += seconds
+
+    return pass_time
+
+
+def names(command: Command, bucket: str) -> list[str]:
+    return [one["name"] for one in command("snapshot", "list", bucket, "--json").json()["snapshots"]]
+
+
+def test_a_day_of_a_bucket(command: Command, later: Callable[[float], None], tmp_path) -> None:
+    command("bucket", "create", "h1")
+    file = tmp_path / "now"
+    told = command("schedule", "set", "h1", "hourly=3", "daily=2", "--zone", "UTC", "--json").json()
+    assert (told["keep"], told["at"]) == ("hourly=3 daily=2", "00:00")
+    assert names(command, "h1") == [told["snapshot"]]
+    command("snapshot", "create", "h1", "mine")
+    for hour in range(6):
+        file.write_text(f"{hour}")
+        command("put", str(file), "h1:now")
+        later(HOUR)
+    file.write_text("last")
+    command("put", str(file), "h1:now")
+    taken = [name for name in names(command, "h1") if name != "mine"]
+    assert len(taken) in (4, 5), "of the last three hours, and the first one of one day or two"
+    assert [command("cat", f"h1@{name}:now").out for name in taken[-3:]] == ["3", "4", "5"]
+    assert "mine" in names(command, "h1"), "only those of a schedule are deleted"
+
+    shown = command("schedule", "show", "h1", "--preview").out
+    assert "each hour at minute 0" in shown
+    assert all(name in shown for name in taken)
+    asked = command("schedule", "set", "h1", "daily=1", "--zone", "UTC", code=64).err
+    assert "snapshots of h1 no longer" in asked
+    assert set(taken) <= set(names(command, "h1")), "nobody said yes"
+    command("schedule", "set", "h1", "daily=1", "--zone", "UTC", "--yes")
+    assert len(names(command, "h1")) < len(taken) + 1
+    left = names(command, "h1")
+    assert "stays: " in command("schedule", "remove", "h1").out
+    later(48 * HOUR)
+    command("put", str(file), "h1:now")
+    assert names(command, "h1") == left
+
+
+def test_times_that_were_missed_are_named(command: Command, later: Callable[[float], None], tmp_path) -> None:
+    command("bucket", "create", "h2")
+    command("schedule", "set", "h2", "hourly=9", "--zone", "UTC")
+    assert "snapshot-missed" not in command("cluster", "status").out
+    later(4 * HOUR)
+    (tmp_path / "x").write_text("x")
+    command("put", str(tmp_path / "x"), "h2:x")
+    assert "has no snapshot of 20" in command("cluster", "status").out
+
+
+def test_block_devices_and_trees_have_schedules_too(command: Command, later: Callable[[float], None]) -> None:
+    command("fs", "create", "s1")
+    command("schedule", "set", "s1", "hourly=3")
+    assert len(command("schedule", "show", "s1", "--preview", "--json").json()["snapshots"]) == 1
+    command("block", "create", "d1", "1MiB")
+    command("schedule", "set", "d1", "daily=3", "--at", "2:30", "--zone", "Europe/Berlin")
+    (shown,) = (command("schedule", "show", "d1", "--preview", "--json").json(),)
+    assert (shown["kind"], shown["at"], len(shown["snapshots"])) == ("block", "02:30", 1)
+    assert "there is no" in command("schedule", "show", "nix", code=66).err.lower()
+    assert "name it" in command("schedule", "show", "--preview", code=64).err
+
+
+@pytest.fixture
+def zone(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    with monkeypatch.context() as changed:
+        changed.setenv("TZ", request.param)
+        changed.setattr("tzlocal.unix._cache_tz_name", None)
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.parametrize("zone", ["XYZ-5", "CET-1CEST"], indirect=True)
+def test_a_time_zone_without_a_name_is_told(command: Command, zone: None) -> None:
+    """Its schedules go by UTC, hours from what was meant."""
+    command("bucket", "create", "z1", "--exist-ok")
+    told = command("schedule", "set", "z1", "daily=3", "--at", "02:30")
+    assert "goes by UTC, which is not the time of this machine" in told.err
+    assert "each day at 02:30 (UTC)" in told.out
+    shown = command("schedule", "show", "z1")
+    assert "each day at 02:30 (UTC)" in shown.out
+    assert "--zone, like Europe/Berlin" in shown.err
+    command("schedule", "set", "z1", "daily=3", "--zone", "Europe/Berlin", "--yes")
+    assert command("schedule", "show", "z1").err == ""
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "UTC0"], indirect=True)
+def test_nothing_is_told_of_a_time_zone_that_is_known(command: Command, zone: None) -> None:
+    command("bucket", "create", "z2", "--exist-ok")
+    told = command("schedule", "set", "z2", "daily=3", "--at", "02:30")
+    assert (told.err, "each day at 02:30;" in told.out) == ("", True)
+    assert command("schedule", "show", "z2").err == ""

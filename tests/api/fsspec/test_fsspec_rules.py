@@ -1,0 +1,46 @@
+"""What fsspec asks of every file system, of buckets and of file trees."""
+
+from __future__ import annotations
+
+import posixpath
+
+import pytest
+from fsspec.tests import abstract
+
+
+class Fixtures(abstract.AbstractFixtures):
+    @pytest.fixture
+    def fs(self, fs):
+        return fs
+
+    @pytest.fixture
+    def fs_join(self):
+        return posixpath.join
+
+    @pytest.fixture
+    def fs_path(self, folder):
+        return folder
+
+    @pytest.fixture
+    def supports_empty_directories(self, fs, volume):
+        return "ino" in fs.info(volume)  # a bucket has none
+
+
+class TestCopying(abstract.AbstractCopyTests, Fixtures):
+    pass
+
+
+class TestGetting(abstract.AbstractGetTests, Fixtures):
+    pass
+
+
+class TestPutting(abstract.AbstractPutTests, Fixtures):
+    pass
+
+
+class TestOpening(abstract.AbstractOpenTests, Fixtures):
+    pass
+
+
+class TestPiping(abstract.AbstractPipeTests, Fixtures):
+    pass

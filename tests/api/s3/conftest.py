@@ -1,0 +1,1 @@
+from tests.support.s3.fixtures import *  # noqa: F403

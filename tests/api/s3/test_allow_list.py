@@ -1,0 +1,158 @@
+"""Requests that the gateway does not implement must fail without changing anything."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import botocore.session
+import pytest
+
+from tests.support.s3.door import client, refused, send
+
+MODEL = botocore.session.get_session().get_service_model("s3")
+IMPLEMENTED_WRITES = {
+    "AbortMultipartUpload", "CompleteMultipartUpload", "CopyObject", "CreateBucket", "CreateMultipartUpload",
+    "DeleteBucket", "DeleteObject", "DeleteObjects", "PutObject", "UploadPart", "UploadPartCopy",
+}  # fmt: skip
+IMPLEMENTED_READS = {
+    "GetBucketAcl", "GetBucketLocation", "GetBucketVersioning", "GetObject", "GetObjectAcl",
+    "GetObjectTagging", "HeadBucket", "HeadObject", "ListBuckets", "ListDirectoryBuckets",
+    "ListMultipartUploads", "ListObjectVersions", "ListObjects", "ListObjectsV2", "ListParts",
+}  # fmt: skip
+
+
+def build_request(name, bucket_name, upload_id):
+    """Return the method, target and headers of an operation, with its required parameters."""
+    operation = MODEL.operation_model(name)
+    target = operation.http["requestUri"].replace("{Bucket}", bucket_name).replace("{Key+}", "x")
+    headers = {}
+    for member in operation.input_shape.required_members:
+        serialization = operation.input_shape.members[member].serialization
+        value = upload_id if member == "UploadId" else "1"
+        if serialization.get("location") == "querystring":
+            target += f"{'&' if '?' in target else '?'}{serialization['name']}={value}"
+        elif serialization.get("location") == "header":
+            headers[serialization["name"]] = value
+    return operation.http["method"], target, headers
+
+
+def test_no_other_operation_of_the_service_model_changes_anything(ask, s3, store, bucket):
+    empty = store.create_bucket(f"{bucket.name}-empty")
+    bucket.put("x", b"original")
+    upload = {"Bucket": bucket.name, "Key": "x"}
+    upload["UploadId"] = s3.create_multipart_upload(**upload)["UploadId"]
+    s3.upload_part(**upload, PartNumber=1, Body=b"part")
+
+    def read_state():
+        names = [view.name for view in store.buckets()]
+        return names, list(bucket.list()), list(empty.list()), s3.list_parts(**upload)["Parts"]
+
+    before, unexpected = read_state(), {}
+    for name in sorted(set(MODEL.operation_names) - IMPLEMENTED_WRITES):
+        for bucket_name in (bucket.name, empty.name, "absent"):
+            method, target, headers = build_request(name, bucket_name, upload["UploadId"])
+            status = ask(method, target, b"<Body/>" if method in ("PUT", "POST") else b"", headers).status
+            # A bucket setting that does not exist is reported with 404.
+            is_setting = method == "GET" and "Key" not in MODEL.operation_model(name).input_shape.members
+            if name not in IMPLEMENTED_READS and status not in ((404, 501) if is_setting else (501,)):
+                unexpected[name] = status
+        assert read_state() == before, name
+    assert unexpected == {}
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+@pytest.mark.parametrize("query", ["annotation=", "future=1", "Tagging=", "uploadid=1", "x-id=CopyObject"])
+def test_unknown_parameter_leaves_the_object_alone(ask, bucket, method, query):
+    bucket.put("x", b"original")
+    assert ask(method, f"/{bucket.name}/x?{query}").status == 501
+    assert bucket.get("x") == b"original"
+
+
+def test_unknown_parameter_neither_creates_nor_deletes_a_bucket(ask, store, bucket):
+    before = store.buckets()
+    assert ask("PUT", "/absent?future=").status == 501
+    assert ask("DELETE", f"/{bucket.name}?future=").status == 501
+    assert [view.name for view in store.buckets()] == [view.name for view in before]
+
+
+def test_deleting_one_part_does_not_abort_the_upload(ask, s3, bucket):
+    upload_id = s3.create_multipart_upload(Bucket=bucket.name, Key="x")["UploadId"]
+    assert ask("DELETE", f"/{bucket.name}/x?partNumber=1&uploadId={upload_id}").status == 501
+    assert len(s3.list_multipart_uploads(Bucket=bucket.name)["Uploads"]) == 1
+
+
+@pytest.mark.parametrize(
+    ("method", "header", "value"),
+    [
+        ("PUT", "x-amz-rename-source", "/bucket/y"),
+        ("PUT", "x-amz-copy-source-range", "bytes=0-1"),
+        ("PUT", "x-amz-if-match-size", "1"),
+        ("PUT", "x-amz-future", "1"),
+        ("PUT", "Content-Range", "bytes 0-0/8"),
+        ("PUT", "If-Modified-Since", "Fri, 01 Jan 2100 00:00:00 GMT"),
+        ("DELETE", "x-amz-copy-source", "/bucket/y"),
+        ("DELETE", "x-amz-if-match-future", "1"),
+    ],
+)
+def test_unknown_header_leaves_the_object_alone(ask, bucket, method, header, value):
+    bucket.put("x", b"original")
+    assert ask(method, f"/{bucket.name}/x", headers={header: value}).status == 501
+    assert ask(method, f"/{bucket.name}/x?{header.lower()}=1").status == 501
+    assert bucket.get("x") == b"original"
+
+
+def test_copy_of_a_range_is_refused(ask, bucket):
+    bucket.put("x", b"original")
+    headers = {"x-amz-copy-source": f"{bucket.name}/x", "x-amz-copy-source-range": "bytes=0-1"}
+    assert ask("PUT", f"/{bucket.name}/y", headers=headers).status == 501
+
+
+def test_expected_owner_is_checked(s3, bucket):
+    bucket.put("x", b"original")
+    with refused("AccessDenied"):
+        s3.delete_object(Bucket=bucket.name, Key="x", ExpectedBucketOwner="111122223333")
+    assert bucket.exists("x")
+    s3.delete_object(Bucket=bucket.name, Key="x", ExpectedBucketOwner=s3.list_buckets()["Owner"]["ID"])
+    assert not bucket.exists("x")
+
+
+def test_requests_with_x_id_work(port, key, bucket):
+    def append_x_id(params, model, **_):
+        params["url"] += f"{'&' if '?' in params['url'] else '?'}x-id={model.name}"
+
+    target = {"Bucket": bucket.name, "Key": "x"}
+    with closing(client(port, key)) as s3:
+        s3.meta.events.register("before-call.s3", append_x_id)
+        s3.put_object(Bucket=bucket.name, Key="source", Body=b"1", StorageClass="STANDARD")
+        s3.copy_object(**target, CopySource=f"{bucket.name}/source")
+        s3.delete_object(**target, VersionId="null")
+        s3.abort_multipart_upload(**target, UploadId=s3.create_multipart_upload(**target)["UploadId"])
+        target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
+        s3.upload_part(**target, PartNumber=1, Body=b"2")
+        part = s3.upload_part_copy(**target, PartNumber=1, CopySource=f"{bucket.name}/source")
+        parts = [{"PartNumber": 1, "ETag": part["CopyPartResult"]["ETag"]}]
+        s3.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
+        s3.delete_objects(Bucket=bucket.name, Delete={"Objects": [{"Key": "source"}]})
+    assert {info.name: bucket.get(info.name) for info in bucket.list()} == {"x": b"1"}
+
+
+@pytest.mark.parametrize("version", ["s3", "s3v4"])
+def test_presigned_urls_work(s3, port, key, bucket, version):
+    target = {"Bucket": bucket.name, "Key": "x"}
+    part = {**target, "UploadId": s3.create_multipart_upload(**target)["UploadId"], "PartNumber": 1}
+    with closing(client(port, key, signature_version=version)) as signer:
+        assert send(port, "PUT", signer.generate_presigned_url("upload_part", part), b"1").status == 200
+        assert send(port, "PUT", signer.generate_presigned_url("put_object", target), b"1").status == 200
+        assert send(port, "DELETE", signer.generate_presigned_url("delete_object", target)).status == 204
+    assert not bucket.exists("x")
+
+
+def test_headers_in_the_query_take_effect(ask, bucket):
+    assert ask("PUT", f"/{bucket.name}/x?Cache-Control=no-store&x-amz-meta-a=1", b"1").status == 200
+    headers = ask("HEAD", f"/{bucket.name}/x").headers
+    assert (headers["Cache-Control"], headers["x-amz-meta-a"]) == ("no-store", "1")
+
+
+def test_reads_ignore_unknown_parameters(ask, bucket):
+    bucket.put("x", b"original")
+    assert ask("GET", f"/{bucket.name}/x?cache-buster=1").body == b"original"

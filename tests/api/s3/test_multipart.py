@@ -1,0 +1,147 @@
+"""Uploads in parts."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import random
+import zlib
+from contextlib import closing
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.gateway.objects.buckets import Buckets
+from blockstore.gateway.s3 import multipart
+from blockstore.gateway.s3.clearing_shell import clear
+from blockstore.ids import MiB
+from tests.support.s3.door import client, gateway, refused
+
+
+class Upload:
+    def __init__(self, s3, bucket, name="x", **options):
+        self.s3, self.place = s3, {"Bucket": bucket.name, "Key": name}
+        self.place["UploadId"] = s3.create_multipart_upload(**self.place, **options)["UploadId"]
+
+    def put(self, number, value, s3=None):
+        told = (s3 or self.s3).upload_part(**self.place, PartNumber=number, Body=value)
+        return {"PartNumber": number, "ETag": told["ETag"], "ChecksumCRC32": told["ChecksumCRC32"]}
+
+    def complete(self, *parts, **options):
+        return self.s3.complete_multipart_upload(**self.place, MultipartUpload={"Parts": parts}, **options)[
+            "ETag"
+        ]
+
+
+@pytest.fixture
+def small_parts(monkeypatch):
+    monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
+
+
+def test_parts_through_two_gateways_become_one_object(s3, place, key, bucket):
+    values = [random.Random(1).randbytes(5 * MiB), b"the end"]
+    upload = Upload(s3, bucket, ContentType="a/b", Metadata={"a": "1"})
+    upload.put(1, b"replaced")
+    upload.put(5, b"left out")
+    with gateway(place) as port, closing(client(port, key)) as other:
+        parts = [upload.put(1, values[0], other), upload.put(7, values[1])]
+    assert not list(bucket.list())
+    assert [one["PartNumber"] for one in s3.list_parts(**upload.place, PartNumberMarker=1)["Parts"]] == [5, 7]
+    etag = f'"{hashlib.md5(b"".join(hashlib.md5(one).digest() for one in values)).hexdigest()}-2"'
+    assert upload.complete(*parts) == etag == upload.complete(*parts)  # also for who lost the answer
+    got = s3.get_object(Bucket=bucket.name, Key="x")
+    assert (got["ETag"], got["ContentType"], got["Metadata"]) == (etag, "a/b", {"a": "1"})
+    assert got["Body"].read() == b"".join(values)
+    with refused("NoSuchUpload"):
+        upload.put(1, b"late")
+
+
+def test_completing_is_refused_until_all_is_as_said(s3, bucket):
+    upload = Upload(s3, bucket)
+    first, second = upload.put(1, b"1"), upload.put(2, b"2")
+    for code, parts in [
+        ("EntityTooSmall", [first, second]),
+        ("InvalidPartOrder", [second, first]),
+        ("InvalidPart", [{**first, "PartNumber": 3}]),
+        ("InvalidPart", [{**first, "ETag": second["ETag"]}]),
+        ("InvalidPart", [{**first, "ChecksumCRC32": second["ChecksumCRC32"]}]),
+        ("MalformedXML", []),
+    ]:
+        with refused(code):
+            upload.complete(*parts)
+    with refused("InvalidArgument"):
+        upload.put(10_001, b"")
+    with refused("NoSuchUpload"):
+        s3.abort_multipart_upload(**{**upload.place, "Key": "another"})
+    bucket.put("x", b"0")
+    with refused("PreconditionFailed"):
+        upload.complete(second, IfNoneMatch="*")
+    assert bucket.get("x") == b"0"
+    upload.complete(second)
+    assert bucket.get("x") == b"2"
+
+
+def test_repeated_completion_with_other_parts_fails(s3, bucket, small_parts):
+    upload = Upload(s3, bucket)
+    first, second = upload.put(1, b"1"), upload.put(2, b"2")
+    upload.complete(first)
+    for parts in ([first, second], [second], [{**first, "ETag": "not hexadecimal"}]):
+        with refused("NoSuchUpload"):
+            upload.complete(*parts)
+    assert bucket.get("x") == b"1"
+
+
+def test_a_checksum_of_the_whole_is_checked(s3, bucket, small_parts):
+    upload = Upload(s3, bucket, ChecksumAlgorithm="CRC32", ChecksumType="FULL_OBJECT")
+    parts = upload.put(1, b"hello "), upload.put(2, b"world")
+    with refused("BadDigest"):
+        upload.complete(*parts, ChecksumCRC32=parts[0]["ChecksumCRC32"])
+    with refused("InvalidRequest"):
+        upload.complete(*parts, MpuObjectSize=10)
+    upload.complete(*parts, ChecksumCRC32=base64.b64encode(zlib.crc32(b"hello world").to_bytes(4)).decode())
+    assert bucket.get("x") == b"hello world"
+
+
+@pytest.mark.parametrize("size", [100, 3 * MiB])
+def test_parts_may_be_copied(s3, bucket, small_parts, size):
+    value = random.Random(2).randbytes(size)
+    bucket.put("source", value)
+    upload = Upload(s3, bucket)
+
+    def copy(number, **options):
+        told = s3.upload_part_copy(
+            **upload.place, PartNumber=number, CopySource=f"{bucket.name}/source", **options
+        )
+        return {"PartNumber": number, "ETag": told["CopyPartResult"]["ETag"]}
+
+    with refused("InvalidRange"):
+        copy(1, CopySourceRange=f"bytes=0-{size}")
+    upload.complete(copy(1, CopySourceRange=f"bytes=10-{size - 2}"), copy(2))
+    assert bucket.get("x") == value[10:-1] + value
+
+
+def test_uploads_are_listed_until_they_are_aborted_or_old(s3, place, bucket):
+    uploads = [Upload(s3, bucket, name) for name in ("a", "a", "b/1", "b/2", "c")]
+
+    def listed(**options):
+        pages = s3.get_paginator("list_multipart_uploads")
+        found = pages.paginate(
+            Bucket=bucket.name, PaginationConfig={"PageSize": 1}, **options
+        ).build_full_result()
+        return [
+            one.get("Key") or one["Prefix"]
+            for one in found.get("Uploads", []) + found.get("CommonPrefixes", [])
+        ]
+
+    async def clear_older_than(seconds):
+        async with aio.open(place) as store:
+            await clear(store, Buckets(store), seconds)
+
+    assert listed() == ["a", "a", "b/1", "b/2", "c"]
+    assert listed(Delimiter="/") == ["a", "a", "c", "b/"]
+    s3.abort_multipart_upload(**uploads[2].place)
+    trio.run(clear_older_than, 3_600)
+    assert listed(Prefix="b") == ["b/2"]
+    trio.run(clear_older_than, 0)
+    assert listed() == []

@@ -1,0 +1,226 @@
+"""Who is let in, to do what; and that a body is stored only as it was promised."""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import time
+import zlib
+from contextlib import closing
+from dataclasses import replace
+from types import SimpleNamespace
+
+import pytest
+
+from blockstore.gateway.http.messages import Request
+from blockstore.gateway.s3 import service
+from blockstore.gateway.s3.chunked import Chunks
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.signature import claim_of
+from blockstore.ids import MiB
+from tests.support.s3.door import DOMAIN, PUBLIC, client, refused, send, signed
+
+
+def shift_clock(monkeypatch, seconds):
+    monkeypatch.setattr(service, "time", SimpleNamespace(time=lambda: time.time() + seconds))
+
+
+def test_a_wrong_clock_and_a_wrong_key_are_told_apart(port, key, monkeypatch):
+    def code(key):
+        return send(port, "GET", "/", None, signed(port, key, "GET", "/")).code
+
+    assert code(key) is None
+    assert code(replace(key, name="nobody")) == "InvalidAccessKeyId"
+    assert code(replace(key, secret="guessed")) == "SignatureDoesNotMatch"
+    assert send(port, "GET", "/").code == "AccessDenied"
+    for seconds in (-1_000, 1_000):
+        shift_clock(monkeypatch, seconds)
+        assert code(key) == "RequestTimeTooSkewed"
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        "AWS4-HMAC-SHA256",
+        "AWS4-HMAC-SHA256 Credential=ü/,SignedHeaders=,Signature=ü",
+        "AWS tests:abc",
+        "Basic eA==",
+    ],
+)
+def test_a_malformed_signature_is_a_bad_request(port, given):
+    assert (
+        send(
+            port, "GET", "/", None, {"Authorization": given, "Date": "Thu, 01 Jan 99999 00:00:00 GMT"}
+        ).status
+        == 400
+    )
+
+
+@pytest.mark.parametrize("version", ["s3", "s3v4"])
+def test_a_link_does_what_it_was_made_for_until_it_expires(port, key, bucket, version, monkeypatch):
+    place = {"Bucket": bucket.name, "Key": "ü +%/x"}
+    with closing(client(port, key, signature_version=version)) as s3:
+        put, get = (s3.generate_presigned_url(what, place, 60) for what in ("put_object", "get_object"))
+        named = s3.generate_presigned_url("get_object", {**place, "ResponseContentDisposition": "a; b=c"})
+    bucket.put("secret", b"secret")
+    assert send(port, "PUT", put, b"1").status == 200
+    assert send(port, "GET", get).body == bucket.get(place["Key"]) == b"1"
+    assert send(port, "GET", named).headers["Content-Disposition"] == "a; b=c"
+    assert send(port, "DELETE", get).code == "SignatureDoesNotMatch"
+    assert send(port, "GET", get.replace("/x?", "/y?")).code == "SignatureDoesNotMatch"
+    assert send(port, "PUT", put, b"", {"x-amz-copy-source": f"{bucket.name}/secret"}).status == 403
+    shift_clock(monkeypatch, 600)
+    assert send(port, "GET", get).code == "AccessDenied"
+    assert bucket.get(place["Key"]) == b"1"
+
+
+def test_a_link_keeps_the_headers_that_were_signed_in_its_query(port, key, bucket):
+    place = {"Bucket": bucket.name, "Key": "x"}
+    bucket.put("source ü", b"source")
+    with closing(client(port, key, signature_version="s3")) as s3:
+
+        def put(body, what="put_object", **more):
+            return send(port, "PUT", s3.generate_presigned_url(what, {**place, **more}, 60), body)
+
+        assert put(b"", "copy_object", CopySource=f"{bucket.name}/source ü").status == 200
+        assert bucket.get("x") == b"source"
+        md5, sha256 = (base64.b64encode(one(b"1").digest()).decode() for one in (hashlib.md5, hashlib.sha256))
+        assert put(b"2", ContentMD5=md5).code == "BadDigest"
+        assert put(b"2", ChecksumSHA256=sha256).code == "BadDigest"
+        assert put(b"2", ServerSideEncryption="AES256").code == "NotImplemented"
+        assert bucket.get("x") == b"source"
+        assert put(b"2", ChecksumCRC32="AAAAAA==").status == 200  # of no bytes: made before the body is known
+        assert put(b"1", ContentMD5=md5, ChecksumSHA256=sha256, ContentType="image/png").status == 200
+        assert bucket.stat("x").metadata[":content-type"] == "image/png"
+
+
+def test_a_host_may_name_the_bucket(ask, bucket):
+    assert ask("PUT", "/a/b", b"1", {"Host": f"{bucket.name}.{DOMAIN}:9000"}).status == 200
+    assert bucket.get("a/b") == b"1"
+
+
+def test_roles(port, store, bucket):
+    place = {"Bucket": bucket.name, "Key": "x"}
+    with closing(client(port, store.create_access_key("editor", "edit"))) as s3:
+        s3.put_object(**place, Body=b"1")
+        s3.create_bucket(Bucket="made-by-editor")
+        with refused("AccessDenied"):
+            s3.delete_bucket(Bucket="made-by-editor")
+    with closing(client(port, store.create_access_key("reader", "read"))) as s3:
+        assert s3.get_object(**place)["Body"].read() == b"1"
+        for change in (s3.put_object, s3.delete_object, s3.create_multipart_upload):
+            with refused("AccessDenied"):
+                change(**place)
+        with refused("AccessDenied"):
+            s3.delete_objects(Bucket=bucket.name, Delete={"Objects": [{"Key": "x"}]})
+    assert bucket.get("x") == b"1"
+
+
+def test_a_key_for_one_bucket_reaches_no_other(port, store, bucket):
+    store.create_bucket("theirs").put("x", b"secret")
+    with closing(client(port, store.create_access_key("one", "write", buckets=[bucket.name]))) as s3:
+        assert [one["Name"] for one in s3.list_buckets()["Buckets"]] == [bucket.name]
+        place = {"Bucket": bucket.name, "Key": "x"}
+        upload = s3.create_multipart_upload(**place)["UploadId"]
+        for forbidden in (
+            lambda: s3.get_object(Bucket="theirs", Key="x"),
+            lambda: s3.list_objects_v2(Bucket="not-there"),
+            lambda: s3.create_bucket(Bucket="another"),
+            lambda: s3.copy_object(**place, CopySource="theirs/x"),
+            lambda: s3.upload_part_copy(**place, UploadId=upload, PartNumber=1, CopySource="theirs/x"),
+        ):
+            with refused("AccessDenied"):
+                forbidden()
+
+
+def test_a_public_bucket_shows_what_it_has_now_and_no_more(port, store, bucket):
+    public = store.create_bucket(PUBLIC)
+    public.put("x", b"1")
+    public.snapshot("monday")
+    assert send(port, "GET", f"/{PUBLIC}/x").body == b"1"
+    assert b"<Key>x</Key>" in send(port, "GET", f"/{PUBLIC}?list-type=2").body
+    assert (
+        send(port, "GET", f"/{PUBLIC}/x?response-content-type=text/html").headers["Content-Type"]
+        != "text/html"
+    )
+    for method, target in [
+        ("PUT", f"/{PUBLIC}/x"),
+        ("DELETE", f"/{PUBLIC}/x"),
+        ("GET", f"/{PUBLIC}/.snapshots/monday/x"),
+        ("GET", f"/{PUBLIC}?prefix=.snapshots/"),
+        ("GET", f"/{PUBLIC}?uploads"),
+        ("GET", f"/{bucket.name}"),
+    ]:
+        assert send(port, method, target).code == "AccessDenied", target
+
+
+@pytest.mark.parametrize("size", [3, 4 * MiB])
+def test_a_body_that_is_not_as_promised_is_not_stored(ask, bucket, size):
+    value, target = bytes(size), f"/{bucket.name}/x"
+    assert ask("PUT", target, value, payload="0" * 64).code == "XAmzContentSHA256Mismatch"
+    for header, n_bytes in {"crc32": 4, "crc32c": 4, "sha1": 20, "sha256": 32}.items():
+        wrong = {f"x-amz-checksum-{header}": base64.b64encode(b"?" * n_bytes).decode()}
+        assert ask("PUT", target, value, wrong).code == "BadDigest"
+    assert (
+        ask("PUT", target, value, {"Content-MD5": base64.b64encode(bytes(16)).decode()}).code == "BadDigest"
+    )
+    assert not bucket.exists("x")
+    true = {"x-amz-checksum-sha1": base64.b64encode(hashlib.sha1(value).digest()).decode()}
+    assert ask("PUT", target, value, true).headers["x-amz-checksum-sha1"] == true["x-amz-checksum-sha1"]
+
+
+def test_a_checksum_may_follow_the_body(ask, bucket):
+    def put(body):
+        headers = {"Content-Encoding": "aws-chunked", "x-amz-trailer": "x-amz-checksum-crc32"}
+        headers["x-amz-decoded-content-length"] = "5"
+        return ask("PUT", f"/{bucket.name}/x", body, headers, "STREAMING-UNSIGNED-PAYLOAD-TRAILER").code
+
+    crc = base64.b64encode(zlib.crc32(b"hello").to_bytes(4))
+    whole = b"2\r\nhe\r\n3\r\nllo\r\n0\r\nx-amz-checksum-crc32:%s\r\n\r\n" % crc
+    assert put(whole.replace(b"llo", b"lp!")) == "BadDigest"
+    assert put(whole[: whole.index(b"x-amz")]) == "BadDigest"
+    assert put(whole[:12]) == "IncompleteBody"
+    assert put(b"hello\r\n") == "InvalidRequest"
+    assert not bucket.exists("x")
+    assert put(whole) is None
+    assert (bucket.get("x"), ":content-encoding" in bucket.stat("x").metadata) == (b"hello", False)
+
+
+def amazons_example():
+    """The request of Amazon's S3 API Reference, "Transferring Payload in Multiple Chunks", with its key."""
+    headers = {
+        "host": "s3.amazonaws.com",
+        "x-amz-date": "20130524T000000Z",
+        "x-amz-storage-class": "REDUCED_REDUNDANCY",
+        "x-amz-content-sha256": "STREAMING-AWS4-HMAC-SHA256-PAYLOAD",
+        "content-encoding": "aws-chunked",
+        "x-amz-decoded-content-length": "66560",
+        "content-length": "66824",
+    }
+    headers["authorization"] = (
+        "AWS4-HMAC-SHA256 Credential=AKIAIOSFODNN7EXAMPLE/20130524/us-east-1/s3/aws4_request,"
+        f"SignedHeaders={';'.join(sorted(headers))},"
+        "Signature=4f232c4386841ef735655705268965c44a0e4690baa4adea153f7db9fa80a0a9"
+    )
+    request = Request("PUT", b"/examplebucket/chunkObject.txt", "", headers, True)
+    chain = claim_of(request, {}, "").verify(request, "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY", 1369353600)
+    signatures = {
+        65536: b"ad80c730a21e5b8d04586a2213dd63b9a0e99e0e2307b0ade35a65485a288648",
+        1024: b"0055627c9e194cb4542bae2aa5492e3c1575bbb81b612b7d234b86a503ef5497",
+        0: b"b6c6ea8a5354eaf15b3cb7646744f4275b71ea724fed81ceb9323e279d449df9",
+    }
+    body = b"".join(b"%x;chunk-signature=%s\r\n%s\r\n" % (n, one, b"a" * n) for n, one in signatures.items())
+    return Chunks(chain), body
+
+
+@pytest.mark.parametrize("step", [1, 7, 100_000])
+def test_signed_chunks_may_come_in_any_pieces(step):
+    chunks, body = amazons_example()
+    assert b"".join(chunks.feed(body[at : at + step]) for at in range(0, len(body), step)) == b"a" * 66560
+    chunks.end()
+
+
+def test_a_signed_chunk_cannot_be_changed():
+    chunks, body = amazons_example()
+    with pytest.raises(S3Error, match="signature of a chunk"):
+        chunks.feed(body.replace(b"aa\r\n0;", b"ab\r\n0;"))

@@ -1,0 +1,124 @@
+"""Clones of block devices, and of clones: each is its snapshot, whoever asks learns what they share, and they
+may go in any order."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.api.volumes.cloning import _shares
+from blockstore.codec.messages import VolumeView
+from blockstore.errors import AlreadyExists, NotFound, TakenOver
+from blockstore.ids import KiB, MiB
+from blockstore.volume.upkeep import clone_shell, flatten_shell, upkeep_shell
+from tests.support.store.ways import Way
+
+DATA = random.Random(1).randbytes(MiB)
+
+
+@pytest.fixture(params=["aio", "blocking"])
+def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Way:
+    """What a store does by itself it does at once."""
+    monkeypatch.setattr(upkeep_shell, "CHECKPOINT_LOOK_SECONDS", 0.02)
+    monkeypatch.setattr(clone_shell, "LOOK_SECONDS", 0.02)
+    for name in ("LOOK_SECONDS", "TURN_LOOK_SECONDS", "RETRY_SECONDS"):
+        monkeypatch.setattr(flatten_shell, name, 0.02)
+    return Way(request.param, {"location": tmp_path / "store"})
+
+
+async def test_clones_of_clones_show_their_snapshots_and_are_named(store: aio.Store) -> None:
+    device = await store.create_block_device("a", 3 * MiB + 5, policy="replicated(1)")
+    await device.write(MiB + 3, DATA)
+    await device.write(3 * MiB, b"12345")
+    await device.snapshot("s")
+    images = [await device.read(0, device.size)]
+    made = [device]
+    for number, name in enumerate("bc"):
+        clone = await made[-1].clone("s", name)
+        assert (clone.name, clone.size, clone.policy) == (name, device.size, device.policy)
+        assert await clone.snapshots() == []
+        assert await clone.read(0, clone.size) == images[-1]
+        await clone.write(MiB + 4 * KiB * number, name.encode() * 5 * KiB)
+        await clone.discard(0, 5)
+        await clone.snapshot("s")
+        images.append(await clone.read(0, clone.size))
+        made.append(clone)
+    await made[0].write(0, b"later")
+    for one, image in zip(made, images, strict=True):
+        assert await (await one.at("s")).read(0, one.size) == image
+    views = {one.name: one.clone_of for one in await store.block_devices()}
+    assert views == {"a": "", "b": "a@s", "c": "b@s"}
+    shared = [await one.sharing() for one in made]
+    assert [one.clones for one in shared] == [("b", "c"), ("c",), ()]
+    assert shared[0].shared_bytes >= MiB
+    assert shared[0].copy_bytes >= 2 * MiB
+    assert (shared[2].shared_bytes, shared[2].copy_bytes) == (0, 0)
+    assert [(await one.facts())["clones"] for one in made] == [1, 1, 0], "made of each"
+    for name in "ba":  # the middle one first
+        await store.delete_block_device(name)
+        assert await made[2].read(0, device.size) == images[2]
+    assert [one.name for one in await store.block_devices()] == ["c"]
+
+
+async def test_a_clone_that_is_independent_has_all_it_had(store: aio.Store) -> None:
+    device = await store.create_block_device("a", 3 * MiB)
+    await device.write(5, DATA)
+    await device.snapshot("s")
+    clone = await device.clone("s", "b")
+    await clone.write(0, b"mine")
+    await clone.snapshot("t")
+    await clone.discard(0, 64 * KiB)
+    now, then = await clone.read(0, clone.size), await (await clone.at("t")).read(0, clone.size)
+    assert (await device.flatten()).clone_of == ""
+    assert (await clone.flatten()).is_flattening
+    with trio.fail_after(30):
+        while [one.clone_of for one in await store.block_devices()] != ["", ""]:
+            await clone.write(2 * MiB, b"it is written meanwhile")
+    assert await clone.read(0, 2 * MiB) == now[: 2 * MiB]
+    assert await (await clone.at("t")).read(0, clone.size) == then
+    assert [one.is_flattening for one in await store.block_devices()] == [False, False]
+    assert (await device.sharing()).clones == ()
+    await store.delete_block_device("a")
+    assert await (await clone.at("t")).read(0, clone.size) == then
+    assert await device_facts(clone) == (0, 0, "")
+
+
+async def device_facts(device: aio.BlockDevice) -> tuple[object, ...]:
+    facts = await device.facts()
+    return facts["foreign_chunks"], facts["foreign_runs"], facts["flatten_waits_for"]
+
+
+async def test_what_makes_no_clone_leaves_none(store: aio.Store) -> None:
+    device = await store.create_block_device("a", MiB)
+    await device.snapshot("s")
+    await store.create_bucket("photos")
+    with pytest.raises(NotFound, match="snapshot 't' of block device 'a'"):
+        await device.clone("t", "b")
+    for name in ("a", "photos"):
+        with pytest.raises(AlreadyExists, match=f"'{name}'"):
+            await device.clone("s", name)
+    assert [one.name for one in await store.block_devices()] == ["a"]
+    clone = await device.clone("s", "b")
+    writer = await store.block_device("b", writable=True)
+    with pytest.raises(TakenOver, match="'b'"):
+        await clone.write(0, b"x")
+    await writer.write(0, b"x")
+    await device.write(0, b"its writer is another")
+
+
+def view(name: str, volume: int, clone_of: str = "", bases: tuple[int, ...] = ()) -> VolumeView:
+    return VolumeView(volume, name, "block", "replicated(1)", 1, 1, clone_of=clone_of, bases=bases)  # type: ignore[arg-type]
+
+
+def test_of_which_clones_a_volume_is_a_base() -> None:
+    base = view("a", 1)
+    assert _shares(view("b", 2, "a@s", (1,)), base)
+    assert _shares(view("c", 3, "b@s", (2, 1)), base)
+    assert not _shares(view("d", 4, "a@s", (5,)), base), "of a former one that had the name"
+    assert _shares(view("e", 6, "a@s"), base), "so says a node of an older release"
+    assert not _shares(view("f", 7, "ab@s"), base)
+    assert not _shares(view("g", 8), base)

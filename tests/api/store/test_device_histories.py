@@ -1,0 +1,246 @@
+"""Any history of a block device, looked at in every way that a program can: by its writer, by a reader, in
+snapshots that were kept and in those found again, as diffs between any two moments, and in a clone."""
+
+from __future__ import annotations
+
+import itertools
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from blockstore import aio
+from blockstore.api.devices import block_reading, block_writing
+from blockstore.api.devices.block_diff import SPANS_PER_DIFF
+from blockstore.errors import InvalidRequest, TakenOver
+from blockstore.ids import KiB, MiB
+from blockstore.kinds import block_map
+from blockstore.kinds.block import BLOCK_BYTES, SPAN_BYTES
+from tests.support.store.ways import Way
+
+SIZE = 3 * MiB + 5 * BLOCK_BYTES + 700
+
+
+@pytest.fixture(params=["aio", "blocking"])
+def way(request: pytest.FixtureRequest, tmp_path: Path) -> Way:
+    return Way(request.param, {"location": tmp_path / "store"})
+
+
+SMALL_LIMITS = {
+    block_reading: {"READ_PIECE_BYTES": 700 * KiB, "KEYS_AT_ONCE": 9, "LISTED_BLOCKS_MIN": 5},
+    block_writing: {"BLOCKS_PER_BATCH": 7, "CHANGES_PER_BATCH": 260, "SPANS_PER_WAVE": 2},
+    block_map: {"MISSES_MAX": 2},
+}
+"""With them a device of some MiB does what one of many GiB does with those it has."""
+
+
+@pytest.fixture(params=["limits as they are", "small limits"])
+def limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "limits as they are":
+        return
+    for module, values in SMALL_LIMITS.items():
+        for name, value in values.items():
+            monkeypatch.setattr(module, name, value)
+    fetch = block_reading.fetch_versions
+
+    async def fetch_few(*arguments: Any) -> Any:
+        return await fetch(*arguments[:5], 40)
+
+    monkeypatch.setattr(block_reading, "fetch_versions", fetch_few)
+    monkeypatch.setattr(block_writing, "fetch_versions", fetch_few)
+
+
+@dataclass
+class Moment:
+    """What the device is, or was: its bytes, and for each block which step changed it last."""
+
+    image: bytearray
+    steps: dict[int, int]
+
+    def copy(self) -> Moment:
+        return Moment(bytearray(self.image), dict(self.steps))
+
+    def put(self, step: int, offset: int, data: bytes) -> None:
+        self.image[offset : offset + len(data)] = data
+        for number in range(offset // BLOCK_BYTES, -(-(offset + len(data)) // BLOCK_BYTES)):
+            self.steps[number] = step
+
+    def resize(self, step: int, size: int) -> None:
+        former = len(self.image)
+        if size < former:
+            self.put(step, size, bytes(former - size))
+            del self.image[size:]
+        else:
+            self.image += bytes(size - former)
+
+    def block(self, number: int) -> bytes:
+        return bytes(self.image[number * BLOCK_BYTES : (number + 1) * BLOCK_BYTES]).rstrip(b"\0")
+
+
+class History:
+    def __init__(self, store: aio.Store, device: aio.BlockDevice, seed: int) -> None:
+        self.store, self.device = store, device
+        self.rng = random.Random(seed)
+        self.now = Moment(bytearray(device.size), {})
+        self.then: dict[str, Moment] = {}
+        self.kept: dict[str, aio.DeviceSnapshot] = {}
+        self.step = 0
+
+    def some_range(self, size: int) -> tuple[int, int]:
+        """Often at an edge of a block or a span, or one byte beside it, or at the very end."""
+        rng = self.rng
+
+        def edge() -> int:
+            unit = rng.choice((1, BLOCK_BYTES, BLOCK_BYTES, MiB))
+            near = rng.randrange(size + 1) // unit * unit + rng.choice((0, 0, 0, -1, 1))
+            return max(0, min(size, rng.choice((near, near, near, near, size))))
+
+        start, end = sorted((edge(), edge()))
+        if rng.random() < 0.5:
+            end = min(end, start + rng.choice((1, BLOCK_BYTES, 3 * BLOCK_BYTES, 64 * KiB, MiB)))
+        return start, end
+
+    async def change(self) -> None:
+        rng, device, now = self.rng, self.device, self.now
+        self.step += 1
+        start, end = self.some_range(len(now.image))
+        chosen = rng.random()
+        if chosen < 0.55:
+            data = bytearray(rng.randbytes(end - start))
+            if rng.random() < 0.3:
+                first, last = sorted((rng.randrange(len(data) + 1), rng.randrange(len(data) + 1)))
+                data[first:last] = bytes(last - first)
+            await device.write(start, rng.choice((bytes, bytearray, memoryview))(data))
+            now.put(self.step, start, data)
+        elif chosen < 0.75:
+            await rng.choice((device.discard, device.write_zeroes))(start, end - start)
+            now.put(self.step, start, bytes(end - start))
+        elif chosen < 0.82:
+            size = rng.choice((SIZE, MiB, rng.randrange(1, SIZE), rng.randrange(1, 2 * SIZE)))
+            await device.resize(size)
+            now.resize(self.step, size)
+        elif chosen < 0.92:
+            name = f"s{self.step}"
+            taken = await device.snapshot(name)
+            assert (taken.name, taken.size, taken.device) == (name, len(now.image), device.name)
+            self.then[name], self.kept[name] = now.copy(), taken
+        elif chosen < 0.95 and len(self.then) > 2:
+            name = rng.choice(list(self.then))
+            await device.delete_snapshot(name)
+            del self.then[name], self.kept[name]
+        else:
+            self.device = await self.store.block_device(device.name, writable=True)
+            with pytest.raises(TakenOver):
+                await device.write(0, b"x")
+
+    async def look(self) -> None:
+        """At a part of the present, or of a snapshot."""
+        moment, source = self.now, self.device
+        if self.then and self.rng.random() < 0.5:
+            name = self.rng.choice(list(self.then))
+            moment, source = self.then[name], self.kept[name]  # type: ignore[assignment]  # it reads as well
+        await self.compare(source, moment)
+
+    async def compare(self, source: aio.BlockDevice | aio.DeviceSnapshot, moment: Moment) -> None:
+        size = len(moment.image)
+        assert source.size == size
+        start, end = self.some_range(size)
+        assert await source.read(start, end - start) == moment.image[start:end], (start, end)
+        found = await source.next_data(start)
+        assert start <= found <= size
+        assert not any(moment.image[start:found]), (start, found)
+        spans = {number * BLOCK_BYTES // MiB for number in moment.steps}
+        assert found == size or found // MiB in spans, "nobody ever wrote there"
+        for offset, length in ((size, 1), (0, size + 1), (-1, 1)):
+            with pytest.raises(InvalidRequest):
+                await source.read(offset, length)
+        with pytest.raises(InvalidRequest):
+            await source.next_data(size + 1)
+
+    async def compare_diff(self, since: str, until: str | None) -> None:
+        """It names what changed and nothing else, each block once, in order; cut at the end of the device."""
+        old, new = self.then[since], self.then[until] if until else self.now
+        size, end = len(new.image), 0
+        named: dict[int, str] = {}
+        async for change in self.device.diff(since, until):
+            assert change.offset >= end
+            assert change.length > 0
+            end = change.offset + change.length
+            assert end <= size
+            assert end % BLOCK_BYTES == 0 or end == size
+            for number in range(change.offset // BLOCK_BYTES, -(-end // BLOCK_BYTES)):
+                named[number] = change.kind
+        for number in range(-(-size // BLOCK_BYTES)):
+            kind = named.get(number)
+            if old.steps.get(number) == new.steps.get(number):
+                assert kind is None, f"block {number} was left alone"
+            elif new.block(number):
+                assert kind == "written", number
+            elif old.block(number):
+                assert kind is not None, number
+
+    async def look_at_all(self) -> None:
+        reader = await self.store.block_device(self.device.name)
+        assert (reader.writable, self.device.writable) == (False, True)
+        for source in (self.device, reader):
+            assert await source.read(0, len(self.now.image)) == self.now.image
+            await self.compare(source, self.now)
+        found = await self.device.snapshots()
+        assert [one.name for one in found] == list(self.then)
+        for one in found:
+            again = await self.device.at(one.name)
+            kept = self.kept[one.name]
+            assert (again.sequence, again.created) == (one.sequence, one.created)
+            assert (kept.sequence, kept.created) == (one.sequence, one.created)
+            for source in (one, again, kept):
+                image = self.then[one.name].image
+                assert await source.read(0, len(image)) == image
+                await self.compare(source, self.then[one.name])
+        moments: Sequence[str | None] = [*self.then, None]
+        for since, until in itertools.pairwise(moments):
+            assert since is not None
+            await self.compare_diff(since, until)
+        for since in self.rng.sample(list(self.then), 2):
+            await self.compare_diff(since, None)
+            await self.compare_diff(since, since)
+
+
+@pytest.mark.usefixtures("limits")
+async def test_any_history_is_what_a_plain_image_is(store: aio.Store, request: pytest.FixtureRequest) -> None:
+    """Each way has another history."""
+    device = await store.create_block_device("vm", SIZE)
+    history = History(store, device, sum(request.node.name.encode()))
+    while history.step < 30 or len(history.then) < 3:
+        await history.change()
+        await history.look()
+    await history.look_at_all()
+
+
+async def test_a_clone_and_what_it_was_made_of_have_histories_of_their_own(store: aio.Store) -> None:
+    history = History(store, await store.create_block_device("vm", SIZE), 5)
+    while len(history.then) < 2:
+        await history.change()
+    name = next(iter(history.then))
+    copied = History(store, await history.device.clone(name, "clone"), 6)
+    copied.now = history.then[name].copy()
+    for _ in range(12):
+        await copied.change()
+        await history.change()
+        await copied.look()
+        await history.look()
+    for one in (history, copied):
+        assert await one.device.read(0, len(one.now.image)) == one.now.image
+
+
+async def test_a_diff_that_comes_in_parts_names_all(tmp_path: Path) -> None:
+    async with aio.open(tmp_path / "store") as store:
+        device = await store.create_block_device("parts", 8 * SPANS_PER_DIFF * SPAN_BYTES)
+        await device.snapshot("before")
+        offsets = [SPAN_BYTES * span for span in range(0, 7 * SPANS_PER_DIFF, 3)]
+        for offset in offsets:
+            await device.write(offset, b"x" * BLOCK_BYTES)
+        found = [(change.offset, change.length) async for change in device.diff("before")]
+        assert found == [(offset, BLOCK_BYTES) for offset in offsets]

@@ -1,0 +1,250 @@
+"""What a program opened stays what it is when its name passes to another volume, in both twins, embedded and
+over a cluster: it was deleted, and nothing that is still in use reads or writes the new one."""
+
+from __future__ import annotations
+
+import pickle
+import random
+import uuid
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any
+
+import pytest
+
+import blockstore
+from blockstore import aio
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.errors import NotFound, TakenOver
+from blockstore.ids import KiB, MiB
+from tests.support.store.ways import Way
+
+LARGE = random.Random(7).randbytes(3 * MiB)
+GONE = "any more: it was deleted, and another has the name now"
+
+
+@pytest.fixture
+async def other(store: aio.Store, way: Way) -> AsyncGenerator[aio.Store]:
+    """Where the name passes on: another program's store, if the way lets others in."""
+    if "credentials" not in way.arguments:
+        yield store
+        return
+    async with way.open() as second:
+        yield second
+
+
+@pytest.fixture
+def name() -> str:
+    return f"v-{uuid.uuid4().hex}"
+
+
+async def load(store: aio.Store, name: str, value: bytes) -> aio.Bucket:
+    """A bucket whose every key, sequence and snapshot has a counterpart in the next one of the name."""
+    bucket = await store.create_bucket(name)
+    await bucket.put("a", value)
+    await bucket.put("large", value + LARGE)
+    await bucket.snapshot("v1")
+    return bucket
+
+
+async def all_of(listing: Any) -> list[Any]:
+    return [entry async for entry in listing]
+
+
+async def are_refused(words: str, calls: Sequence[Callable[[], Awaitable[object]]]) -> None:
+    for number, call in enumerate(calls):
+        with pytest.raises(NotFound) as raised:
+            await call()
+        assert words in str(raised.value), f"call {number}"
+
+
+async def is_own_or_gone(read: Callable[[], Awaitable[bytes]], own: bytes) -> None:
+    """Bytes whose place is known may be read until their nodes have freed it."""
+    with suppress(NotFound):
+        assert await read() == own
+
+
+async def test_a_former_device_is_no_way_to_the_new_one(
+    store: aio.Store, other: aio.Store, name: str
+) -> None:
+    old = await store.create_block_device(name, MiB)
+    await old.write(0, b"old")
+    before = await old.snapshot("s")
+    reader = await store.block_device(name)
+    await other.delete_block_device(name)
+    new = await other.create_block_device(name, MiB)
+    await new.write(0, b"new")
+    await new.snapshot("s")
+    await are_refused(
+        f"block device {name!r} {GONE}",
+        (
+            lambda: old.write(0, b"OLD"),
+            lambda: old.write(1, bytes(64 * KiB)),
+            lambda: old.discard(0, MiB),
+            lambda: old.resize(2 * MiB),
+            lambda: old.snapshot("t"),
+            lambda: old.clone("s", f"{name}-clone"),
+            lambda: old.delete_snapshot("s"),
+            lambda: old.flatten(),
+            lambda: reader.read(0, 3),
+            lambda: reader.facts(),
+            lambda: all_of(old.diff("s")),
+        ),
+    )
+    await is_own_or_gone(lambda: old.read(0, 3), b"old")
+    await is_own_or_gone(lambda: before.read(0, 3), b"old")
+    assert await new.read(0, 3) == b"new"
+    assert [one.name for one in await new.snapshots()] == ["s"]
+    newest = await store.block_device(name, writable=True)
+    with pytest.raises(TakenOver):
+        await new.write(0, b"NEW")
+    assert await newest.read(0, 3) == b"new"
+
+
+async def test_a_former_bucket_is_no_way_to_the_new_one(
+    store: aio.Store, other: aio.Store, name: str
+) -> None:
+    old = await load(store, name, b"cat")
+    unused = await store.bucket(name)
+    snapshot = await old.at("v1")
+    cached = await snapshot.cached()
+    file = await old.open("large")
+    batch = old.batch()
+    batch.put("b", b"from a batch")
+    await other.delete_bucket(name)
+    new = await load(other, name, b"dog")
+    await are_refused(
+        f"bucket {name!r} {GONE}",
+        (
+            lambda: unused.put("a", b"CAT"),
+            lambda: unused.get("a"),
+            lambda: old.put("a", b"CAT"),
+            lambda: old.put("large", LARGE),
+            lambda: old.delete("a"),
+            lambda: batch.commit(),
+            lambda: old.read_many(["a", "large"]),
+            lambda: old.stat("a"),
+            lambda: old.open("a"),
+            lambda: old.log("a"),
+            lambda: all_of(old.list()),
+            lambda: all_of(old.diff("v1")),
+            lambda: old.snapshot("v2"),
+            lambda: old.hold_snapshot("v1"),
+            lambda: old.delete_snapshot("v1"),
+            lambda: old.restore("a", at="v1"),
+            lambda: old.rollback("v1"),
+            lambda: old.clone("v1", f"{name}-clone"),
+            lambda: old.flatten(),
+            lambda: snapshot.get("a"),
+            lambda: snapshot.read_many(["a"]),
+            lambda: all_of(snapshot.list()),
+            lambda: snapshot.cached(),
+        ),
+    )
+    await is_own_or_gone(lambda: cached.get("a"), b"cat")
+    await is_own_or_gone(lambda: cached.get("large"), b"cat" + LARGE)
+    async with file:
+        await is_own_or_gone(lambda: file.read(), b"cat" + LARGE)
+    assert await new.read_many(["a", "large"]) == [b"dog", b"dog" + LARGE]
+    assert [entry.name for entry in await all_of(new.list())] == ["a", "large"]
+    assert [one.name for one in await new.snapshots()] == ["v1"]
+    assert await (await store.bucket(name)).get("a") == b"dog"
+
+
+async def test_a_clone_or_another_kind_of_volume_may_have_the_name(
+    store: aio.Store, other: aio.Store, name: str
+) -> None:
+    template = await load(other, f"{name}-template", b"dog")
+    old = await load(store, name, b"cat")
+    await other.delete_bucket(name)
+    clone = await template.clone("v1", name)
+    await are_refused(GONE, (lambda: old.put("a", b"CAT"), lambda: old.get("a")))
+    assert await clone.get("a") == b"dog"
+    await other.delete_bucket(name)
+    await other.create_block_device(name, MiB)
+    await are_refused(GONE, (lambda: old.get("a"), lambda: clone.get("a"), lambda: clone.put("a", b"DOG")))
+
+
+async def test_a_bucket_that_is_there_already_is_the_same_one(store: aio.Store, name: str) -> None:
+    first = await store.create_bucket(name, exist_ok=True)
+    again = await store.create_bucket(name, exist_ok=True)
+    await again.put("a", b"1")
+    assert await first.get("a") == b"1"
+    await store.delete_bucket(name)
+    await are_refused(f"There is no bucket {name!r}.", (lambda: again.get("a"), lambda: first.put("a", b"2")))
+    new = await store.create_bucket(name, exist_ok=True)
+    await are_refused(GONE, (lambda: again.get("a"), lambda: first.put("a", b"2")))
+    assert await all_of(new.list()) == []
+
+
+async def test_a_snapshot_taken_anew_under_its_name_is_another_one(store: aio.Store, name: str) -> None:
+    bucket = await load(store, name, b"cat")
+    device = await store.create_block_device(f"{name}-device", MiB)
+    await device.write(0, b"cat")
+    old, old_of_device = await bucket.at("v1"), await device.snapshot("v1")
+    await bucket.delete_snapshot("v1")
+    await device.delete_snapshot("v1")
+    await bucket.put("a", b"dog")
+    await device.write(0, b"dog")
+    new, new_of_device = await bucket.snapshot("v1"), await device.snapshot("v1")
+    await are_refused(
+        "it was deleted", (lambda: old.get("a"), lambda: all_of(old.list()), lambda: old.cached())
+    )
+    await are_refused("it was deleted", (lambda: old_of_device.read(0, 3),))
+    assert (await new.get("a"), await new_of_device.read(0, 3)) == (b"dog", b"dog")
+
+
+# --- sent to other processes
+
+
+@pytest.fixture
+def connected(cluster: LocalCluster) -> Generator[blockstore.Store]:
+    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+        yield store
+
+
+def fill(store: blockstore.Store, name: str, value: bytes) -> blockstore.Snapshot:
+    bucket = store.create_bucket(name)
+    bucket.put("a", value)
+    return bucket.snapshot("v1")
+
+
+@contextmanager
+def received(sent: bytes) -> Generator[Any]:
+    """What another process makes of a tuple that begins with a snapshot, and its end."""
+    things = pickle.loads(sent)
+    try:
+        yield things
+    finally:
+        things[0]._bridge.close()
+
+
+def test_what_was_pickled_before_does_not_read_the_new_bucket(connected: blockstore.Store, name: str) -> None:
+    snapshot = fill(connected, name, b"cat")
+    sent = pickle.dumps((snapshot, connected.bucket(name), snapshot.samples(prefetch=0)))
+    with received(sent) as (_, bucket, samples):
+        assert (bucket.get("a"), dict(next(samples))) == (b"cat", {"a": b"cat"})
+    connected.delete_bucket(name)
+    fill(connected, name, b"dog")
+    with received(sent) as (snapshot, bucket, samples):
+        for call in (partial(snapshot.get, "a"), partial(bucket.get, "a"), partial(next, samples)):
+            with pytest.raises(NotFound, match=GONE):
+                call()
+
+
+def test_what_release_0_1_pickled_is_bound_at_its_first_use(connected: blockstore.Store, name: str) -> None:
+    """It said which bucket by its name alone."""
+    snapshot = fill(connected, name, b"cat")
+    samples = snapshot.samples(prefetch=0)
+    del snapshot.__dict__["_volume"]
+    sent = pickle.dumps((snapshot, samples))
+    with received(sent) as (old, samples):
+        assert "_volume" not in old.__dict__
+        assert (old.get("a"), dict(next(samples))) == (b"cat", {"a": b"cat"})
+        connected.delete_bucket(name)
+        fill(connected, name, b"dog")
+        with pytest.raises(NotFound, match=GONE):
+            old.get("a")
+    with received(sent) as (old, _), pytest.raises(NotFound, match="another has the name now"):
+        old.get("a")

@@ -1,0 +1,181 @@
+"""A moment is a snapshot's name or an instant, wherever a method takes one."""
+
+from datetime import UTC, datetime, timedelta, timezone
+
+import pytest
+
+from blockstore import aio
+from blockstore.client import history
+from blockstore.codec.messages import SnapshotList, SnapshotRecord, SnapshotRecords
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.ids import MiB
+from tests.support.store.ways import Way
+
+
+@pytest.fixture(params=["aio", "blocking"])
+def way(request, tmp_path):
+    return Way(request.param, {"location": tmp_path / "store"})
+
+
+def instants(snapshot):
+    """The moment it was taken at, as programs may say it."""
+    when = snapshot.created
+    return [
+        snapshot.name,
+        datetime.fromtimestamp(when + 0.001, UTC),
+        datetime.fromtimestamp(when + 0.001, timezone(timedelta(hours=5, minutes=30))),
+        datetime.fromtimestamp(when + 0.001),
+    ]
+
+
+async def two_states(store):
+    """A bucket with the snapshots one and two, and other content since."""
+    bucket = await store.create_bucket("b")
+    await bucket.put("x", b"1")
+    await bucket.put("gone", b"1")
+    one = await bucket.snapshot("one")
+    await bucket.put("x", b"22")
+    await bucket.delete("gone")
+    while (two := await bucket.snapshot("two")).created < one.created + 0.002:  # their instants must differ
+        await bucket.delete_snapshot("two")
+    await bucket.put("x", b"333")
+    await bucket.put("new", b"3")
+    return bucket, one, two
+
+
+async def test_every_method_that_takes_a_moment_takes_an_instant(store):
+    bucket, one, two = await two_states(store)
+    for number, (first, second) in enumerate(zip(instants(one), instants(two), strict=True)):
+        assert (await bucket.at(first)).name == "one"
+        assert (await bucket.at(second)).name == "two"
+        found = [(change.kind, change.name) async for change in bucket.diff(first, second)]
+        assert found == [("removed", "gone"), ("changed", "x")]
+        found = [(change.kind, change.name) async for change in bucket.diff(second)]
+        assert found == [("added", "new"), ("changed", "x")]
+        clone = await bucket.clone(first, f"clone-{number}")
+        assert await clone.read_many(["x", "gone"]) == [b"1", b"1"]
+        planned = await bucket.restore("x", at=second, dry_run=True)
+        assert (planned.snapshot, planned.changed) == ("two", 1)
+        done = await bucket.restore("x", at=first)
+        assert (done.snapshot, await bucket.get("x")) == ("one", b"1")
+        back = await bucket.rollback(second)
+        assert (back.snapshot, await bucket.get("x"), await bucket.exists("new")) == ("two", b"22", False)
+        await bucket.put("x", b"333")
+        await bucket.put("new", b"3")
+        for name in (done.safety, back.safety):
+            await bucket.delete_snapshot(name)
+
+
+async def test_devices_take_instants_as_well(store):
+    device = await store.create_block_device("d", MiB)
+    await device.write(0, b"1")
+    one = await device.snapshot("one")
+    await device.write(0, b"2")
+    for number, moment in enumerate(instants(one)):
+        assert await (await device.at(moment)).read(0, 1) == b"1"
+        assert await (await device.clone(moment, f"clone-{number}")).read(0, 1) == b"1"
+        assert len([change async for change in device.diff(moment)]) == 1
+
+
+async def test_an_instant_before_the_first_snapshot_has_none(store):
+    bucket, one, _ = await two_states(store)
+    before = datetime.fromtimestamp(one.created - 0.001, UTC)
+    with pytest.raises(NotFound, match="at or before"):
+        await bucket.at(before)
+    with pytest.raises(NotFound, match="at or before"):
+        await bucket.clone(before, "clone")
+    with pytest.raises(NotFound, match="at or before"):
+        await bucket.restore("x", at=before)
+    for wrong in (one.created, None, b"one", one):
+        with pytest.raises(InvalidRequest, match="chosen by a datetime"):
+            await bucket.at(wrong)
+
+
+async def test_snapshots_are_in_the_order_in_which_they_were_taken_though_a_clock_was_set_back(
+    tmp_path, monkeypatch
+):
+    clocks = {"a": 500.0, "b": 100.0, "c": 200.0}
+    async with aio.open(tmp_path) as store:
+        bucket = await store.create_bucket("b")
+        for name in clocks:
+            await bucket.put(name, b"")
+            await bucket.snapshot(name)
+        ask = type(bucket._session).ask
+
+        async def ask_with_other_clocks(session, op, *rest):
+            answer = await ask(session, op, *rest)
+            if isinstance(op, SnapshotList):
+                records = [
+                    SnapshotRecord(one.name, one.sequence, clocks[one.name]) for one in answer.snapshots
+                ]
+                return SnapshotRecords(tuple(records[::-1]))
+            return answer
+
+        monkeypatch.setattr(type(bucket._session), "ask", ask_with_other_clocks)
+        assert [one.name for one in await bucket.snapshots()] == ["a", "b", "c"]
+        assert [one.name for one in await history.fetch_snapshots(bucket._session, None)] == ["a", "b", "c"]
+        for when, name in ((150.0, "b"), (200.0, "c"), (600.0, "c")):
+            assert (await bucket.at(datetime.fromtimestamp(when, UTC))).name == name
+
+
+async def test_a_log_says_from_when_to_when_each_version_was_seen(store):
+    bucket = await store.create_bucket("b")
+    await bucket.put("x", b"1")
+    taken = [await bucket.snapshot(f"s{number}") for number in range(3)]
+    second = await bucket.put("x", b"22", metadata={"k": "v"})
+    await bucket.put("other", b"")
+    taken.append(await bucket.snapshot("s3"))
+    await bucket.delete("x")
+    await bucket.snapshot("s4")
+    await bucket.put("x", b"333")
+    found = [
+        (one.info and one.info.size, one.is_current, one.n_snapshots, one.first_snapshot, one.last_snapshot)
+        for one in await bucket.log("x")
+    ]
+    assert found == [
+        (3, True, 0, "", ""),
+        (None, False, 1, "s4", "s4"),
+        (2, False, 1, "s3", "s3"),
+        (1, False, 3, "s0", "s2"),
+    ]
+    now, _, before, oldest = await bucket.log("x")
+    assert before.info == second
+    assert [one.first_taken for one in (now, before, oldest)] == [0.0, taken[3].created, taken[0].created]
+    assert {one.name for one in await bucket.log("x")} == {"x"}
+
+
+@pytest.mark.parametrize("prefix", ["a/", "a", "é", "\U0010ffff", "a/b/"])
+async def test_a_prefix_is_of_names_that_begin_so_and_of_no_neighbour(store, prefix):
+    names = [
+        "a",
+        "a/",
+        "a/b",
+        "a/b/c",
+        "a0",
+        "b",
+        "A/",
+        "e\u0301",
+        "é",
+        "é/x",
+        "ê",
+        "\U0010ffff",
+        "\U0010ffffz",
+    ]
+    wanted = sorted(name for name in names if name.startswith(prefix))
+    bucket = await store.create_bucket("b")
+    await bucket.snapshot("empty")
+    async with bucket.batch() as batch:
+        for name in names:
+            batch.put(name, name.encode())
+    full = await bucket.snapshot("full")
+    cached = await full.cached(prefix=prefix)
+    for reading in (bucket, full, cached):
+        assert [entry.name async for entry in reading.list(prefix)] == wanted
+        assert await reading.read_many(names) == [name.encode() for name in names]
+    assert [change.name async for change in bucket.diff("empty", prefix=prefix)] == wanted
+    assert (await bucket.restore(prefix=prefix, at="empty")).removed == len(wanted)
+    assert [entry.name async for entry in bucket.list()] == sorted(set(names) - set(wanted))
+    assert (await bucket.restore(prefix=prefix, at="full", to="new/")).added == len(wanted)
+    assert [entry.name async for entry in bucket.list("new/")] == [
+        f"new/{name[len(prefix) :]}" for name in wanted
+    ]

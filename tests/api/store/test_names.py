@@ -1,0 +1,161 @@
+"""What people do with names: ask for one, copy, rename, delete many. In both twins, embedded and over a
+cluster."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.api.objects import copying
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import Delete, Restore
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.ids import KiB, MiB
+from tests.support.store.ways import put_all
+
+SIZES = (0, 5, 128 * KiB, 3 * MiB + 7)
+"""The first three ride in the journal; the last is in chunks."""
+
+
+def some_bytes(size: int) -> bytes:
+    return random.Random(size).randbytes(size)
+
+
+async def names_in(bucket: aio.Bucket) -> list[str]:
+    return [entry.name async for entry in bucket.list()]
+
+
+async def test_whether_an_object_is_there(store: aio.Store, bucket: aio.Bucket) -> None:
+    await bucket.put("a", b"")
+    snapshot = await bucket.snapshot("s")
+    await bucket.delete("a")
+    assert (await bucket.exists("a"), await snapshot.exists("a")) == (False, True)
+    assert (await bucket.exists("other"), await snapshot.exists("other")) == (False, False)
+    await store.delete_bucket(bucket.name)
+    with pytest.raises(NotFound, match="no bucket"):
+        await bucket.exists("a")
+
+
+async def test_a_copy_is_what_its_source_was(bucket: aio.Bucket) -> None:
+    for size in SIZES:
+        was = await bucket.put("from", some_bytes(size), metadata={"size": str(size)})
+        await bucket.put("to", b"replaced")
+        await bucket.copy("from", "to")
+        await bucket.put("from", b"changed since")
+        copied = await bucket.stat("to")
+        assert (copied.size, copied.metadata, copied.modified) == (size, {"size": str(size)}, was.modified)
+        assert await bucket.get("to") == some_bytes(size)
+    assert await bucket.snapshots() == []
+
+
+async def test_a_rename_leaves_nothing_behind(bucket: aio.Bucket) -> None:
+    for size in SIZES:
+        await bucket.put("from", some_bytes(size), metadata={"k": "v"})
+        await bucket.rename("from", "to")
+        assert await names_in(bucket) == ["to"]
+        assert await bucket.get("to") == some_bytes(size)
+        assert (await bucket.stat("to")).metadata == {"k": "v"}
+    assert await bucket.snapshots() == []
+
+
+async def test_large_objects_are_copied_by_reference(bucket: aio.Bucket) -> None:
+    await bucket.put("large", some_bytes(8 * MiB))
+    before = await bucket.facts()
+    for index in range(4):
+        await bucket.copy("large", f"{index}")
+    await bucket.rename("large", "new")
+    after = await bucket.facts()
+    assert float(after["written_bytes"]) - float(before["written_bytes"]) < MiB
+    assert await bucket.read_many(["0", "3", "new"]) == [some_bytes(8 * MiB)] * 3
+
+
+async def test_what_is_not_there_can_neither_be_copied_nor_renamed(bucket: aio.Bucket) -> None:
+    await bucket.put("a", b"1")
+    for method in (bucket.copy, bucket.rename):
+        with pytest.raises(NotFound, match="no object 'never' in bucket"):
+            await method("never", "a")
+        with pytest.raises(NotFound, match="no object 'never' in bucket"):
+            await method("never", "never")
+        with pytest.raises(InvalidRequest):
+            await method("a", "")
+        await method("a", "a")
+    assert await bucket.get("a") == b"1"
+
+
+async def test_many_are_deleted_and_those_that_are_missing_left_out(bucket: aio.Bucket) -> None:
+    names = [f"{index:04}" for index in range(1_500)]
+    await put_all(bucket, names, b"")
+    assert await bucket.delete_many(["0000", "never", "0001", "0000"]) == 2
+    assert await bucket.delete_many([]) == 0
+    assert await bucket.delete_many(["never"]) == 0
+    with pytest.raises(InvalidRequest, match=r"in a list: \['1499'\]"):
+        await bucket.delete_many("1499")
+    assert await bucket.delete_many(name for name in names if name != "1000") == 1_497
+    assert await names_in(bucket) == ["1000"]
+
+
+async def test_names_as_long_as_they_may_be_are_deleted(bucket: aio.Bucket) -> None:
+    names = [f"{index:04}" + "n" * 1_020 for index in range(900)]
+    for start in range(0, len(names), 300):
+        async with bucket.batch() as batch:
+            for name in names[start : start + 300]:
+                batch.put(name, b"")
+    assert await bucket.delete_many(names) == 900
+    assert await names_in(bucket) == []
+
+
+@pytest.mark.parametrize("event", ["changed", "deleted"])
+async def test_what_others_do_while_an_object_is_renamed_is_not_lost(
+    event: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Between the copy by reference and the delete of the former name, while a node runs an earlier
+    release."""
+    monkeypatch.setattr(copying, "LEVEL_WITH_DEEDS", 1 << 30)
+    async with aio.open(tmp_path / "store") as store:
+        bucket = await store.create_bucket("b")
+        await bucket.put("from", some_bytes(MiB))
+        ask, met = VolumeSession.ask, list[str]()
+
+        async def meet(session: VolumeSession, op: Any, *rest: Any) -> Any:
+            if isinstance(op, Delete) and not met:
+                met.append(event)
+                if event == "changed":
+                    await bucket.put("from", b"newer")
+                else:
+                    await bucket.delete("from")
+            return await ask(session, op, *rest)
+
+        monkeypatch.setattr(VolumeSession, "ask", meet)
+        await bucket.rename("from", "to")
+        assert met
+        assert await names_in(bucket) == ["to"]
+        assert await bucket.get("to") == (b"newer" if event == "changed" else some_bytes(MiB))
+
+
+async def test_a_copy_that_is_cancelled_takes_its_snapshot_along(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """While a node runs an earlier release; else there is none."""
+    monkeypatch.setattr(copying, "LEVEL_WITH_DEEDS", 1 << 30)
+    async with aio.open(tmp_path / "store") as store:
+        bucket = await store.create_bucket("b")
+        await bucket.put("from", some_bytes(MiB))
+        ask = VolumeSession.ask
+        scope = trio.CancelScope()
+
+        async def cancel(session: VolumeSession, op: Any, *rest: Any) -> Any:
+            if isinstance(op, Restore):
+                assert len(await bucket.snapshots()) == 1
+                scope.cancel()
+            return await ask(session, op, *rest)
+
+        monkeypatch.setattr(VolumeSession, "ask", cancel)
+        with scope:
+            await bucket.copy("from", "to")
+        assert scope.cancelled_caught
+        assert await bucket.snapshots() == []

@@ -1,0 +1,1 @@
+from tests.support.trees.fixtures import *  # noqa: F403

@@ -1,0 +1,187 @@
+"""A directory of a tree is brought up to date from one of this machine, and the other way."""
+
+from __future__ import annotations
+
+import os
+import random
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.api.copying.alike import steps_in, steps_out
+from blockstore.api.objects.selection import EVERYTHING
+from blockstore.errors import NotFound
+from tests.api.trees.test_copying import facts, fill
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+
+def change(root: Path, rng: random.Random) -> None:
+    """What may happen to a directory between two copies."""
+    for path in sorted(root.rglob("*")):
+        chance = rng.random()
+        if not os.path.lexists(path) or chance > 0.5:
+            continue
+        is_folder = path.is_dir() and not path.is_symlink()
+        if chance < 0.1:
+            shutil.rmtree(path) if is_folder else path.unlink()
+        elif chance < 0.2 and not path.is_symlink():
+            path.chmod(rng.choice([0o700, 0o755]))
+        elif chance < 0.25:
+            shutil.rmtree(path) if is_folder else path.unlink()
+            path.symlink_to("elsewhere")
+        elif chance < 0.3:
+            shutil.rmtree(path) if is_folder else path.unlink()
+            (path / "deep").mkdir(parents=True)
+            (path / "deep" / "new").write_text("new")
+        elif chance < 0.35 and is_folder:
+            shutil.rmtree(path)
+            path.write_text("a file now")
+        elif chance < 0.45 and path.is_file():
+            content = path.read_bytes()
+            path.unlink()
+            path.write_bytes(rng.choice([content + b"more", rng.randbytes(len(content))]))
+        elif path.is_file() and not path.is_symlink():
+            os.setxattr(path, "user.seen", b"1")
+    (root / "a").write_text("1")
+    os.link(root / "a", root / "another name")
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_directories_become_alike_in_both_directions(tree, tmp_path: Path, seed: int) -> None:
+    there, back = tmp_path / "there", tmp_path / "back"
+    fill(there, random.Random(seed), 100)
+    tree.copy_in(there, "/in")
+    tree.copy_out("/in", back)
+    change(there, random.Random(seed))
+    tree.copy_in(there, "/in", delete=True)
+    tree.copy_out("/in", tmp_path / "new")
+    assert facts(tmp_path / "new") == facts(there)
+    tree.copy_out("/in", back, delete=True)
+    assert facts(back) == facts(there)
+    tree.snapshot("alike")
+    tree.copy_in(back, "/in", delete=True)
+    assert tree.diff("alike") == []
+    for steps in (steps_in, steps_out):
+        there_is = ("/in", str(back)) if steps is steps_out else (str(back), "/in")
+        assert list(steps(tree, *there_is, EVERYTHING)) == []
+    assert tree.check() == ([], 0)
+
+
+def test_other_names_of_a_file_that_is_replaced_keep_theirs(tree, tmp_path: Path) -> None:
+    for name in "ab":
+        (tmp_path / name).write_bytes(name.encode())
+    tree.write("/a", b"former")
+    tree.link("/a", "/kept")
+    tree.copy_in(tmp_path, "/", replace=True)
+    assert [tree.read(f"/{name}") for name in ("a", "b", "kept")] == [b"a", b"b", b"former"]
+    os.link(tmp_path / "b", tmp_path / "other")
+    (tmp_path / "b").write_bytes(b"now")
+    tree.copy_out("/", tmp_path, replace=True)
+    assert {name: (tmp_path / name).read_bytes() for name in os.listdir(tmp_path)} == {
+        "a": b"a", "b": b"b", "kept": b"former", "other": b"now",
+    }  # fmt: skip
+
+
+def test_a_directory_is_not_replaced_by_a_file_unless_it_may_go(tree, tmp_path: Path) -> None:
+    (tmp_path / "x").write_bytes(b"1")
+    tree.mkdir("/x/deep", parents=True)
+    left_out = []
+    tree.copy_in(tmp_path, "/", on_left_out=lambda path, error: left_out.append(path), replace=True)
+    assert left_out == [str(tmp_path / "x")]
+    assert tree.listdir("/") == ["x"]
+    assert tree.listdir("/x") == ["deep"]
+    tree.copy_in(tmp_path, "/", delete=True)
+    assert tree.read("/x") == b"1"
+
+
+def test_an_empty_directory_empties_none(tree, tmp_path: Path) -> None:
+    (tmp_path / "empty").mkdir()
+    tree.write("/f", b"1")
+    with pytest.raises(NotFound, match="no file to copy"):
+        tree.copy_in(tmp_path / "empty", "/", delete=True)
+    tree.mkdir("/none")
+    with pytest.raises(NotFound, match="no file to copy"):
+        tree.copy_out("/none", tmp_path, delete=True)
+    assert tree.listdir("/") == ["f", "none"]
+    assert os.listdir(tmp_path) == ["empty"]
+    tree.copy_in(tmp_path / "empty", "/new", delete=True)
+
+
+def test_the_command_brings_directories_up_to_date(
+    command: Command, store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    for name in ("docs/a", "docs/b", "docs/c.tmp", "more/d"):
+        Path(name).parent.mkdir(exist_ok=True)
+        Path(name).write_text(name)
+    tree = store.create_file_tree("home")
+    command("fs", "cp", "docs", "more", "home:/")
+    Path("docs/a").write_text("now")
+    Path("docs/b").unlink()
+    Path("docs/c.tmp").unlink()
+    assert "Say --replace" in command("fs", "cp", "docs", "home:/docs", code=73).err
+    command("fs", "cp", "--replace", "docs", "home:/docs")
+    assert (tree.read("/docs/a"), tree.listdir("/docs")) == (b"now", ["a", "b", "c.tmp"])
+    alike = ("--delete", "--exclude", "*.tmp", "docs", "more", "home:/")
+    Path("docs/a").write_text("later")
+    Path("more/e").mkdir()
+    assert command("fs", "cp", "--dry-run", *alike).out.splitlines() == [
+        "~ /docs/a  5 B",
+        "+ /more/e  0 B",
+        "- /docs/b",
+        "Would copy 2 names, 5 B; would delete 1. Nothing was changed.",
+    ]
+    assert "Delete '/docs/b', which the source does not have?" in command("fs", "cp", *alike, code=64).err
+    assert command("fs", "cp", "--yes", *alike, "--json").json()["deleted"] == 1
+    assert tree.listdir("/docs") == ["a", "c.tmp"]
+    tree.write("/docs/a", b"then")
+    assert "Say --replace" in command("fs", "cp", "home:/docs", "docs", code=73).err
+    assert "Say --replace" in command("fs", "cp", "home:/docs/a", "docs", code=73).err
+    command("fs", "cp", "--replace", "home:/docs/a", "docs")
+    assert Path("docs/a").read_text() == "then"
+    Path("docs/a").write_text("other")
+    assert command("fs", "cp", "--dry-run", "home:/docs", "docs").out.splitlines()[:2] == [
+        "~ docs/a  4 B",
+        "+ docs/c.tmp  10 B",
+    ]
+    command("fs", "cp", "--replace", "home:/docs", "docs")
+    Path("docs/new").write_text("1")
+    assert command("fs", "cp", "--delete", "--yes", "home:/docs", "docs").out.endswith("; deleted 1.\n")
+    assert sorted(os.listdir("docs")) == ["a", "c.tmp"]
+    Path("empty").mkdir()
+    assert "no file to copy" in command("fs", "cp", "--delete", "--yes", "empty", "home:/docs", code=66).err
+    assert "own names" in command("fs", "cp", "--delete", "docs/", "more", "home:/", code=64).err
+
+
+def test_programs_under_trio_copy_directories_too(tmp_path: Path) -> None:
+    for name in ("a", "b.tmp", "large"):
+        (tmp_path / "in" / name).parent.mkdir(exist_ok=True)
+        (tmp_path / "in" / name).write_bytes(name.encode() * 600_000)
+    told, left_out = [], []
+
+    def leave_out(path: str, error: Exception) -> None:
+        left_out.append(path)
+
+    async def program() -> None:
+        async with aio.open(tmp_path / "store") as store:
+            tree = await store.create_file_tree("t")
+            await tree.copy_in(tmp_path / "in", "/", lambda *one: told.append(trio.lowlevel.current_task()))
+            await tree.copy_in(tmp_path / "in", rules=["- *.tmp"], delete=True)
+            await tree.write("/a", b"now")
+            then = await tree.snapshot("s")
+            await then.copy_out(
+                "/", tmp_path / "out", on_left_out=lambda path, _: left_out.append(path), names=["a", "no"]
+            )
+            with pytest.raises(FileNotFoundError):
+                await tree.copy_in(tmp_path / "in", names=["no"])
+
+    trio.run(program)
+    assert len(told) == 3
+    assert left_out == ["/no"]
+    assert (tmp_path / "out" / "a").read_bytes() == b"now"

@@ -1,0 +1,201 @@
+"""Files whose content is partly in blocks of 4 KiB: small writes cost what they change, every byte is that of
+a model, and whatever is done with trees is done with them."""
+
+from __future__ import annotations
+
+import itertools
+import random
+
+import pytest
+
+import blockstore
+from blockstore.api.trees.file_tree import root_of
+from blockstore.api.trees.tree_data import commit
+from blockstore.codec.messages import Deed, ListKeys
+from blockstore.errors import Corrupt
+from blockstore.kinds.tree import FORMAT_VERSION, ROOT, TREE_KEY, TREE_NUMBERS, block_key, inode_key, is_block
+from blockstore.kinds.tree_rules import Change
+from tests.support.seeds import seeds
+
+KIB, MIB = 1 << 10, 1 << 20
+NUMBERS = itertools.count(1)
+
+
+def older_tree(store: blockstore.Store, name: str):
+    """As release 199d93c made them: files never have blocks."""
+    made = store.create_file_tree(name)
+    change = Change(deeds={TREE_KEY: Deed(TREE_KEY, TREE_NUMBERS.pack(FORMAT_VERSION, 0))})
+    change.put(inode_key(ROOT), root_of(1)._replace(has_blocks=False))
+    made._run(lambda one: commit(one.session, change, 5.0))
+    return store.file_tree(name)
+
+
+@pytest.fixture
+def tree(store: blockstore.Store):
+    return store.create_file_tree(f"blocks{next(NUMBERS)}")
+
+
+def n_blocks(tree) -> int:
+    page = tree._run(lambda one: one.session.fetch_page(ListKeys(prefix=b"d"), 5.0))
+    assert not page.more
+    return sum(is_block(entry.key) for entry in page.entries)
+
+
+def some_step(rng: random.Random, size: int) -> tuple[str, int, int]:
+    what = rng.choice(["write", "write", "write", "write", "append", "cut", "grow"])
+    start = rng.choice([rng.randrange(size + 1), rng.randrange(size // 4096 + 1) * 4096, MIB - 5, size])
+    length = rng.choice([1, 100, 4096, 8192, rng.randrange(1, 30_000), rng.randrange(1, 1_500_000)])
+    return what, start, length
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("seed", seeds(3))
+def test_every_byte_is_that_of_a_model(store: blockstore.Store, seed: int, is_older: bool) -> None:
+    rng = random.Random(seed)
+    make = older_tree if is_older else blockstore.Store.create_file_tree
+    tree = make(store, f"model{next(NUMBERS)}")
+    model = bytearray(rng.randbytes(rng.choice([300_000, 2 * MIB + 700])))
+    tree.write("/f", model)
+    done, file = [], tree.open("/f", "r+b", 0)
+    for _ in range(60):
+        what, start, length = some_step(rng, len(model))
+        done.append((what, start, length))
+        data = rng.randbytes(length) if rng.random() < 0.9 else bytes(length)
+        if what == "write":
+            file.seek(start)
+            file.write(data)
+            model.extend(bytes(max(start - len(model), 0)))
+            model[start : start + length] = data
+        elif what == "append":
+            with tree.open("/f", "ab", 0) as other:
+                other.write(data[:5_000])
+            model += data[:5_000]
+        elif what == "cut" and rng.random() < 0.5:
+            file.truncate(min(start, len(model)))
+            del model[start:]
+        elif what == "grow" and len(model) < 4 * MIB:
+            file.truncate(len(model) + length)
+            model.extend(bytes(length))
+        start, length = rng.randrange(len(model) + 1), rng.randrange(100_000)
+        is_right = tree.read("/f", start, length) == model[start : start + length]
+        assert is_right, (seed, done)
+    is_right = tree.read("/f") == model
+    assert is_right, (seed, done)
+    assert not (is_older and n_blocks(tree))
+    assert tree.check() == ([], 0), (seed, done)
+
+
+def write_blocks(tree, path: str) -> bytes:
+    """A file of 3 MiB, with blocks in the first and the last: what it has."""
+    content = bytearray(random.Random(1).randbytes(3 * MIB))
+    tree.write(path, content)
+    with tree.open(path, "r+b", 0) as file:
+        for at, n_bytes in ((5 * 4096, 4096), (100_001, 3), (2 * MIB + 7, 9_000)):
+            content[at : at + n_bytes] = b"x" * n_bytes
+            file.seek(at)
+            file.write(b"x" * n_bytes)
+    assert n_blocks(tree) == 5
+    return bytes(content)
+
+
+@pytest.fixture
+def rewritten(tree) -> bytes:
+    return write_blocks(tree, "/f")
+
+
+def overwrite(tree, path: str = "/f") -> None:
+    """In the same blocks, and in others."""
+    with tree.open(path, "r+b", 0) as file:
+        for at in (5 * 4096, 300_000, MIB + 5, 2 * MIB):
+            file.seek(at)
+            file.write(b"later" * 2_000)
+
+
+def test_a_snapshot_a_clone_and_a_restored_file_have_them(tree, rewritten: bytes) -> None:
+    then = tree.snapshot("s")
+    overwrite(tree)
+    assert then.read("/f") == rewritten != tree.read("/f")
+    clone = tree.clone("s", f"clone-of-{tree.name}")
+    overwrite(clone)
+    assert clone.read("/f") == tree.read("/f")
+    tree.restore("/f", "s", "/again")
+    assert tree.read("/again") == rewritten
+    overwrite(tree, "/again")
+    assert tree.read("/again") == tree.read("/f")
+    assert then.read("/f") == rewritten
+    assert tree.check() == clone.check() == ([], 0)
+
+
+def test_rolling_back_and_forth(tree, rewritten: bytes) -> None:
+    tree.snapshot("s")
+    overwrite(tree)
+    changed = tree.read("/f")
+    safety = tree.rollback("s").safety
+    assert tree.read("/f") == rewritten
+    assert tree.check() == ([], 0)
+    tree.write("/f", b"short")
+    tree.rollback(safety)
+    assert tree.read("/f") == changed
+    assert tree.check() == ([], 0)
+
+
+def test_a_diff_names_a_file_of_which_one_byte_has_changed(tree, rewritten: bytes) -> None:
+    tree.write("/other", rewritten)
+    tree.snapshot("s")
+    with tree.open("/f", "r+b", 0) as file:
+        file.seek(2 * MIB)
+        file.write(b"1")
+    assert [(one.kind, one.path) for one in tree.diff("s")] == [("changed", "/f")]
+
+
+@pytest.mark.parametrize(
+    "end",
+    [
+        lambda tree: tree.unlink("/f"),
+        lambda tree: tree.rmtree("/"),
+        lambda tree: tree.write("/f", b"short"),
+        lambda tree: tree.truncate("/f", 0),
+        lambda tree: (tree.write("/g", b""), tree.rename("/g", "/f")),
+    ],
+)
+def test_nothing_is_left_of_them(tree, end) -> None:
+    """Also of a file that is no larger than what is stored with its name."""
+    tree.write("/f", b"1" * 500_000)
+    with tree.open("/f", "r+b", 0) as file:
+        file.seek(100_000)
+        file.write(b"2")
+    assert n_blocks(tree) == 1
+    end(tree)
+    assert n_blocks(tree) == 0
+    assert tree.check() == ([], 0)
+
+
+def test_what_is_wrong_with_blocks_is_named(tree, rewritten: bytes) -> None:
+    data = tree.stat("/f").st_ino
+    change = Change(deeds={block_key(data, 0, 5): Deed(block_key(data, 0, 5))})
+    change.deeds[block_key(data, 1, 7)] = Deed(block_key(data, 1, 7), b"")
+    tree._run(lambda one: commit(one.session, change, 5.0))
+    problems, _ = tree.check()
+    assert problems == [
+        f"File {data} lacks 1 blocks of 4 KiB in its MiB 0.",
+        "A block that does not count takes space.",
+    ]
+    with pytest.raises(Corrupt, match="Block 5 in MiB 0"):
+        tree.read("/f")
+    assert tree.read("/f", MIB) == rewritten[MIB:]
+    assert tree.check(mend=True, nobody_writes=True)[1] == 1
+    assert len(tree.check()[0]) == 1
+
+
+def test_an_older_tree_gets_blocks_once_it_is_upgraded(store: blockstore.Store) -> None:
+    tree = older_tree(store, f"older{next(NUMBERS)}")
+    tree.write("/f", b"1" * MIB)
+    overwrite(tree)
+    before = tree.read("/f")
+    assert n_blocks(tree) == 0
+    assert (tree.upgrade(), tree.upgrade()) == (True, False)
+    assert tree.read("/f") == before
+    overwrite(tree)
+    assert n_blocks(tree) > 0
+    assert tree.read("/f") == before
+    assert store.file_tree(tree.name).check() == ([], 0)

@@ -1,0 +1,91 @@
+"""`fs cp` and `FileTree.copy_in` of what was chosen. What the patterns mean is tested in
+`tests/unit/api/test_selection.py`."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+NAMES = ("a.txt", "b.tmp", "cache/c.txt", "docs/d.txt", "docs/e.tmp", "docs/cache/f.txt")
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path / "source"
+    for name in NAMES:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(name)
+    (folder / "docs").chmod(0o750)
+    folder.chmod(0o700)
+    monkeypatch.chdir(tmp_path)
+    return folder
+
+
+def files(root) -> list[str]:
+    """Of a directory here, or in a tree."""
+    return sorted(str(path.relative_to(root)) for path in root.rglob("*") if path.is_file())
+
+
+def test_patterns_choose_in_both_directions(command: Command, store, source: Path) -> None:
+    chosen = ("--include", "e.tmp", "--exclude", "*.tmp", "--exclude", "/cache/")
+    wanted = ["a.txt", "docs/cache/f.txt", "docs/d.txt", "docs/e.tmp"]
+    command("fs", "create", "p")
+    command("fs", "cp", *chosen, source, "p:/x")
+    command("cp", "-r", source, "p:/y")
+    command("cp", "-r", *chosen, "p:/y", "back")
+    assert files(store.file_tree("p") / "x") == files(Path("back")) == wanted
+    assert command("fs", "cp", "--exclude", "a*", "source/a.txt", "source/b.tmp", "p:/z").out.startswith(
+        "Copied 1 "
+    )
+
+
+def test_a_list_names_what_is_copied(
+    command: Command, store, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("fs", "create", "l")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"./docs/cache\0a.txt\0gone\0")))
+    done = command("fs", "cp", "--files-from", "-", source, "l:/", "--json", code=64).json()
+    assert [Path(one["name"]).name for one in done["left_out"]] == ["gone"]
+    tree = store.file_tree("l")
+    assert files(tree / "/") == ["a.txt", "docs/cache/f.txt"]
+    assert [tree.stat(path).st_mode & 0o777 for path in ("/", "/docs")] == [0o755, 0o750]
+    Path("list").write_text("docs\n")
+    command("fs", "cp", "--files-from", "list", "l:/", "back")
+    assert files(Path("back")) == ["docs/cache/f.txt"]
+
+
+def test_several_come_into_a_directory(command: Command, store, source: Path) -> None:
+    command("fs", "create", "s")
+    (source / "link").symlink_to("a.txt")
+    done = command(
+        "fs", "cp", "source/docs", "source/cache/", "none", "source/a.txt", "s:/new", "--json", code=64
+    )
+    assert done.json()["left_out"] == [{"name": "none", "reason": "No such file or directory"}]
+    tree = store.file_tree("s")
+    assert files(tree / "new") == ["a.txt", "c.txt", "docs/cache/f.txt", "docs/d.txt", "docs/e.tmp"]
+    assert tree.stat("/new/docs").st_mode & 0o777 == 0o750
+    several = ("s:/new/docs", "s:/none", "s:/new/a.txt", "back")
+    assert command("fs", "cp", "--skip", *several, "--exclude", "/docs/cache", "--json").json()["names"] == 4
+    assert files(Path("back")) == ["a.txt", "docs/d.txt", "docs/e.tmp"]
+    for line in (("-", "source/a.txt", "s:/"), ("--files-from", "x", "source/a.txt", "source/docs", "s:/")):
+        assert "go with one source" in command("fs", "cp", *line, code=64).err
+    assert os.listdir("back/docs")
+
+
+def test_programs_choose_as_well(store, source: Path) -> None:
+    tree = store.create_file_tree("api")
+    tree.copy_in(source, "/", rules=["- *.tmp", "- /cache/"], names=["docs", "cache"])
+    assert files(tree / "/") == ["docs/cache/f.txt", "docs/d.txt"]
+    tree.copy_out("/docs", "back", rules=["+ d.txt", "- *"])
+    assert files(Path("back")) == ["d.txt"]
+    with pytest.raises(FileNotFoundError, match="not there"):
+        tree.copy_in(source, "/", names=["gone"])

@@ -1,0 +1,254 @@
+"""`blockstore fs` on an embedded store."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import time
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.api import store as store_module
+from blockstore.errors import InvalidRequest, Unavailable
+from blockstore.gateway.fuse.mount_options import flags_of
+from blockstore_cli.mount_helper import words_of
+from tests.api.trees.test_blocks import older_tree
+from tests.support.paths import ROOT
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+
+def test_a_directory_goes_in_and_comes_back_from_a_snapshot(command: Command, tmp_path: Path) -> None:
+    here = tmp_path / "here"
+    (here / "docs").mkdir(parents=True)
+    (here / "docs" / "a b.txt").write_text("hello\n")
+    (here / "link").symlink_to("docs")
+    command("fs", "create", "home")
+    assert command("fs", "cp", here, "home:/in", "--json").json() == {"names": 3, "bytes": 10}
+    assert command("fs", "cat", "home:/in/link/a b.txt").out == "hello\n"
+    command("fs", "snapshot", "create", "home", "monday")
+    assert "say -r" in command("fs", "rm", "home:/in", code=64).err
+    assert "--yes" in command("fs", "rm", "-r", "home:/in", code=64).err
+    command("fs", "rm", "-r", "home:/in", "--yes")
+    assert "no file or directory '/in'" in command("fs", "ls", "home:/in", code=66).err
+    [now, then] = command("fs", "log", "home:/in/docs/a b.txt", "--json").json()["versions"]
+    assert (now["size"], now["current"], then["size"], then["last_snapshot"]) == (None, True, 6, "monday")
+    assert "@monday" in command("fs", "log", "home:/in/docs/a b.txt").out
+    assert "'/never'" in command("fs", "log", "home:/never", code=66).err
+    assert "write TREE:/PATH" in command("fs", "log", "home@monday:/in", code=64).err
+    command("fs", "cp", "home@monday:/in", tmp_path / "back")
+    assert (tmp_path / "back" / "link" / "a b.txt").read_text() == "hello\n"
+    assert "[Read-only" not in command("fs", "mkdir", "home@monday:/x", code=77).err
+    command("fs", "mkdir", "home:/a/b")
+    command("fs", "mv", "home:/a/b", "home:/c")
+    assert "already" in command("fs", "mv", "home:/a", "home:/c", code=73).err
+    assert [line.split()[-1] for line in command("fs", "ls", "home:/").out.splitlines()] == ["a", "c"]
+    assert command("fs", "show", "home", "--json").json()["snapshots"] == ["monday"]
+    command("fs", "snapshot", "delete", "home", "monday", "--yes")
+    assert "--yes" in command("fs", "delete", "home", code=64).err
+    command("fs", "delete", "home", "--yes")
+    assert command("fs", "list", "--json").json() == {"trees": []}
+
+
+def test_a_tree_whose_making_was_not_finished_is_made_once_more_or_deleted(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(*_: object) -> bool:
+        raise Unavailable("the power failed")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(store_module, "make_root", fail)
+        for name in ("one", "other"):
+            command("fs", "create", name, code=75)
+    assert "create it once more, or delete it" in command("fs", "show", "one", code=64).err
+    command("fs", "create", "one")
+    assert command("fs", "show", "one", "--json").json()["entries"] == 0
+    assert "already a file tree 'one'" in command("fs", "create", "one", code=73).err
+    assert "Delete file tree 'other'" in command("fs", "delete", "other", code=64).err
+    command("fs", "delete", "other", "--yes")
+    assert [one["name"] for one in command("fs", "list", "--json").json()["trees"]] == ["one"]
+    assert "no file tree 'other'" in command("fs", "delete", "other", "--yes", code=66).err
+
+
+def test_an_older_tree_is_upgraded(command: Command, store: blockstore.Store) -> None:
+    older_tree(store, "old").write("/f", b"1")
+    assert "`blockstore fs upgrade old`" in command("fs", "show", "old").err
+    refused = command("fs", "upgrade", "old", code=64).err
+    assert "earlier releases will not be able to use it" in refused
+    assert "Nothing was changed" in refused
+    assert command("fs", "upgrade", "old", "--yes", "--json").json() == {"name": "old", "upgraded": True}
+    assert "needs no upgrade" in command("fs", "upgrade", "old").out
+    assert command("fs", "show", "old", "--json").json()["may_upgrade"] is False
+    assert command("fs", "cat", "old:/f").out == "1"
+
+
+def test_a_bucket_is_no_tree(command: Command) -> None:
+    command("bucket", "create", "plain")
+    assert "plain" in command("fs", "ls", "plain:/", code=64).err
+    assert "write TREE:/PATH" in command("fs", "ls", "plain", code=64).err
+
+
+def test_a_file_comes_into_a_directory_under_its_name(command: Command, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("1")
+    (tmp_path / "back").mkdir()
+    command("fs", "create", "home")
+    command("fs", "mkdir", "home:/docs")
+    command("fs", "cp", tmp_path / "a.txt", "home:/docs")
+    command("fs", "cp", "home:/docs/a.txt", tmp_path / "back")
+    assert (tmp_path / "back" / "a.txt").read_text() == "1"
+    command("fs", "mkdir", "home:/new")
+    command("fs", "mv", "home:/docs/a.txt", "home:/new/")
+    command("fs", "mv", "home:/new", "home:/docs/")
+    assert command("fs", "cat", "home:/docs/new/a.txt").out == "1"
+    for line in (("cp", tmp_path / "a.txt"), ("mv", "home:/docs/new/a.txt")):
+        assert "no file or directory '/none/'" in command("fs", *line, "home:/none/", code=66).err
+    assert command("fs", "cp", "home:/", tmp_path / "all", "--json").json() == {"names": 3, "bytes": 1}
+
+
+def test_a_copy_that_fails_leaves_what_was_there(command: Command, tmp_path: Path) -> None:
+    (tmp_path / "a.txt").write_text("1")
+    command("fs", "create", "copies")
+    command("fs", "cp", tmp_path / "a.txt", "copies:/a.txt")
+    for target in ("copies:/a.txt", "copies:/new.txt"):
+        command("fs", "cp", "/proc/self/mem", target, code=64)  # it opens, and cannot be read
+    assert command("fs", "cat", "copies:/a.txt").out == "1"
+    assert [line.split()[-1] for line in command("fs", "ls", "copies:/").out.splitlines()] == ["a.txt"]
+    (tmp_path / "a.txt").write_text("2")
+    command("fs", "cp", tmp_path / "a.txt", "copies:/a.txt")
+    assert command("fs", "cat", "copies:/a.txt").out == "2"
+    for _ in range(2):
+        command("fs", "mkdir", "copies:/there/already")
+
+
+def test_a_directory_that_is_not_there_is_named(command: Command, tmp_path: Path) -> None:
+    (tmp_path / "a").write_text("1")
+    command("fs", "create", "nowhere")
+    command("fs", "cp", tmp_path / "a", "nowhere:/a")
+    assert "'/none'." in command("fs", "cp", tmp_path / "a", "nowhere:/none/a", code=66).err
+    assert f"'{tmp_path}/none'." in command("fs", "cp", "nowhere:/a", tmp_path / "none" / "a", code=66).err
+    assert (
+        "a/b cannot be used: Not a directory"
+        in command("fs", "cp", "nowhere:/a", tmp_path / "a" / "b", code=64).err
+    )
+
+
+def test_what_changed_and_all_of_it_back(command: Command, tmp_path: Path) -> None:
+    command("fs", "create", "house")
+    for name in ("a", "b"):
+        (tmp_path / name).write_text(name)
+    command("fs", "mkdir", "house:/docs")
+    command("fs", "cp", tmp_path / "a", "house:/docs")
+    command("fs", "snapshot", "create", "house", "monday")
+    assert "0 added, 0 changed" in command("fs", "diff", "house@monday").out
+    command("fs", "cp", tmp_path / "b", "house:/docs")
+    command("fs", "mv", "house:/docs/a", "house:/c")
+    assert command("fs", "diff", "house@monday").out.splitlines()[:2] == ["> /c  was /docs/a", "+ /docs/b"]
+    as_of_now = f"house@{time.strftime('%Y-%m-%d %H:%M:%S')}"
+    assert command("fs", "diff", as_of_now).out == command("fs", "diff", "house@monday").out
+    assert "a" in command("fs", "ls", f"{as_of_now}:/docs").out
+    command("fs", "mv", "house:/c", "house:/d")
+    command("restore", "house:/docs/a", "--at", "monday")
+    assert command("fs", "cat", "house:/docs/a").out == "a"
+    command("rm", "house:/docs/a")
+    command("fs", "mv", "house:/d", "house:/c")
+    assert "taken at or before" in command("fs", "diff", "house@yesterday", code=66).err
+    assert "neither a snapshot of house nor a date" in command("fs", "diff", "house@lunch", code=64).err
+    assert "begins at a snapshot" in command("fs", "diff", "house:/", code=64).err
+    assert "--yes" in command("fs", "rollback", "house@monday", code=64).err
+    undo = command("fs", "rollback", "house@monday", "--yes", "--json").json()["undo"]
+    assert command("fs", "find", "house:/").out.splitlines() == ["/docs", "/docs/a"]
+    command(*undo.split()[1:], "--yes")
+    assert command("find", "house:/", "--type", "f").out.splitlines() == ["/c", "/docs/b"]
+    assert command("find", "house:/", "--name", "*b", "--newer", "2020-01-01").out.splitlines() == ["/docs/b"]
+    assert "no date" in command("find", "house:/", "--newer", "some day", code=64).err
+    assert "removed" in command("fs", "rollback", "house@monday", "--yes").out
+
+
+def test_what_is_there_is_replaced_and_comes_back(command: Command, tmp_path: Path) -> None:
+    command("fs", "create", "over")
+    for content in ("then", "now"):
+        (tmp_path / "a").write_text(content)
+        command("fs", "cp", tmp_path / "a", "over:/a")
+        command("fs", "snapshot", "create", "over", content)
+    assert "Say --replace" in command("fs", "restore", "over@then:/a", code=73).err
+    assert "--yes" in command("fs", "restore", "--replace", "over@then:/a", code=64).err
+    undo = command("fs", "restore", "--replace", "over@then:/a", "--yes", "--json").json()["undo"]
+    assert command("fs", "cat", "over:/a").out == "then"
+    command(*shlex.split(undo)[1:], "--yes")
+    assert command("fs", "cat", "over:/a").out == "now"
+    assert "undo" not in command("fs", "restore", "--replace", "over@then:/a", "over:/b", "--json").json()
+
+
+def test_the_store_is_opened_once(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    command("fs", "create", "once")
+    opened = []
+    real = blockstore.open
+    monkeypatch.setattr(
+        blockstore, "open", lambda *a, **named: opened.append(real(*a, **named)) or opened[-1]
+    )
+    command("ls", "once:/")
+    command("ls", "once:/", "--nonsense", code=64)
+    assert len(opened) == 2
+    for one in opened:
+        with pytest.raises(InvalidRequest, match="closed"):
+            one.file_trees()
+
+
+def test_commands_for_objects_know_trees(command: Command, tmp_path: Path) -> None:
+    """`hall` is a tree, `photos` a bucket with an object that begins with a slash."""
+    (tmp_path / "a.txt").write_text("12345")
+    command("fs", "create", "hall")
+    command("bucket", "create", "photos")
+    command("put", tmp_path / "a.txt", "photos:/a.txt")
+    command("cp", "-r", tmp_path / "a.txt", "hall:/a.txt")
+    assert command("cat", "hall:/a.txt").out == command("cat", "photos:/a.txt").out == "12345"
+    assert command("ls", "photos:/").out.strip() == "/a.txt"
+    assert command("ls", "-l", "hall:/").out.startswith("-rw")
+    assert command("du", "-s", "hall:/", "--json").json() == {"name": "hall:/", "names": 1, "bytes": 5}
+    command("fs", "snapshot", "create", "hall", "monday")
+    command("mv", "hall:/a.txt", "hall:/b.txt")
+    command("rm", "hall:/b.txt")
+    assert "@monday" in command("log", "hall:/a.txt").out
+    command("restore", "hall@monday:/a.txt")
+    assert command("cat", "hall:/a.txt").out == "12345"
+    assert "--at" in command("restore", "photos:/a.txt", code=64).err
+
+
+def test_one_file_keeps_its_mode_and_time_and_may_have_a_colon(command: Command, tmp_path: Path) -> None:
+    here = tmp_path / "12:30.txt"
+    here.write_text("1")
+    here.chmod(0o600)
+    os.utime(here, (1e9, 1e9))
+    command("fs", "create", "clock")
+    command("fs", "cp", here, "clock:/a")
+    command("fs", "cp", "clock:/a", tmp_path / "back")
+    facts = (tmp_path / "back").stat()
+    assert (facts.st_mode & 0o777, facts.st_mtime) == (0o600, 1e9)
+
+
+def test_mounts_of_the_manual_wait_for_the_network() -> None:
+    """Else systemd drops what the whole boot waits for."""
+    page = (ROOT / "docs" / "mounts.md").read_text()
+    fstab, unit = re.findall(r"^(?:home +/mnt/home +blockstore +|Options=)(\S+)", page, re.MULTILINE)
+    for options in (fstab, unit):
+        assert "_netdev" in options.split(",")
+        assert "--options" not in words_of(["home", "/mnt", "-o", options]), "all are known"
+
+
+def test_a_misspelt_option_of_a_mount_does_not_pass(tmp_path: Path) -> None:
+    words = words_of(["home", str(tmp_path), "-o", "nofail,noexce"])
+    assert words[-2:] == ["--options", "noexce"]
+    with pytest.raises(InvalidRequest, match="Is 'noexec' meant"):
+        flags_of(["noexce"])
+    assert words_of(["home", str(tmp_path), "-s", "-o", "nofail,noexce"])[-1] == "--background", "sloppily"
+    assert words_of(["home", str(tmp_path), "-f", "-o", "noexec"]) == [], "it mounts nothing"
+
+
+def test_mount_takes_several_hosts_from_fstab() -> None:
+    words = words_of(["home", "/mnt", "-o", "rw,store=tcp://a:1,b:2,alone,_netdev"])
+    assert words == ["mount", "home", "/mnt", "--background", "--store", "tcp://a:1,b:2", "--alone"]

@@ -1,0 +1,133 @@
+"""What is wrong with one file does not keep the others from being copied."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from blockstore.api.copying import inward
+from blockstore.errors import FileChanged
+from blockstore.kinds.tree_rules import DEPTH_MAX
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory
+from tests.support.processes.embedded_command import store as opened
+
+__all__ = ["command", "directory", "opened"]
+
+IN_2300 = 10_413_792_000
+
+
+@pytest.fixture
+def unreadable(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Names that this user may not open. Root may open all."""
+    names: set[str] = set()
+    open_file, list_folder = inward._open, inward._entries
+
+    def check(path: str) -> None:
+        if os.path.basename(path) in names:
+            raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), path)
+
+    def open_checked(path: str, flags: int) -> int:
+        check(path)
+        return open_file(path, flags)
+
+    def list_checked(path: str) -> list[os.DirEntry[str]]:
+        check(path)
+        return list_folder(path)
+
+    monkeypatch.setattr(inward, "_open", open_checked)
+    monkeypatch.setattr(inward, "_entries", list_checked)
+    return names
+
+
+def test_what_cannot_come_in_is_left_out(tree, tmp_path: Path, unreadable: set[str]) -> None:
+    for name in ("a", "secret", "future", "z"):
+        (tmp_path / name).write_text(name)
+    os.utime(tmp_path / "future", (IN_2300, IN_2300))
+    (tmp_path / "closed").mkdir()
+    deep = tmp_path.joinpath(*["d"] * (DEPTH_MAX + 1))
+    deep.mkdir(parents=True)
+    (deep / "f").write_text("1")
+    (deep.parent / "f").write_text("1")
+    unreadable |= {"secret", "closed"}
+    told: dict[str, str] = {}
+    wanted = {str(deep)} | {str(tmp_path / name) for name in ("secret", "closed", "future")}
+    for _ in range(2):
+        told.clear()
+        tree.copy_in(tmp_path, "/", on_left_out=lambda path, error: told.update({path: error.strerror}))
+        assert told.keys() == wanted
+        wanted.discard(str(tmp_path / "future"))  # it is there now, with the last time that there is
+        assert f"{DEPTH_MAX} directories" in told[str(deep)]
+        assert tree.listdir("/") == ["a", "d", "future", "z"]
+        assert (tree.read("/future"), tree.stat("/future").st_mtime // 31_556_952) == (b"future", 292)
+        assert len(list(tree.walk("/"))) == DEPTH_MAX + 1
+    (tmp_path / "future").unlink()
+    with pytest.raises(PermissionError):
+        tree.copy_in(tmp_path, "/again")
+
+
+def test_attributes_beyond_the_limit_are_left_out(
+    tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """ext4 has less of them than a tree takes, XFS more."""
+    (tmp_path / "d").mkdir()
+    for name, size in (("d/small", 9), ("d/large", 2 << 20), ("f", 1)):
+        (tmp_path / name).write_bytes(b"1" * size)
+    xattrs = {name: {"user.a": b"1" * (1 if name == "f" else 8_192)} for name in ("f", "d", "small", "large")}
+
+    def xattrs_of(file: int | str) -> dict[str, bytes]:
+        path = os.readlink(f"/proc/self/fd/{file}") if isinstance(file, int) else file
+        return xattrs.get(os.path.basename(path), {})
+
+    monkeypatch.setattr(inward, "_xattrs", xattrs_of)
+    told: list[str] = []
+    tree.copy_in(tmp_path, "/", on_left_out=lambda path, error: told.append(os.path.basename(path)))
+    assert sorted(told) == ["d", "large", "small"]
+    assert [tree.getxattrs(path) for path in ("/f", "/d/large")] == [{"user.a": b"1"}, {}]
+    assert [tree.stat(f"/d/{name}").st_size for name in ("large", "small")] == [2 << 20, 9]
+
+
+def test_a_file_that_never_stands_still_is_left_out(
+    tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "a").write_text("1")
+    (tmp_path / "live").write_text("1")
+
+    def read(file) -> tuple[os.stat_result, bytes]:
+        if file.name.endswith("live"):
+            raise FileChanged(file.name)
+        return os.fstat(file.fileno()), file.read()
+
+    monkeypatch.setattr(inward, "read_small", read)
+    told: list[Exception] = []
+    tree.copy_in(tmp_path, "/", on_left_out=lambda path, error: told.append(error))
+    assert [type(one) for one in told] == [FileChanged]
+    assert tree.listdir("/") == ["a"]
+
+
+def test_what_this_user_may_not_have_is_left_out(
+    command: Command, opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Devices, and what a program may do: root gets neither here."""
+
+    def mknod(*_: object) -> None:
+        raise PermissionError(errno.EPERM, os.strerror(errno.EPERM))
+
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in" / "ping").write_text("1")
+    os.mkfifo(tmp_path / "in" / "pipe")
+    tree = opened.create_file_tree("system")
+    tree.copy_in(tmp_path / "in", "/")
+    tree.setxattrs("/ping", {"security.capability": b"no such thing"})
+    monkeypatch.setattr(os, "mknod", mknod)
+    said = command("fs", "cp", "system:/", tmp_path / "out", code=64)
+    assert "left out: /pipe: Operation not permitted" in said.err
+    assert "left out: /ping: its attribute security.capability" in said.err
+    assert os.listdir(tmp_path / "out") == ["ping"]
+    found = command("fs", "cp", "--skip", "system:/", tmp_path / "again", "--json").json()
+    assert (found["names"], sorted(one["name"] for one in found["left_out"])) == (1, ["/ping", "/pipe"])
+    said = command("fs", "cp", "system:/ping", tmp_path / "one", code=64)
+    assert (tmp_path / "one").read_text() == "1"

@@ -1,0 +1,107 @@
+"""Random operations, on a tree and on this machine's own file system: results, errors and what is there at
+the end are alike."""
+
+from __future__ import annotations
+
+import random
+import stat
+
+import pytest
+
+from tests.support.seeds import seeds
+from tests.support.trees.twins import RealTree
+
+NAMES = ["a", "b", "c"]
+N_STEPS = 150
+
+
+def some_path(rng: random.Random) -> str:
+    return "/" + "/".join(rng.choice(NAMES) for _ in range(rng.choice([1, 1, 2, 2, 3])))
+
+
+def step(rng: random.Random):
+    path, other = some_path(rng), some_path(rng)
+    size = rng.choice([0, 3, 5_000, 200_000, 1 << 20, 1_300_000])
+    data = rng.randbytes(7) * (size // 7 + 1)
+    offset = rng.choice([0, 1, 999, (1 << 20) - 2, 1_200_000])
+
+    def write(tree):
+        tree.write(path, data[:size])  # a tree answers with the etag
+
+    def write_at(tree) -> None:
+        with tree.open(path, "r+b") as file:
+            file.seek(offset)
+            file.write(data[:3_000])
+
+    def append(tree) -> None:
+        with tree.open(path, "ab") as file:
+            file.write(data[:100])
+
+    link = rng.choice(["a", "b/c", "."])
+    name, work = rng.choice([
+        ("write", write),
+        ("write", write),
+        ("write at", write_at),
+        ("append", append),
+        ("truncate", lambda tree: tree.truncate(path, offset)),
+        ("mkdir", lambda tree: tree.mkdir(path)),
+        ("mkdir", lambda tree: tree.mkdir(path)),
+        ("mkdir", lambda tree: tree.mkdir(path)),
+        ("rmdir", lambda tree: tree.rmdir(path)),
+        ("unlink", lambda tree: tree.unlink(path)),
+        ("rename", lambda tree: tree.rename(path, other)),
+        ("rename", lambda tree: tree.rename(path, other)),
+        ("rename", lambda tree: tree.rename(path, other)),
+        ("link", lambda tree: tree.link(path, other)),
+        ("symlink", lambda tree: tree.symlink(link, path)),
+        ("chmod", lambda tree: tree.chmod(path, 0o640)),
+        ("list", lambda tree: tree.listdir(path)),
+        ("read", lambda tree: tree.read(path)),
+        ("stat", lambda tree: facts(tree, path)),
+    ])  # fmt: skip
+    return f"{name} {path} {other if name in ('rename', 'link') else link if name == 'symlink' else ''}", work
+
+
+def facts(tree, path: str):
+    found = tree.stat(path, follow_symlinks=False)
+    is_directory = stat.S_ISDIR(found.st_mode)
+    return found.st_mode, None if is_directory else (found.st_size, found.st_nlink)
+
+
+def outcome(work, tree):
+    try:
+        return work(tree)
+    except OSError as error:
+        return error.errno
+
+
+def content(tree, path: str = "/"):
+    found = {}
+    for name in tree.listdir(path):
+        below = f"{path.rstrip('/')}/{name}"
+        found[below] = facts(tree, below)
+        if stat.S_ISDIR(found[below][0]):
+            found |= content(tree, below)
+        elif stat.S_ISREG(found[below][0]):
+            found[below] = (*found[below], hash(tree.read(below)))
+    return found
+
+
+@pytest.mark.parametrize("seed", seeds(8))
+def test_a_tree_does_what_the_machine_does(tree, tmp_path, seed: int) -> None:
+    rng = random.Random(seed)
+    real = RealTree(tmp_path)
+    done = []
+    for _ in range(N_STEPS):
+        state = rng.getstate()
+        name = step(rng)[0]
+        after = rng.getstate()
+        rng.setstate(state)
+        expected = outcome(step(rng)[1], real)
+        rng.setstate(state)
+        got = outcome(step(rng)[1], tree)
+        rng.setstate(after)
+        done.append((name, expected if isinstance(expected, int) else "done"))
+        assert got == expected, f"seed {seed}: {done}"
+    assert content(tree) == content(real), (seed, done)
+    assert tree.check() == ([], 0), (seed, done)

@@ -1,0 +1,186 @@
+"""What the pages show, asked for without a browser."""
+
+from __future__ import annotations
+
+import random
+import time
+
+import pytest
+
+from blockstore.api.objects.uploads import Uploads
+from blockstore.errors import Unavailable
+from blockstore.gateway.web import browsing
+from blockstore.gateway.web.file_page import TEXT_BYTES_MAX
+from blockstore.ids import GiB, MiB
+from tests.support.web.served import ODD_NAMES
+
+MARKUP = "<b id=\"x\" onclick='y'>&amp;"
+
+
+def walk(client, address):
+    """The addresses of all files in and below a folder, found by its links alone."""
+    page = client.get(address)
+    assert page.status == 200, address
+    yield from page.links("download")
+    for below in page.links("folder") + [link["href"] for link in page.all("a", rel="next")]:
+        yield from walk(client, below)
+
+
+def test_the_first_page_shows_the_whole_store(served, editor):
+    store = served.store
+    served.do(served.bucket("photos", {"a": b"1", "b": b"2"}).snapshot, "monday")
+    served.do(store.create_file_tree, "home")
+    served.do(store.create_block_device, "vm1", 20 * GiB)
+    served.do(store.set_schedule, "vm1", "daily=7", at="02:30", zone="Europe/Berlin")
+    page = editor.get("/")
+    assert "/b/photos/" in page.links("bucket")
+    for words in ("All data is", "Node 1", "Disk 1", "home", "20.0 GiB", "daily=7; each day at 02:30"):
+        assert words in page.text
+    assert len(page.all("meter")) == 1
+
+
+def test_the_first_page_does_without_an_owner_that_fails(served, editor, name, monkeypatch):
+    async def fail(*_):
+        raise Unavailable("Nobody answers.")
+
+    served.bucket(name)
+    monkeypatch.setattr("blockstore.gateway.web.overview_shell.fetch_snapshots", fail)
+    assert f"/b/{name}/" in editor.get("/").links("bucket")
+
+
+def test_every_name_is_reached_by_links(served, editor, name, monkeypatch):
+    monkeypatch.setattr(browsing, "PAGE_NAMES", 4)
+    served.bucket(name, {odd: odd.encode() for odd in ODD_NAMES})
+    found = [editor.get(address).body.decode() for address in walk(editor, f"/b/{name}/")]
+    assert sorted(found) == sorted(ODD_NAMES)
+
+
+def test_a_large_folder_comes_in_pages_and_can_be_searched(served, editor, name):
+    served.bucket(name, {f"f/{number:03}": b"" for number in range(450)})
+    first = editor.get(f"/b/{name}/f/")
+    assert len(first.links("file")) == browsing.PAGE_NAMES
+    assert len(set(walk(editor, f"/b/{name}/f/"))) == 450
+    assert editor.get(f"/b/{name}/f/?find=44").links("file") == [f"/b/{name}/f/44{n}" for n in range(10)]
+    assert "No name here begins with “9”" in editor.get(f"/b/{name}/f/?find=9").text
+
+
+def test_the_mark_of_a_folder_is_no_file(served, editor, name):
+    served.bucket(name, {"made/": b""})
+    assert editor.get(f"/b/{name}/").links("folder") == [f"/b/{name}/made/"]
+    assert "This folder is empty" in editor.get(f"/b/{name}/made/").text
+
+
+def test_an_upload_in_parts_is_not_shown(served, editor, name):
+    served.bucket(name, {"file": b""})
+    served.do(Uploads(served.store.session(name), time.time).begin, "unfinished", {})
+    for query in ("", "?from=%00"):
+        assert editor.get(f"/b/{name}/{query}").links("name") == [f"/b/{name}/file"]
+
+
+def test_former_states_show_what_was(served, editor, name):
+    bucket = served.bucket(name, {"d/kept": b"former words", "d/gone": b"2"})
+    served.do(bucket.snapshot, "v1+x")
+    served.do(bucket.put, "d/kept", b"present words")
+    served.do(bucket.delete, "d/gone")
+    former = f"/b/{name}@v1%2Bx/d/"
+    assert editor.get(f"/b/{name}/d/").all("a", href=former)
+    assert [editor.get(address).body for address in walk(editor, former)] == [b"2", b"former words"]
+    assert not editor.get(former).all("form", method="post")
+    present = editor.get(f"/b/{name}/d/kept")
+    assert "present words" in present.text
+    assert present.all("a", href=f"{former}kept")
+    assert "former words" in editor.get(f"{former}kept").text
+
+
+def test_old_snapshots_have_a_page_of_their_own(served, editor, name):
+    bucket = served.bucket(name)
+    for number in range(8):
+        served.do(bucket.snapshot, f"s{number}")
+    beside = editor.get(f"/b/{name}/")
+    assert beside.all("a", href=f"/b/{name}/?states")
+    assert not beside.all("a", href=f"/b/{name}@s0/")
+    assert editor.get(f"/b/{name}/?states").all("a", href=f"/b/{name}@s0/")
+
+
+def test_a_download_is_whole_or_the_range_of_the_same_version(served, editor, name):
+    bucket, data = served.bucket(name), random.Random(1).randbytes(2 * MiB + 5)
+    served.do(bucket.put, "large", data)
+    address = f"/b/{name}/large?download"
+    whole = editor.get(address)
+    assert whole.body == data
+    resuming = {"Range": "bytes=100-", "If-Range": whole.headers["ETag"]}
+    rest = editor.get(address, resuming)
+    assert (rest.status, rest.body) == (206, data[100:])
+    assert rest.headers["Content-Range"] == f"bytes 100-{len(data) - 1}/{len(data)}"
+    assert editor.get(address, {"Range": f"bytes={len(data)}-"}).status == 416
+    assert editor.ask("HEAD", address).headers["Content-Length"] == str(len(data))
+    served.do(bucket.put, "large", b"another")
+    assert editor.get(address, resuming).body == b"another"
+
+
+def test_a_file_is_shown_as_what_it_is(served, editor, name):
+    bucket = served.bucket(name, {"a.png": b"\x89PNG", "a.mp4": b"\0", "a.bin": b"\0\xff", "none": b""})
+    served.do(bucket.put, "long", ("x" + "ü" * TEXT_BYTES_MAX).encode())  # cut within a character
+    assert editor.get(f"/b/{name}/a.png").all("img", src=f"/b/{name}/a.png?open")
+    assert editor.get(f"/b/{name}/a.png?open").headers["Content-Type"] == "image/png"
+    assert editor.get(f"/b/{name}/a.mp4").all("video")
+    assert "cannot show" in editor.get(f"/b/{name}/a.bin").text
+    assert "is empty" in editor.get(f"/b/{name}/none").text
+    long = editor.get(f"/b/{name}/long")
+    assert "xüü" in long.text
+    assert "first 128 KiB" in long.text
+
+
+def test_nothing_that_was_sent_becomes_markup_or_a_header(served, editor, name):
+    bucket = served.bucket(name, {f"{MARKUP}/x": b""})
+    metadata = {MARKUP: MARKUP, ":content-type": f"text/{MARKUP}\r\nX-Sent: 1"}
+    served.do(bucket.put, f"{MARKUP}\r\nX-Sent: 1", MARKUP.encode(), metadata=metadata)
+    top = editor.get(f"/b/{name}/")
+    (folder,), (file,) = top.links("folder"), top.links("file")
+    escaped = folder.split("/")[3]
+    addresses = [
+        folder,
+        file,
+        f"{file}x",
+        f"/b/{escaped}/",
+        f"/b/{name}@{escaped}/",
+        f"{folder}?find={escaped}",
+    ]
+    for page in [top, *map(editor.get, addresses), editor.upload(folder, {MARKUP: b""}, into=MARKUP)]:
+        assert "&amp;" in page.text
+        assert not [tag for tag, found in page.elements if tag == "b" or "onclick" in found]
+    for how in ("open", "download"):
+        headers = editor.get(f"{file}?{how}").headers
+        assert "X-Sent" not in headers
+        assert "<" not in str(headers)
+
+
+@pytest.mark.parametrize(
+    ("address", "status", "words"),
+    [
+        ("/nowhere", 404, "begin at the first page"),
+        ("/b/", 404, "begin at the first page"),
+        ("/b/missing/", 404, "The first page lists"),
+        ("/b/{}@missing/", 404, "The folder lists"),
+        ("/b/{}/missing", 404, "Look for it in its folder"),
+        ("/b/{}/missing?download", 404, "Look for it in its folder"),
+        ("/b/{}/%ff", 400, "Check the name"),
+        ("/b/{}/%00u/", 400, "Check the name"),
+        ("/b/{}/?find=%00", 400, "Check the name"),
+        ("/b/{}/?file=", 400, "Check the name"),
+        pytest.param("/b/{}/" + "x" * 1_025, 400, "Check the name", id="too long"),
+    ],
+)
+def test_an_error_is_a_page_with_a_next_step(served, editor, name, address, status, words):
+    served.bucket(name)
+    page = editor.get(address.format(name))
+    assert page.status == status
+    assert words in page.text
+
+
+def test_a_bucket_that_was_made_anew_is_the_new_one(served, editor, name):
+    served.bucket(name, {"old": b""})
+    assert editor.get(f"/b/{name}").links("file") == [f"/b/{name}/old"]
+    served.do(served.store.delete_bucket, name)
+    served.bucket(name, {"new": b""})
+    assert editor.get(f"/b/{name}/").links("file") == [f"/b/{name}/new"]

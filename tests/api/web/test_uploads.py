@@ -1,0 +1,155 @@
+"""Files that are sent with the form."""
+
+from __future__ import annotations
+
+import hashlib
+import random
+import threading
+
+import pytest
+
+from blockstore.errors import NoSpace, Unavailable
+from blockstore.gateway.web import uploading
+from blockstore.gateway.web.form import BrokenForm, Form
+from blockstore.ids import MiB
+from tests.support.web.served import BOUNDARY, END, FORM, form, head
+
+
+def test_several_files_arrive_under_their_names(served, editor, name):
+    bucket = served.bucket(name)
+    names = ["a.txt", "Grüße 100%+#?.txt", 'say "no"; name=x', "line\r\nbreak", "C:\\\\back\\", ".."]
+    files = {one: one.encode() for one in names} | {"empty": b""}
+    page = editor.upload(f"/b/{name}/d/", files, into="/new/")
+    assert page.status == 200
+    assert "Uploaded 7 files" in page.text
+    assert served.contents(bucket) == {f"d/new/{one}": data for one, data in files.items()}
+    metadata = served.do(bucket.stat, "d/new/a.txt").metadata
+    assert metadata[":content-type"] == "text/plain"
+    assert metadata[":etag"].startswith(hashlib.md5(b"a.txt").hexdigest())
+
+
+def test_a_file_replaces_another_only_when_that_is_asked_for(served, editor, name):
+    bucket = served.bucket(name, {"there": b"old"})
+    page = editor.upload(f"/b/{name}/", {"there": b"newer", "other": b"1"})
+    assert page.status == 409
+    assert "Uploaded 1 of 2 files" in page.text
+    assert "It would replace a file of this name (3 B, changed" in page.text
+    assert served.contents(bucket) == {"there": b"old", "other": b"1"}
+    assert (
+        "5 B; the former file had 3 B" in editor.upload(f"/b/{name}/", {"there": b"newer"}, replace="on").text
+    )
+    assert served.contents(bucket)["there"] == b"newer"
+
+
+@pytest.mark.parametrize("value", ["false", "0", ""])
+def test_negative_replace_field_does_not_replace(served, editor, name, value):
+    bucket = served.bucket(name, {"file": b"old"})
+    assert editor.upload(f"/b/{name}/", {"file": b"new"}, replace=value).status == 409
+    assert served.contents(bucket) == {"file": b"old"}
+
+
+def test_a_file_that_appears_meanwhile_is_not_replaced(served, editor, name, monkeypatch):
+    bucket, write_object = served.bucket(name), uploading.write_object
+
+    async def second(*arguments, **options):
+        await bucket.put("file", b"theirs")
+        return await write_object(*arguments, **options)
+
+    monkeypatch.setattr(uploading, "write_object", second)
+    assert "It would replace" in editor.upload(f"/b/{name}/", {"file": b"ours"}).text
+    assert served.contents(bucket) == {"file": b"theirs"}
+
+
+def test_a_large_file_is_written_while_it_is_sent(served, editor, name, monkeypatch):
+    bucket, half = served.bucket(name), random.Random(1).randbytes(5 * MiB)
+    written, write_extents = threading.Event(), type(served.store.session(name)).write_extents
+
+    async def noting(*arguments):
+        extents = await write_extents(*arguments)
+        written.set()
+        return extents
+
+    def body():
+        yield head("files", "large") + half
+        assert written.wait(600)
+        yield half + b"\r\n" + END
+
+    monkeypatch.setattr(type(served.store.session(name)), "write_extents", noting)
+    assert editor.post(f"/b/{name}/", body()).status == 200
+    assert served.do(bucket.get, "large") == half + half
+
+
+def test_a_form_that_ends_early_stores_no_part_of_a_file(served, editor, name):
+    bucket = served.bucket(name)
+    page = editor.post(f"/b/{name}/", head("files", "whole") + b"1\r\n" + head("files", "torn") + b"some")
+    assert page.status == 400
+    assert "ended before all of it was sent" in page.text
+    assert served.contents(bucket) == {"whole": b"1"}
+
+
+def test_a_name_that_cannot_be_costs_only_its_file(served, editor, name):
+    bucket = served.bucket(name)
+    page = editor.upload(f"/b/{name}/", {"x" * 1_025: b"1", "\udcff": b"2", "\0u": b"3", "good": b"4"})
+    assert page.text.count("Rename the file") == 3
+    assert served.contents(bucket) == {"good": b"4"}
+
+
+@pytest.mark.parametrize(
+    ("error", "status"), [(NoSpace("disk 1"), 507), (Unavailable("Nobody is there."), 503)]
+)
+def test_a_store_that_fails_is_told_of_for_each_file(served, editor, name, monkeypatch, error, status):
+    async def fail(*_, **__):
+        raise error
+
+    served.bucket(name)
+    monkeypatch.setattr(uploading, "write_object", fail)
+    monkeypatch.setattr("blockstore.gateway.web.site.fetch_folder", fail)
+    page = editor.upload(f"/b/{name}/", {"one": bytes(2 * MiB), "two": b"2"})
+    assert page.status == status
+    assert page.text.count(str(error)) == 2
+
+
+def test_files_beyond_the_limit_are_told_of(served, editor, name, monkeypatch):
+    bucket = served.bucket(name)
+    monkeypatch.setattr(uploading, "FILES_MAX", 2)
+    assert "2 files at most" in editor.upload(f"/b/{name}/", dict.fromkeys("abcd", b"")).text
+    assert list(served.contents(bucket)) == ["a", "b"]
+
+
+def test_what_is_no_form_for_a_folder_changes_nothing(served, editor, name):
+    bucket, address = served.bucket(name), f"/b/{name}/"
+    served.do(bucket.snapshot, "then")
+    assert "No file was chosen" in editor.upload(address, {"": b""}).text
+    for body in (b"", b"nonsense", END, f"--{BOUNDARY}\r\nno header\r\n\r\n".encode()):
+        assert editor.post(address, body).status == 400
+    for kind in ("text/plain", "multipart/form-data", f"multipart/form-data; boundary={'x' * 300}", None):
+        assert editor.upload(address, {"a": b""}, {"Content-Type": kind}).status == 400
+    assert editor.upload(address, {"a": b""}, into="x" * 5_000).status == 400
+    for elsewhere in ("/", f"/b/{name}@then/", f"/b/{name}/file"):
+        assert editor.upload(elsewhere, {"a": b""}).status == 405
+    assert editor.ask("PUT", address).status == 405
+    assert editor.upload("/b/missing/", {"a": b""}).status == 404
+    assert served.contents(bucket) == {}
+
+
+def in_pieces(body: bytes, n_bytes: int) -> Form:
+    pieces = (body[start : start + n_bytes] for start in range(0, len(body), n_bytes))
+
+    async def read() -> bytes:
+        return next(pieces, b"")
+
+    return Form(FORM, read)
+
+
+@pytest.mark.parametrize("n_bytes", [1, 2, 7, 41, 1_000])
+async def test_a_form_is_the_same_however_it_is_cut(n_bytes):
+    files = {"almost": f"\r\n--{BOUNDARY[:-1]}\r\n--\r".encode(), "empty": b"", "lines": b"\r\n\r\n"}
+    reading, found = in_pieces(form(files), n_bytes), {}
+    while part := await reading.next_part():
+        found[part.file_name.decode()] = await reading.read_field()
+    assert found == files
+
+
+async def test_the_head_of_a_part_has_a_limit():
+    with pytest.raises(BrokenForm):
+        await in_pieces(form({"x" * 100_000: b""}), 1_000).next_part()

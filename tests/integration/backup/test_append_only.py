@@ -1,0 +1,58 @@
+"""Runs with a credential that can add files, and neither delete nor change any."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup import prune as prune_module
+from blockstore.backup.prune import prune
+from blockstore.backup.repository import Repository
+from blockstore.errors import PermissionDenied
+from blockstore.ids import KiB
+from blockstore.runtime.object_store import DirectoryStore
+from tests.support.backup.fixtures import Bench
+
+
+class AppendOnly(DirectoryStore):
+    def delete(self, name: str) -> None:
+        raise PermissionDenied(f"{name} may not be deleted by this credential.")
+
+
+def test_backups_go_on_and_a_prune_elsewhere_tidies_up(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(prune_module, "MARK_SECONDS", 0.0)
+    with blockstore.open(tmp_path / "store") as store:
+        bench = Bench(store, AppendOnly(tmp_path / "repository"), tmp_path)
+        for number in range(400):
+            bench.bucket.put(f"{number:03}", bytes([number % 251]) * 100 * KiB)
+
+        def fall(keys: int, n_bytes: int) -> None:
+            nonlocal left
+            left -= keys
+            if left < 0:
+                raise KeyboardInterrupt
+
+        left = 300
+        with pytest.raises(KeyboardInterrupt):
+            bench.back_up(on_progress=fall, partial_seconds=0.0)
+        assert any(one.version.until is not None for one in bench.repository.versions())
+        first = bench.back_up().path
+        bench.bucket.put("new", b"1")
+        bench.repository.leave("photos", [])
+        bench.back_up()
+        assert bench.content() == bench.present()
+
+        files = DirectoryStore(tmp_path / "repository")
+        with pytest.raises(PermissionDenied):
+            prune(bench.repository, [first], now=True)
+        elsewhere = Repository(files, bench.repository.ident, bench.repository._data_key)
+        notes = {one.name for one in files.list("leave")}
+        prune(elsewhere, [first], now=True)
+        assert [one.version.until for one in elsewhere.versions()] == [None]
+        assert notes
+        assert notes.isdisjoint(one.name for one in files.list("leave")), "it may have made another"
+        assert bench.content() == bench.present()

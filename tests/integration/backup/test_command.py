@@ -1,0 +1,250 @@
+"""What somebody does who has lost something, and the store, and the passphrase."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+import blockstore
+from blockstore.backup.repository import Repository
+from tests.support.backup.fixtures import damage
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+
+@pytest.fixture(autouse=True)
+def passphrase(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+
+
+def files_below(folder: Path) -> dict[str, bytes]:
+    return {
+        path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()
+    }
+
+
+def test_a_folder_comes_back_with_its_times_and_nothing_leaves_the_target(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    tree, repository, out = tmp_path / "tree", tmp_path / "repository", tmp_path / "out"
+    (tree / "2026" / "Übung").mkdir(parents=True)
+    (tree / "2026" / "a b.txt").write_bytes(b"1")
+    (tree / "2026" / "Übung" / "x").write_bytes(b"2" * 300_000)
+    os.utime(tree / "2026" / "a b.txt", ns=(1, 1_500_000_000_123_456_789))
+    command("bucket", "create", "photos")
+    command("cp", "-r", tree, "photos:")
+    for name in ("../escape", "/etc/x", "a//b", "2026/a b.txt/below"):
+        store.bucket("photos").put(name, b"evil")
+    command("backup", "init", repository)
+    command("backup", "run", repository, "photos")
+    said = command("backup", "restore", repository, "photos:", out, code=74)
+    for name in ("../escape", "/etc/x", "a//b", "2026/a b.txt/below"):
+        assert f"left out: {name}" in said.err
+    assert files_below(out) == files_below(tree)
+    assert not (tmp_path / "escape").exists()
+    assert (out / "2026" / "a b.txt").stat().st_mtime_ns == 1_500_000_000_123_456_789
+    written = (out / "2026" / "Übung" / "x").stat().st_ctime_ns
+    command("backup", "restore", repository, "photos:2026/", out / "2026", code=74)
+    assert (out / "2026" / "Übung" / "x").stat().st_ctime_ns == written, "what is equal is not written again"
+    command("backup", "restore", repository, "photos:2026/Übung", tmp_path / "part")
+    assert files_below(tmp_path / "part") == {"x": b"2" * 300_000}
+    assert command("backup", "restore", repository, "photos:2026/a b.txt", "-").out == "1"
+
+
+def test_a_bucket_goes_back_and_the_line_that_is_printed_undoes_it(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    repository = tmp_path / "repository"
+    bucket = store.create_bucket("docs")
+    bucket.put("a/1", b"first", metadata={"k": "v"})
+    bucket.put("b", b"outside")
+    command("backup", "init", repository)
+    version = command("backup", "run", repository, "docs", "--json").json()["version"]
+    bucket.put("a/1", b"second")
+    bucket.put("a/2", b"new")
+    bucket.put("b", b"changed")
+    command("backup", "run", repository, "docs")
+    line = ["backup", "restore", repository, "docs:a/", "docs:a/", "--at", version]
+    assert "1 changed, 1 removed. Nothing was changed." in command(*line, "--dry-run").out
+    assert "--yes" in command(*line, code=64).err
+    assert bucket.get("a/1") == b"second"
+    undo = command(*line, "--yes").out.splitlines()[-1]
+    assert {one.name: bucket.get(one.name) for one in bucket.list()} == {"a/1": b"first", "b": b"changed"}
+    assert bucket.stat("a/1").metadata == {"k": "v"}
+    command(*shlex.split(undo)[1:], "--yes")
+    assert {one.name for one in bucket.list()} == {"a/1", "a/2", "b"}
+    command("backup", "restore", repository, "docs:", "lost:", "--at", version)
+    assert {one.name: store.bucket("lost").get(one.name) for one in store.bucket("lost").list()} == {
+        "a/1": b"first",
+        "b": b"outside",
+    }
+    command("backup", "restore", repository, "docs:b", "lost:c/")
+    assert store.bucket("lost").get("c/b") == b"changed"
+
+
+def test_who_has_the_recovery_key_needs_no_passphrase(
+    command: Command, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = tmp_path / "repository"
+    recovery = command("backup", "init", repository, "--json").json()["recovery_key"]
+    assert "no versions yet" in command("backup", "list", repository).out
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "forgotten")
+    assert "does not open" in command("backup", "list", repository, code=77).err
+    key = tmp_path / "key"
+    key.write_text(f"\ufeff{recovery.lower()}\r\n")
+    assert "chmod 600" in command("backup", "list", repository, "--key-file", key, code=77).err
+    key.chmod(0o600)
+    command("backup", "list", repository, "--key-file", key)
+    monkeypatch.delenv("BLOCKSTORE_BACKUP_PASSPHRASE")
+    assert "--key-file" in command("backup", "list", repository, code=64).err
+
+
+def test_a_passphrase_is_changed(command: Command, store: blockstore.Store, tmp_path: Path) -> None:
+    repository, new = tmp_path / "repository", tmp_path / "new.key"
+    new.write_text("another secret\n")
+    new.chmod(0o600)
+    store.create_bucket("keyed").put("a", b"1")
+    command("backup", "init", repository)
+    command("backup", "run", repository, "keyed")
+    refused = command("backup", "key", "add", repository, "second", code=64).err
+    assert "name a file that has the new one with --new-key-file FILE" in refused
+    command("backup", "key", "add", repository, "second", "--new-key-file", new)
+    assert command("backup", "key", "list", repository).out.split() == ["first", "recovery", "second"]
+    assert "--yes" in command("backup", "key", "remove", repository, "first", code=64).err
+    command("backup", "key", "remove", repository, "first", "--yes")
+    assert "does not open" in command("backup", "list", repository, code=77).err
+    assert "keyed" in command("backup", "list", repository, "--key-file", new).out
+    assert (
+        "no key 'first'"
+        in command("backup", "key", "remove", repository, "first", "--yes", "--key-file", new, code=66).err
+    )
+
+
+def test_a_version_that_is_held_is_not_pruned(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    repository, bucket = tmp_path / "repository", store.create_bucket("held")
+    command("backup", "init", repository)
+    for number in range(3):
+        bucket.put("a", b"%d" % number)
+        command("backup", "run", repository, "held")
+    first, second, _ = [
+        one["version"] for one in command("backup", "list", repository, "--json").json()["versions"]
+    ]
+    command("backup", "hold", repository, second)
+    assert "is held" in command("backup", "prune", repository, second, "--now", "--yes", code=65).err
+    command("backup", "prune", repository, first, "--keep", "last=1", "--now", "--yes")
+    left = [one["version"] for one in command("backup", "list", repository, "--json").json()["versions"]]
+    assert second in left
+    assert first not in left
+    command("backup", "release", repository, second)
+    command("backup", "prune", repository, second, "--now", "--yes")
+
+
+def test_what_cannot_be_is_refused_by_name(command: Command, store: blockstore.Store, tmp_path: Path) -> None:
+    assert "no backup repository" in command("backup", "list", tmp_path / "nowhere", code=66).err
+    repository = tmp_path / "repository"
+    command("backup", "init", repository)
+    assert "already a backup repository" in command("backup", "init", repository, code=73).err
+    assert "block device 'nope'" in command("backup", "run", repository, "nope", code=66).err
+    store.create_bucket("some").put("x", b"1")
+    command("backup", "run", repository, "some")
+    assert "no backup of 'other'" in command("backup", "restore", repository, "other:", "out", code=66).err
+    said = command("backup", "restore", repository, "some:", "out", "--at", "yesterday", code=66).err
+    assert "no backup so old of 'some'; the oldest is of 20" in said
+    assert "blockstore backup list" in said
+    assert "'2020-01-01'" not in command("backup", "restore", repository, "some:x", "-").err
+    assert (
+        "so old"
+        in command("backup", "restore", repository, "some:", "out", "--at", "2020-01-01", code=66).err
+    )
+    for line in (("restore", repository, "some:", "out"), ("rebuild", repository)):
+        said = command("backup", *line, "--at", "some day", code=66 if line[0] == "restore" else 64).err
+        assert "'some day'" in said
+        assert "a date and time is written like '2026-11-23 18:30'" in said
+    assert "some:y" in command("backup", "restore", repository, "some:y", "out", code=66).err
+    assert "Write some:" in command("backup", "restore", repository, "some", "out", code=64).err
+    [pack] = repository.glob("packs/*/*")
+    damage(pack)
+    said = command("backup", "verify", repository, "--read-data", code=74)
+    assert "some:x in " in said.out
+    assert "it was changed" in said.out
+
+
+def test_a_look_at_what_would_go_drops_nothing(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    repository = tmp_path / "repository"
+    command("bucket", "create", "pruned")
+    command("backup", "init", repository)
+    for number in range(3):
+        store.bucket("pruned").put("a", b"%d" % number)
+        command("backup", "run", repository, "pruned")
+    before = files_below(repository)
+    assert "would go" in command("backup", "prune", repository, "--keep", "last=1", "--dry-run", "--now").out
+    assert files_below(repository) == before
+
+
+def test_a_drill_that_finds_other_values_fails(
+    command: Command, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = tmp_path / "repository"
+    command("bucket", "create", "drilled")
+    store.bucket("drilled").put("a", b"1")
+    command("backup", "init", repository)
+    command("backup", "run", repository, "drilled")
+    command("backup", "drill", repository, "drilled")
+    monkeypatch.setattr("blockstore.backup.verifying._theirs", lambda *_: b"2")
+    assert "a:" in command("backup", "drill", repository, "drilled", code=74).err
+
+
+def test_what_has_only_the_size_and_time_of_an_object_is_replaced(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    repository, out = tmp_path / "repository", tmp_path / "out"
+    content = {"changed": b"1" * 3_000_000, "linked": b"2" * 50, "same": b"3" * 50}
+    for name, value in content.items():
+        store.create_bucket("exact", exist_ok=True).put(name, value)
+    command("backup", "init", repository)
+    command("backup", "run", repository, "exact")
+    command("backup", "restore", repository, "exact:", out)
+    before = {path.name: path.stat() for path in out.iterdir()}
+    with (out / "changed").open("r+b") as file:
+        file.seek(2_999_999)
+        file.write(b"?")
+    (out / "linked").unlink()
+    (out / "linked").symlink_to("x" * 50)
+    for name in ("changed", "linked"):
+        times = before[name].st_atime_ns, before[name].st_mtime_ns
+        os.utime(out / name, ns=times, follow_symlinks=False)
+    command("backup", "restore", repository, "exact:changed", out)
+    assert (out / "changed").read_bytes() == content["changed"]
+    command("backup", "restore", repository, "exact:", out)
+    assert files_below(out) == content
+    assert not (out / "linked").is_symlink()
+    assert (out / "same").stat().st_ino == before["same"].st_ino, "what is equal is not written again"
+
+
+def test_a_day_ends_where_the_rules_say(
+    command: Command, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = tmp_path / "repository"
+    command("backup", "init", repository)
+    bucket, taken = store.create_bucket("zoned"), iter([1_790_000_000.0, 1_790_000_000.0 + 3 * 3600])
+    publish = Repository.publish  # 14:13 and 17:13 in UTC; eight hours east of it midnight lies between
+    monkeypatch.setattr(
+        Repository, "publish", lambda self, version: publish(self, replace(version, taken=next(taken)))
+    )
+    for value in (b"1", b"2"):
+        bucket.put("a", value)
+        command("backup", "run", repository, "zoned")
+    for zone, kept in (("UTC", [["daily"], ["newest"]]), ("Etc/GMT-8", [["daily"], ["daily", "newest"]])):
+        line = ("backup", "prune", repository, "--keep", "daily=2", "--zone", zone, "--dry-run", "--json")
+        assert [sorted(one["kept"]) for one in command(*line).lines()[:2]] == kept
+    assert "no time zone" in command("backup", "prune", repository, "--zone", "Berlin", code=64).err

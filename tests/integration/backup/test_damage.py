@@ -1,0 +1,90 @@
+"""What is damaged in a repository is found, and named by what it touches; the rest can be restored."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+from blockstore.backup.histories import choose
+from blockstore.backup.objects import objects
+from blockstore.backup.reading import read_values
+from blockstore.backup.verifying import verify_files, verify_values
+from blockstore.ids import KiB
+from tests.support.backup.fixtures import Bench
+
+N_FLIPS = 150
+
+
+def ignore(items: int, n_bytes: int) -> None: ...
+
+
+@contextmanager
+def flipped(path: Path, at: int) -> Iterator[None]:
+    """One bit of a file."""
+    content = path.read_bytes()
+    path.write_bytes(content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :])
+    yield
+    path.write_bytes(content)
+
+
+def test_every_flipped_bit_is_found_wherever_it_is(bench: Bench) -> None:
+    rng = random.Random(5)
+    for number in range(20):
+        bench.bucket.put(str(number), rng.randbytes(rng.choice([10, 2_000, 50 * KiB])))
+    bench.back_up()
+    bench.bucket.put("3", b"again")
+    bench.back_up()
+    files = sorted(path for path in bench.directory.rglob("*") if path.is_file())
+    places = [(path, at) for path in files for at in (0, 9, path.stat().st_size - 1)]
+    for _ in range(N_FLIPS):
+        path = rng.choice(files)
+        places.append((path, rng.randrange(path.stat().st_size)))
+    for path, at in places:
+        with flipped(path, at):
+            found = verify_files(bench.repository, read_data=True, on_progress=ignore)
+        assert path.relative_to(bench.directory).as_posix() in found, (path, at)
+    assert verify_files(bench.repository, read_data=True, on_progress=ignore) == {}
+
+
+def test_names_and_versions_that_damage_touches_are_named_and_the_rest_is_restored(bench: Bench) -> None:
+    rng = random.Random(5)
+    content = {f"{number:02}": rng.randbytes(100 * KiB) for number in range(30)}
+    for name, value in content.items():
+        bench.bucket.put(name, value)
+    first = bench.back_up().path.rpartition("/")[2]
+    [pack] = bench.directory.glob("packs/*/*")
+    bench.bucket.put("later", b"elsewhere")
+    second = bench.back_up().path.rpartition("/")[2]
+    with flipped(pack, pack.stat().st_size // 2):
+        found = verify_files(bench.repository, read_data=True, on_progress=ignore)
+        assert found == {pack.relative_to(bench.directory).as_posix(): "it was changed"}
+        problems = list(verify_values(bench.repository, ignore, found.keys()))
+        damaged = {problem.key.decode() for problem in problems}
+        assert 1 <= len(damaged) <= 2, "a frame has two of them"
+        assert {problem.versions for problem in problems} == {tuple(sorted({first, second}))}
+        version = choose(bench.repository.versions(), "photos").version
+        with ThreadPoolExecutor(2) as pool:
+            parts = list(
+                read_values((one.kept for one in objects(bench.repository, version)), bench.repository, pool)
+            )
+    sound = {part.kept.key.decode(): part.data for part in parts if part.error is None}
+    assert sound == {
+        name: value for name, value in {**content, "later": b"elsewhere"}.items() if name not in damaged
+    }
+
+
+def test_a_file_that_is_missing_or_cut_is_named(bench: Bench) -> None:
+    bench.bucket.put("x", b"1" * 5_000)
+    bench.back_up()
+    [pack], [listing] = (list(bench.directory.glob(f"{kind}/*/*")) for kind in ("packs", "listings"))
+    for path in (pack, listing):
+        content, name = path.read_bytes(), path.relative_to(bench.directory).as_posix()
+        path.write_bytes(content[:-1])
+        assert name in verify_files(bench.repository, read_data=False, on_progress=ignore)
+        path.unlink()
+        assert verify_files(bench.repository, read_data=False, on_progress=ignore)[name]
+        path.write_bytes(content)
+    assert verify_files(bench.repository, read_data=False, on_progress=ignore) == {}

@@ -1,0 +1,108 @@
+"""Whoever has docs/formats/backup.md, and nothing of ours, can restore a repository."""
+
+from __future__ import annotations
+
+import random
+import stat
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore.backup import ways
+from blockstore.backup.repository import open_repository
+from blockstore.backup.run import Run
+from blockstore.backup.volume import Volume
+from blockstore.errors import AlreadyExists, InvalidRequest, PermissionDenied
+from blockstore.ids import KiB, MiB
+from tests.api.trees.test_copying import facts, fill
+from tests.support.backup.fixtures import SECRET, Bench
+from tests.support.paths import ROOT
+
+READER = ROOT / "tests/support/backup/reader.py"
+CONTENT = {"ü/small": b"x" * 70, "ü/empty": b"", "medium": b"ab" * 90 * KiB, "large": b"abc" * MiB}
+
+
+def test_the_reader_of_the_page_restores_the_same(bench: Bench, tmp_path: Path) -> None:
+    for name, value in {**CONTENT, "large": b"before", "gone": b"1"}.items():
+        bench.bucket.put(name, value)
+    bench.back_up()
+    bench.bucket.put("large", CONTENT["large"])
+    bench.bucket.delete("gone")
+    bench.back_up()
+    for secret in (SECRET, bench.recovery):
+        target = tmp_path / secret
+        command = [sys.executable, "-I", str(READER), str(bench.directory), secret, "photos", str(target)]
+        subprocess.run(command, check=True)
+        found = {path.relative_to(target).as_posix(): path for path in target.rglob("*") if path.is_file()}
+        assert {name: path.read_bytes() for name, path in found.items()} == CONTENT
+
+
+def test_the_reader_of_the_page_restores_devices_and_trees(bench: Bench, tmp_path: Path) -> None:
+    rng, there = random.Random(1), tmp_path / "there"
+    device = bench.store.create_block_device("disk", 5 * MiB + 4096)
+    for start in (0, MiB + 5, 3 * MiB, 5 * MiB + 9):
+        device.write(start, rng.randbytes(2000))
+    device.write(2 * MiB, rng.randbytes(MiB))
+    device.write_zeroes(2 * MiB + 8192, 4096)
+    fill(there, rng, 60)
+    (there / "pipe").unlink()
+    (there / "large").write_bytes(rng.randbytes(3 * MiB + 7))
+    bench.store.create_file_tree("home").copy_in(there, "/in")
+    for view in (*bench.store.block_devices(), *bench.store.file_trees()):
+        Run(Volume(bench.store.bridge, view), bench.repository).carry_out()
+        command = [sys.executable, "-I", str(READER), str(bench.directory), SECRET, view.name]
+        subprocess.run([*command, str(tmp_path / view.name)], check=True)
+    assert (tmp_path / "disk").read_bytes() == device.read(0, device.size)
+    assert plain(tmp_path / "home" / "in") == plain(there)
+
+
+def plain(root: Path) -> dict[str, tuple[object, ...]]:
+    """What the reader restores: modes, times, links and content."""
+    return {
+        name: (mode, mtime if not stat.S_ISLNK(mode) else 0, first, content)
+        for name, (mode, _, _, mtime, first, content, _) in facts(root).items()
+    }
+
+
+def test_secrets_are_taken_as_people_type_and_save_them(bench: Bench) -> None:
+    bench.repository.add_way("typed", "Grüße")
+    for secret in ("Gru\u0308ße", " Grüße \n", bench.recovery.lower(), bench.recovery.replace("-", " ")):
+        assert open_repository(bench.files, secret).ident == bench.repository.ident
+    for wrong in ("grüße", "Grüsse", "", SECRET + "."):
+        with pytest.raises(PermissionDenied):
+            open_repository(bench.files, wrong)
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        "Grüße".encode(),
+        "Grüße\r\n".encode(),
+        "\ufeffGrüße\n".encode(),
+        "Grüße\r\n".encode("utf-16"),
+        "\n Grüße\n\n".encode(),
+    ],
+)
+def test_key_files_may_have_marks_and_newlines(saved: bytes) -> None:
+    assert ways.read_secret(saved, "The key file") == "Grüße"
+
+
+def test_a_key_file_may_be_random_bytes_but_not_empty() -> None:
+    assert ways.read_secret(b"\xff\x00\x81", "The key file") == "ff0081"
+    with pytest.raises(InvalidRequest, match="The key file is empty"):
+        ways.read_secret(b"\xef\xbb\xbf\r\n", "The key file")
+
+
+def test_a_repository_is_made_once_and_nowhere_where_something_is(bench: Bench, tmp_path: Path) -> None:
+    from blockstore.backup.repository import create
+    from blockstore.runtime.object_store import DirectoryStore
+
+    with pytest.raises(AlreadyExists, match="backup repository"):
+        create(bench.files, SECRET)
+    (tmp_path / "other").mkdir()
+    (tmp_path / "other" / "diary.txt").write_text("mine")
+    with pytest.raises(AlreadyExists, match="something in"):
+        create(DirectoryStore(tmp_path / "other"), SECRET)
+    assert [path.name for path in (tmp_path / "other").iterdir()] == ["diary.txt"]

@@ -1,0 +1,57 @@
+"""`store.backup(…)` in a program does what `blockstore backup run` does."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup import everything
+from blockstore.backup.repository import create
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied
+from blockstore.runtime.object_store import DirectoryStore
+from tests.support.backup.fixtures import SECRET, content_of
+
+
+def test_a_program_backs_up_its_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(everything, "_keep_to", None)  # a program's threads run where they like
+    repository, _ = create(DirectoryStore(tmp_path / "backups"), SECRET)
+    key = tmp_path / "key"
+    key.write_text(SECRET)
+    key.chmod(0o600)
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("photos").put("a", b"1")
+        store.create_file_tree("home").write("/b", b"22")
+        made = store.backup(tmp_path / "backups", key=SECRET)
+        assert [(one.name, one.version != "") for one in made] == [("home", True), ("photos", True)]
+        assert (made[1].objects, made[1].bytes) == (1, 1)
+        store.bucket("photos").put("a", b"2")
+        assert [one.name for one in store.backup(tmp_path / "backups", ["photos"], key=key)] == ["photos"]
+        assert content_of(repository) == {"a": b"2"}
+        with pytest.raises(PermissionDenied):
+            store.backup(tmp_path / "backups", key="another")
+        with pytest.raises(NotFound, match="backup repository"):
+            store.backup(tmp_path / "typo", key=SECRET)
+        with pytest.raises(InvalidRequest, match="in a list"):
+            store.backup(tmp_path / "backups", "photos", key=SECRET)
+
+
+def test_what_could_not_be_read_is_raised_at_the_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    create(DirectoryStore(tmp_path / "backups"), SECRET)
+    carry_out = everything.Run.carry_out
+
+    def lose_one(run: everything.Run) -> everything.Done:
+        done = carry_out(run)
+        if done.n_keys == 1:
+            done.unread[b"a"] = "It is lost."
+        return done
+
+    monkeypatch.setattr(everything.Run, "carry_out", lose_one)
+    with blockstore.open(tmp_path / "store") as store:
+        for name, n_objects in (("first", 1), ("second", 2)):
+            for n in range(n_objects):
+                store.create_bucket(name, exist_ok=True).put(f"{n}", b"1")
+        with pytest.raises(Corrupt, match="first:a"):
+            store.backup(tmp_path / "backups", key=SECRET)
+        assert store.backup(tmp_path / "backups", ["second"], key=SECRET)[0].changed == 0  # it was all there

@@ -1,0 +1,106 @@
+"""`kill -9` at any moment of a run, a prune, a restore, an import or a look at everything: every version
+stays what it was, the next run goes on, and a prune leaves no garbage.
+
+More of them: `BACKUP_KILLS=200 python -m pytest tests/integration/backup/test_kills.py`."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Mapping
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup.places import place_of
+from blockstore.backup.prune import prune
+from blockstore.backup.repository import open_repository
+from blockstore.backup.verifying import verify_files
+from blockstore.errors import NotFound
+from blockstore.ids import KiB
+from tests.support.backup.fixtures import content_of
+from tests.support.backup.s3_server import WEED
+
+N_KILLS = int(os.environ.get("BACKUP_KILLS", "12"))
+SECONDS_MAX = 1.6
+"""A command takes as long: the earliest kills meet its start, the last ones come too late."""
+
+pytestmark = pytest.mark.timeout(3600)
+
+
+def digests(content: Mapping[str, bytes]) -> dict[str, bytes]:
+    return {name: hashlib.sha256(value).digest() for name, value in content.items()}
+
+
+@pytest.fixture(params=["directory", "s3"] if WEED.exists() else ["directory"])
+def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    """Where the repository is."""
+    if request.param == "s3":
+        request.getfixturevalue("s3")  # its environment is for the commands, too
+        return "s3://backups/killed"
+    return str(tmp_path / "repository")
+
+
+def test_whatever_is_killed_no_version_is_lost(
+    place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+    rng = random.Random(N_KILLS)
+    where = str(tmp_path / "store")
+    command = [sys.executable, "-m", "blockstore_cli.main", "--store", where, "backup"]
+    subprocess.run([*command, "init", place], check=True, capture_output=True)
+    repository = open_repository(place_of(place), "correct horse")
+    copy = str(tmp_path / "copy")
+    known: dict[str, dict[str, bytes]] = {}
+    n_killed = 0
+    while n_killed < N_KILLS:
+        with blockstore.open(where) as store:
+            bucket = store.create_bucket("photos", exist_ok=True)
+            for _ in range(60):
+                bucket.put(str(rng.randrange(200)), rng.randbytes(rng.choice([9, 30 * KiB, 300 * KiB])))
+            now = digests({one.name: bucket.get(one.name) for one in bucket.list()})
+        line = rng.choice(
+            [["run", place], ["run", place], ["prune", place, "--keep", "last=3", "--now", "--yes"],
+             ["restore", place, "photos:", "photos:", "--yes"], ["verify", place, "--read-data"],
+             ["import", copy, "--from", place]]
+        )  # fmt: skip
+        with subprocess.Popen([*command, *line], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+            time.sleep(rng.uniform(0.3, SECONDS_MAX))
+            n_killed += process.poll() is None
+            process.kill()
+        assert verify_files(repository, read_data=False, on_progress=lambda *_: None) == {}
+        there = {one.name for one in repository.versions() if one.version.until is None}
+        for name in there - known.keys():  # a run was quicker than its end
+            known[name] = digests(content_of(repository, name))
+            assert line[0] == "run"
+            assert known[name] == now
+        for name in rng.sample(sorted(there), min(2, len(there))):
+            assert digests(content_of(repository, name)) == known[name]
+        _check_copy(copy, known, rng)
+    subprocess.run([*command, "run", place], check=True, capture_output=True)
+    with blockstore.open(where) as store:
+        bucket = store.bucket("photos")
+        assert content_of(repository) == {one.name: bucket.get(one.name) for one in bucket.list()}
+        assert len([one for one in bucket.snapshots() if one.name.startswith("backup-")]) <= N_KILLS + 1
+    prune(repository, (), now=True)
+    before = {one.name for one in repository.files.list("")}
+    again = prune(repository, (), now=True)
+    left = {one.name for one in repository.files.list("")}
+    assert (again.freed_bytes, again.marked_bytes) == (0, 0)
+    assert {name for name in before ^ left if not name.startswith("marks/")} == set()
+
+
+def _check_copy(copy: str, known: Mapping[str, Mapping[str, bytes]], rng: random.Random) -> None:
+    """What an import has brought so far."""
+    try:
+        repository = open_repository(place_of(copy), "correct horse")
+    except NotFound:  # no key yet
+        return
+    there = [one.name for one in repository.versions() if one.version.until is None]
+    for name in rng.sample(there, min(1, len(there))):
+        assert digests(content_of(repository, name)) == known[name]

@@ -1,0 +1,52 @@
+"""Release 199d93c uses a repository in which today's has stored no bytes twice, and the other way round."""
+
+from __future__ import annotations
+
+import random
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore.backup.prune import prune
+from blockstore.backup.verifying import verify_files
+from blockstore.ids import KiB, MiB
+from tests.support.backup.fixtures import SECRET, Bench
+from tests.support.processes.release import released
+
+
+def test_both_releases_write_to_one_repository(
+    bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
+    place = str(bench.directory)
+
+    def older(*line: str) -> None:
+        command = [*released("199d93c"), sys.executable, "-m", "blockstore_cli.main"]
+        subprocess.run([*command, "--store", str(tmp_path / "older"), *line], check=True, capture_output=True)
+
+    rng = random.Random(1)
+    for number in range(3):
+        bench.bucket.put(f"{number}", rng.randbytes(400 * KiB))
+    first = bench.back_up().path
+    for number in range(3):
+        bench.bucket.rename(f"{number}", f"new {number}")
+    bench.bucket.put("more", rng.randbytes(MiB))
+    assert bench.back_up().n_stored_bytes < MiB + KiB
+    content = bench.present()
+
+    older("bucket", "create", "theirs")
+    (tmp_path / "x").write_bytes(content["new 1"])
+    older("cp", str(tmp_path / "x"), "theirs:x")
+    older("backup", "run", place)
+    older("backup", "verify", place, "--read-data")
+    older("backup", "restore", place, "photos:", str(tmp_path / "restored"))
+    assert {path.name: path.read_bytes() for path in (tmp_path / "restored").iterdir()} == content
+    older("backup", "prune", place, first.rpartition("/")[2], "--now", "--yes")
+    assert bench.content() == content
+    bench.bucket.put("again", content["more"])
+    assert bench.back_up().n_stored_bytes == 0
+    prune(bench.repository, [], now=True)
+    assert bench.content() == bench.present()
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}

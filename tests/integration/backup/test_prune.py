@@ -1,0 +1,483 @@
+"""Nothing that a version needs is deleted, whoever runs, prunes or sleeps meanwhile; the rest goes."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Generator, Iterator
+
+import pytest
+
+from blockstore.backup import prune as prune_module
+from blockstore.backup.copies import may_be_taken
+from blockstore.backup.histories import choose
+from blockstore.backup.prune import MARK_SECONDS, judge, prune
+from blockstore.backup.repository import MARKS_KEPT, Repository
+from blockstore.backup.verifying import mend_later, verify_files
+from blockstore.backup.volume import Volume
+from blockstore.codec.files.backup_file import Mark, VersionSet
+from blockstore.errors import Busy, NoSpace
+from blockstore.ids import KiB, MiB
+from blockstore.runtime.object_store import DirectoryStore
+from tests.support.backup.fixtures import Bench, damage
+
+HOUR = 3600.0
+DAY = 24 * HOUR
+
+
+class Model:
+    """A repository as names: what each version needs, and who builds on what."""
+
+    def __init__(self, rng: random.Random) -> None:
+        self.rng, self.now = rng, 0.0
+        self.files: set[str] = set()
+        self.versions: dict[str, frozenset[str]] = {}
+        self.marks: list[tuple[float, Mark]] = []
+        self.damaged: set[int] = set()  # numbers of marks
+        self.unsettled: set[str] = set()  # published, and their runs have not looked at the marks again
+        self.parts: set[str] = set()  # of runs that are under way, or were
+        self.n_names = self.n_taken = 0
+
+    def new_name(self) -> str:
+        self.n_names += 1
+        return f"{self.n_names}"
+
+    def pause(self) -> float:
+        return self.rng.choice([1.0, 1.0, HOUR, HOUR, 8 * HOUR, 8 * HOUR, 30 * HOUR, 6 * DAY])
+
+    def mark(self) -> Mark | None:
+        """What runs go by: the latest, or the one before if it is damaged; None if both are."""
+        for number in (len(self.marks), len(self.marks) - 1):
+            if number < 1:
+                return Mark((), ())
+            if number not in self.damaged:
+                return self.marks[number - 1][1]
+        return None
+
+    def dead(self) -> set[str]:
+        mark = self.mark()
+        return set() if mark is None else set(mark.dead)
+
+    def marked(self) -> tuple[set[str], bool]:
+        """What the last marks name, and whether all of them can be read."""
+        last = range(max(1, len(self.marks) - MARKS_KEPT + 1), len(self.marks) + 1)
+        sound = [self.marks[number - 1][1] for number in last if number not in self.damaged]
+        return {name for mark in sound for name in mark.dead}, len(sound) == len(last)
+
+    def going(self) -> set[str]:
+        mark = self.mark()
+        return set(self.versions) if mark is None else set(mark.dropped)
+
+    def rot(self) -> Iterator[float]:
+        """Somebody's disk damages a mark."""
+        if self.marks:
+            self.damaged.add(self.rng.randrange(max(1, len(self.marks) - 1), len(self.marks) + 1))
+        yield self.pause()
+
+    def run(self) -> Iterator[float]:
+        """Store files, take up some that others have stored, and name them with some of a former version's:
+        first in part, then as a whole; as `run.py` and `copies.py` do."""
+        while not (yield from self.attempt()):
+            pass
+
+    def attempt(self) -> Generator[float, None, bool]:
+        published = len(self.marks)
+        whole = self.versions.keys() - self.parts
+        marked, _ = self.marked()
+        bases = [one for one in whole if one not in self.going() and not self.versions[one] & marked]
+        base = self.versions[max(bases, key=int)] & self.files if bases else frozenset[str]()
+        base = frozenset(one for one in sorted(base) if self.rng.random() < 0.7)
+        new, ours, allowed, looked_at = set[str](), set[str](), None, 0
+        flying: list[tuple[int, str]] = []  # looked up, and not appended yet: with the latest mark then
+        for n_left in reversed(range(self.rng.choice([1, 1, 3, 6]))):
+            for _ in range(self.rng.randrange(1, 4)):
+                new.add(name := self.new_name())
+                self.files.add(name)
+                yield self.pause()
+            if allowed is None and self.rng.random() < 0.7:
+                looked_at, (marked, is_known) = len(self.marks), self.marked()
+                yield self.rng.choice([0.0, self.pause()])
+                there = frozenset(self.files)
+                allowed = may_be_taken(there, marked, there, ()) if is_known else frozenset()
+            for _ in range(2):
+                flying += [(looked_at, one) for one in sorted(allowed or ()) if self.rng.random() < 0.3]
+                yield self.rng.choice([0.0, self.pause()])
+            n_taken = self.rng.choice([0, 0, len(flying)]) if n_left else len(flying)
+            taken, flying = flying[:n_taken], flying[n_taken:]
+            self.n_taken += len(taken)
+            new.update(one for _, one in taken)
+            since = min([published, *(mark for mark, _ in taken)])
+            if len(self.marks) > since + 1:
+                return False
+            yield self.rng.choice([0.0, self.pause()])
+            version = self.new_name()
+            self.versions[version] = base | new
+            self.unsettled.add(version)
+            if n_left:
+                self.parts.add(version)
+                ours.add(version)
+            yield self.rng.choice([0.0, self.pause()])
+            self.unsettled.discard(version)
+            n_seen = 1 if self.mark() is None else 2
+            if len(self.marks) > since + n_seen or (base | new) & self.dead():
+                self.versions.pop(version, None)
+                return False
+            published = len(self.marks)
+            if published != looked_at:
+                allowed = None
+        is_same = self.rng.random() < 0.3  # volume as that of the others
+        for part in sorted(self.parts if is_same else ours):
+            self.versions.pop(part, None)
+            self.parts.discard(part)
+        return True
+
+    def prune(self) -> Iterator[float]:
+        number = len(self.marks)
+        former = self.marks[-1] if self.marks else None
+        if former is not None and self.now - former[0] < MARK_SECONDS:
+            return
+        known = None if former is None or number in self.damaged else former[1]
+        yield self.pause()
+        files = set(self.files)
+        yield self.pause()
+        needed = dict(self.versions)
+        newest = max(self.versions, key=int, default=None)
+        whole = sorted(needed.keys() - self.parts)
+        dropped = {one for one in whole if one != newest and self.rng.random() < 0.4}
+        judged = judge(known, files, needed, dropped)
+        yield self.pause()
+        if len(self.marks) != number:
+            return
+        self.marks.append((self.now, judged.mark))
+        yield self.pause()
+        come = set[str]().union(*(names for version, names in self.versions.items() if version not in needed))
+        for version in judged.versions:
+            yield self.pause()
+            self.versions.pop(version, None)
+        for name in sorted(set(judged.files) - come):
+            if self.rng.random() < 0.2:
+                yield self.pause()
+            self.files.discard(name)
+
+
+@pytest.mark.parametrize("seeds", [range(start, start + 50) for start in range(0, 300, 50)])
+def test_no_version_lacks_a_file_in_any_history(seeds: range) -> None:
+    n_deleted = n_versions = n_taken = 0
+    for seed in seeds:
+        rng = random.Random(seed)
+        model = Model(rng)
+        going: list[tuple[float, Iterator[float]]] = []
+        for _ in range(400):
+            if len(going) < 4:
+                begin = rng.choices([model.run, model.prune, model.rot], [12, 8, seed % 3])[0]
+                going.append((model.now, begin()))
+            when, process = going.pop(min(range(len(going)), key=lambda index: going[index][0]))
+            model.now = max(model.now, when)
+            pause = next(process, None)
+            if pause is not None:
+                going.append((model.now + pause, process))
+            dropped = {one for _, mark in model.marks for one in mark.dropped}
+            for version in model.versions.keys() - dropped - model.unsettled:
+                assert model.versions[version] <= model.files, (seed, version)
+        n_deleted += model.n_names - len(model.files)
+        n_versions += len(model.versions)
+        n_taken += model.n_taken
+    assert n_taken > 500
+    assert n_deleted > 500
+    assert n_versions > 100
+
+
+@pytest.fixture
+def later(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(prune_module, "MARK_SECONDS", 0.0)
+
+
+def fill(bench: Bench, seed: int, n: int = 20) -> dict[str, bytes]:
+    rng = random.Random(seed)
+    for number in range(n):
+        bench.bucket.put(str(number), rng.randbytes(20 * KiB))
+    return bench.present()
+
+
+def test_dropped_versions_go_with_what_only_they_had(bench: Bench, later: None) -> None:
+    paths = []
+    for seed in range(3):
+        content = fill(bench, seed)
+        paths.append(bench.back_up().path)
+    before = sum(one.size for one in bench.files.list("packs"))
+    marked = prune(bench.repository, paths[:2])
+    assert (marked.dropped, marked.deleted, marked.freed_bytes) == (tuple(sorted(paths[:2])), [], 0)
+    assert sum(one.size for one in bench.files.list("packs")) == before
+    done = prune(bench.repository, ())
+    assert sorted(done.deleted) == sorted(paths[:2])
+    assert done.freed_bytes > 2 * before // 3 - 10 * KiB
+    assert [one.path for one in bench.repository.versions()] == [paths[2]]
+    assert bench.content() == content
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+
+
+def test_what_is_held_stays_until_it_is_released(bench: Bench, later: None) -> None:
+    first = fill(bench, 1)
+    held = bench.back_up().path
+    fill(bench, 2)
+    bench.back_up()
+    prune(bench.repository, [held])  # marked, and held only then
+    bench.repository.hold(held)
+    prune(bench.repository, [held])
+    prune(bench.repository, [])
+    assert bench.content(held.rpartition("/")[2]) == first
+    bench.repository.release(held)
+    prune(bench.repository, [held])
+    prune(bench.repository, [])
+    assert held not in [one.path for one in bench.repository.versions()]
+
+
+def test_a_mark_has_twenty_hours(bench: Bench) -> None:
+    fill(bench, 1)
+    first = bench.back_up().path
+    fill(bench, 2)
+    bench.back_up()
+    prune(bench.repository, [first])
+    with pytest.raises(Busy, match="20 h"):
+        prune(bench.repository, ())
+    assert prune(bench.repository, [first], now=True).freed_bytes > 300 * KiB
+    assert bench.content() == bench.present()
+
+
+def test_a_run_after_a_prune_leaves_packs_that_are_mostly_dead(bench: Bench, later: None) -> None:
+    fill(bench, 1, n=40)
+    first = bench.back_up().path
+    for number in range(37):
+        bench.bucket.put(str(number), b"small now")
+    bench.back_up()
+    prune(bench.repository, [first])
+    bench.back_up()  # takes the three that are left out of the first pack
+    rest = [one.path for one in bench.repository.versions()]
+    newest = choose(bench.repository.versions(), "photos").path
+    prune(bench.repository, [one for one in rest if one != newest])
+    prune(bench.repository, ())
+    assert sum(one.size for one in bench.files.list("packs")) < 300 * KiB
+    assert bench.content() == bench.present()
+
+
+@pytest.mark.parametrize("when", ["read", "publish"])
+def test_a_run_that_sleeps_while_its_base_is_pruned_begins_anew(
+    bench: Bench, later: None, monkeypatch: pytest.MonkeyPatch, when: str
+) -> None:
+    content = fill(bench, 1)
+    base = bench.back_up().path
+    bench.bucket.put("new", b"1")
+    asleep = {"read": Volume, "publish": Repository}[when]
+    go_on, n_calls = getattr(asleep, when), 0
+
+    def sleep_first(self, *arguments):
+        nonlocal n_calls
+        n_calls += 1
+        if n_calls == 1:
+            for dropped in ([base], [], []):
+                prune(bench.repository, dropped)
+        return go_on(self, *arguments)
+
+    monkeypatch.setattr(asleep, when, sleep_first)
+    bench.back_up()
+    assert n_calls > 1
+    assert bench.content() == {**content, "new": b"1"}
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+
+
+def test_what_was_damaged_is_mended_by_the_next_run(bench: Bench) -> None:
+    content = fill(bench, 1)
+    bench.back_up()
+    [pack] = bench.directory.glob("packs/*/*")
+    pack.write_bytes(pack.read_bytes()[:-30_000])
+    damaged = verify_files(bench.repository, read_data=False, on_progress=lambda *_: None)
+    mend_later(bench.repository, damaged.keys())
+    bench.bucket.put("later", b"1")
+    bench.back_up()
+    assert bench.content() == {**content, "later": b"1"}
+    assert bench.back_up().n_read_bytes == 0
+
+
+def test_a_damaged_listing_or_version_does_not_stop_the_next_run(bench: Bench) -> None:
+    fill(bench, 1)
+    bench.back_up()
+    for folder in ("listings", "versions"):
+        [path] = list(bench.directory.glob(f"{folder}/*/*"))[:1]
+        damage(path)
+        bench.back_up()
+        assert bench.content() == bench.present()
+
+
+@pytest.mark.parametrize("folder", ["marks", "leave"])
+@pytest.mark.parametrize("content", [b"", None], ids=["empty", "changed"])
+def test_damaged_notes_stop_neither_runs_nor_prunes(
+    bench: Bench, later: None, folder: str, content: bytes | None
+) -> None:
+    fill(bench, 1)
+    first = bench.back_up().path
+    fill(bench, 2, n=18)
+    kept = bench.back_up().path
+    prune(bench.repository, [first])
+    bench.repository.leave("photos", [b"1" * 32])
+    for path in bench.directory.glob(f"{folder}/**/*"):
+        if path.is_file():
+            damage(path) if content is None else path.write_bytes(content)
+    (bench.directory / folder / "Thumbs.db").write_bytes(b"of a file manager")
+    bench.bucket.put("new", b"1")
+    bench.back_up()
+    assert bench.content() == bench.present()
+    is_mark = folder == "marks"
+    assert prune(bench.repository, []).deleted == ([] if is_mark else [first]), "nothing on a damaged word"
+    assert first in [one.path for one in bench.repository.versions()] or not is_mark
+    prune(bench.repository, [first])
+    prune(bench.repository, [])
+    assert first not in [one.path for one in bench.repository.versions()]
+    assert kept in [one.path for one in bench.repository.versions()]
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+
+
+@pytest.mark.parametrize("damaged", [[2], [1, 2]])
+def test_no_run_builds_on_what_is_being_deleted_when_marks_are_damaged(
+    bench: Bench, later: None, monkeypatch: pytest.MonkeyPatch, damaged: list[int]
+) -> None:
+    fill(bench, 1)
+    base = bench.back_up().path
+    prune(bench.repository, [base])
+    delete, n_calls = DirectoryStore.delete, 0
+
+    def run_first(self, name):
+        nonlocal n_calls
+        n_calls += 1
+        if n_calls == 1:
+            for number in damaged:
+                (bench.directory / f"marks/{number:08}").write_bytes(b"")
+            bench.back_up()
+        delete(self, name)
+
+    monkeypatch.setattr(DirectoryStore, "delete", run_first)
+    prune(bench.repository, [])
+    assert n_calls > 1
+    assert bench.content() == bench.present()
+
+
+def test_a_prune_does_not_go_by_the_mark_before_a_damaged_one(bench: Bench, later: None) -> None:
+    fill(bench, 1)
+    first = bench.back_up().path
+    fill(bench, 2)
+    bench.back_up()
+    prune(bench.repository, [first])
+    bench.repository.hold(first)
+    prune(bench.repository, [])  # so it stays
+    bench.repository.release(first)
+    (bench.directory / "marks/00000002").write_bytes(b"")
+    assert prune(bench.repository, []).deleted == []
+    assert prune(bench.repository, []).deleted == []
+
+
+def test_what_was_deleted_is_freed_although_its_neighbours_stay(
+    bench: Bench, later: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("blockstore.backup.packing.PACK_BYTES", 200 * KiB)
+    fill(bench, 1, n=24)  # two frames: no pack has some of them and some of the video
+    bench.bucket.put("video", random.Random(9).randbytes(3 * MiB))
+    bench.back_up()
+    bench.bucket.delete("video")
+    for _ in range(4):
+        newest = bench.back_up().path
+        prune(bench.repository, [one.path for one in bench.repository.versions() if one.path != newest])
+    assert sum(one.size for one in bench.files.list("packs")) < MiB
+    assert bench.content() == bench.present()
+
+
+def test_what_killed_runs_and_old_ones_have_left_goes(bench: Bench, later: None) -> None:
+    for cluster in "ab":
+        bench.repository.put_set(VersionSet(1.0, ("versions/x/gone",), (), cluster=cluster))
+    for number in range(4):
+        bench.bucket.put("a", b"%d" % number)
+        path = bench.back_up().path
+        bench.repository.put_set(VersionSet(2.0 + number, (path,), (), cluster="a"))
+        prune(bench.repository, [])
+    for number in range(5, MARKS_KEPT + 4):
+        bench.repository.put_mark(number, Mark((), ()))
+    year_ago = bench.files.clock() - 366 * DAY
+    for number in (1, 2, MARKS_KEPT):  # not the third: it is young
+        os.utime(bench.directory / f"marks/{number:08}", (year_ago, year_ago))
+    old, new = bench.directory / "packs" / ".part-old", bench.directory / "packs" / ".part-new"
+    for part in (old, new):
+        part.write_bytes(b"1")
+    os.utime(old, (year_ago, year_ago))
+    prune(bench.repository, [])
+    assert (old.exists(), new.exists()) == (False, True)
+    assert [one.taken for one in bench.repository.sets()] == [1.0, 2.0, 3.0, 4.0, 5.0]
+    there = sorted(int(one.name[-8:]) for one in bench.files.list("marks"))
+    assert there == [*range(3, MARKS_KEPT + 5)]
+    prune(bench.repository, [], now=True)
+    assert not new.exists()
+
+
+def test_a_prune_that_has_slept_past_its_turn_deletes_nothing(
+    bench: Bench, later: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Also when the mark is gone that had the number it takes."""
+    fill(bench, 1)
+    first = bench.back_up().path
+    fill(bench, 2)
+    bench.back_up()
+    prune(bench.repository, [first])
+    put_mark, n_calls = Repository.put_mark, 0
+
+    def sleep_first(self, number, mark):
+        nonlocal n_calls
+        n_calls += 1
+        if n_calls == 1:
+            self.hold(first)
+            for _ in range(3):
+                prune(self, [])
+            (bench.directory / f"marks/{number:08}").unlink()
+        return put_mark(self, number, mark)
+
+    monkeypatch.setattr(Repository, "put_mark", sleep_first)
+    with pytest.raises(Busy):
+        prune(bench.repository, [])
+    assert first in [one.path for one in bench.repository.versions()]
+
+
+def test_a_full_disk_is_pruned_beside_runs(
+    bench: Bench, later: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(bench, 1)
+    first = bench.back_up().path
+    fill(bench, 2)
+    second = bench.back_up().path
+    bench.bucket.put("new", b"1")
+    bench.back_up()
+    prune(bench.repository, [first])
+    create, delete, n_free = DirectoryStore.create, DirectoryStore.delete, 0
+
+    def create_if_there_is_room(self, name, parts):
+        if not n_free:
+            raise NoSpace(name)
+        return create(self, name, parts)
+
+    def make_room(self, name):
+        nonlocal n_free
+        n_free += 1
+        delete(self, name)
+
+    monkeypatch.setattr(DirectoryStore, "create", create_if_there_is_room)
+    monkeypatch.setattr(DirectoryStore, "delete", make_room)
+    assert prune(bench.repository, [second]).freed_bytes > 300 * KiB
+    assert second in [one.path for one in bench.repository.versions()], "its mark has just been made"
+    assert bench.content() == bench.present()
+
+
+def test_a_prune_each_day_is_never_too_early(bench: Bench) -> None:
+    """Timers begin some seconds earlier on one day than on the other, and prunes take their time."""
+    for day in range(1, 5):
+        fill(bench, day)
+        newest = bench.back_up().path
+        prune(bench.repository, [one.path for one in bench.repository.versions() if one.path != newest])
+        for path in (*bench.directory.glob("marks/*"), *bench.directory.glob("versions/*/*")):
+            yesterday = path.stat().st_mtime - DAY + 3
+            os.utime(path, (yesterday, yesterday))
+    assert len(list(bench.repository.versions())) == 2

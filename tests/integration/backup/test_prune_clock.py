@@ -1,0 +1,62 @@
+"""Prune with files whose modification times lie in the future, or that an import brought back."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+from blockstore.backup.prune import prune
+from blockstore.backup.verifying import verify_files
+from tests.support.backup.fixtures import Bench
+
+DAY = 86_400.0
+
+
+def date(path: Path, days_from_now: float) -> None:
+    when = time.time() + days_from_now * DAY
+    os.utime(path, (when, when))
+
+
+def two_versions(bench: Bench) -> tuple[str, str]:
+    """Both are a week old, and share no file."""
+    paths = []
+    for value in (b"1", b"2"):
+        bench.bucket.put("a", value)
+        paths.append(bench.back_up().path)
+        date(bench.directory / paths[-1], -7)
+    return paths[0], paths[1]
+
+
+def intact_versions(bench: Bench) -> set[str]:
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+    return {found.path for found in bench.repository.versions()}
+
+
+def test_mark_from_the_future_neither_blocks_prune_nor_deletes(bench: Bench) -> None:
+    old, new = two_versions(bench)
+    prune(bench.repository, [old])
+    date(bench.directory / "marks/00000001", 5000)
+    prune(bench.repository, [old])
+    assert intact_versions(bench) == {old, new}
+    date(bench.directory / "marks/00000002", -1)
+    prune(bench.repository, [])
+    assert intact_versions(bench) == {new}
+
+
+def test_version_file_from_the_future_can_be_pruned(bench: Bench) -> None:
+    old, new = two_versions(bench)
+    date(bench.directory / old, 5000)
+    prune(bench.repository, [old])
+    date(bench.directory / "marks/00000001", -1)
+    prune(bench.repository, [old])
+    assert intact_versions(bench) == {new}
+
+
+def test_reimported_version_keeps_its_data_while_it_exists(bench: Bench) -> None:
+    old, new = two_versions(bench)
+    prune(bench.repository, [old])
+    date(bench.directory / "marks/00000001", -1)
+    date(bench.directory / old, -0.5)
+    prune(bench.repository, [old])
+    assert intact_versions(bench) == {old, new}

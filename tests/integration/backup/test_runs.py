@@ -1,0 +1,233 @@
+"""A version is what the bucket was, whatever came before it, and costs what has changed."""
+
+from __future__ import annotations
+
+import random
+from types import SimpleNamespace
+
+import pytest
+
+from blockstore.backup import run as run_module
+from blockstore.backup.everything import back_up
+from blockstore.backup.histories import choose
+from blockstore.backup.objects import find_object, objects
+from blockstore.backup.repository import Repository
+from blockstore.backup.restore.plan import RestorePlan
+from blockstore.backup.restore.writing import carry_out
+from blockstore.codec.files.backup_file import Mark
+from blockstore.errors import BlockStoreError, Unavailable
+from blockstore.ids import KiB, MiB
+from tests.support.backup.fixtures import Bench
+
+SIZES = (0, 1, 900, 100 * KiB, 128 * KiB, 300 * KiB, MiB, MiB + 1, 3 * MiB)
+
+
+def test_every_version_stays_what_the_bucket_was(bench: Bench) -> None:
+    """Puts, overwrites, deletes and copies between runs; the repository is read when all are done."""
+    rng = random.Random(7)
+    versions: dict[str, dict[str, bytes]] = {}
+    for _ in range(8):
+        for _ in range(rng.choice([0, 1, 5, 40])):
+            name = f"{rng.randrange(4)}/ü{rng.randrange(12)}"
+            if rng.random() < 0.3:
+                bench.bucket.delete_many([name])
+            else:
+                bench.bucket.put(name, rng.randbytes(rng.choice(SIZES)), metadata={"n": str(rng.random())})
+        done = bench.back_up()
+        versions[done.path.rpartition("/")[2]] = bench.present()
+    assert len(versions) == 8
+    for name, then in versions.items():
+        assert bench.content(name) == then
+        version = choose(bench.repository.versions("photos"), "photos", name).version
+        assert (version.n_keys, version.n_bytes) == (len(then), sum(map(len, then.values())))
+
+
+def test_what_did_not_change_is_not_read(bench: Bench) -> None:
+    for number in range(50):
+        bench.bucket.put(f"{number:02}", b"%d" % number * 10_000)
+    assert bench.back_up().n_read_bytes == sum(len(b"%d" % number) * 10_000 for number in range(50))
+    unchanged = bench.back_up()
+    assert (unchanged.n_changed, unchanged.n_read_bytes, unchanged.n_stored_bytes) == (0, 0, 0)
+    bench.bucket.put("07", b"new")
+    bench.bucket.put("08", b"8" * 10_000, metadata={"only": "this is new"})
+    bench.bucket.delete("09")
+    done = bench.back_up()
+    assert (done.n_changed, done.n_read_bytes, done.n_keys) == (3, 3 + 10_000, 49)
+    assert bench.content() == bench.present()
+
+
+def test_without_its_snapshot_only_what_differs_is_read(bench: Bench) -> None:
+    """Somebody has deleted it; or the bucket was lost, and made anew from elsewhere."""
+    for number in range(30):
+        bench.bucket.put(str(number), b"%d" % number * 5_000)
+    bench.back_up()
+    for one in bench.bucket.snapshots():
+        bench.bucket.delete_snapshot(one.name)
+    bench.bucket.put("3", b"changed")
+    bench.bucket.put("5", b"6" * 5_000)  # as long as it was
+    bench.bucket.put("new", b"new")
+    bench.bucket.delete("4")
+    assert bench.back_up().n_read_bytes == 5_010
+    assert bench.content() == bench.present()
+
+
+def test_one_snapshot_is_kept(bench: Bench) -> None:
+    for _ in range(3):
+        done = bench.back_up()
+        [left] = bench.bucket.snapshots()
+        assert left.name == done.snapshot
+
+
+class _Failing:
+    """A repository's files, of which one cannot be made."""
+
+    def __init__(self, bench: Bench, n_until: int) -> None:
+        self._files, self._n_until = bench.files, n_until
+
+    def create(self, name, parts):
+        self._n_until -= 1
+        if not self._n_until:
+            raise Unavailable("the line was cut")
+        return self._files.create(name, parts)
+
+    def __getattr__(self, name):
+        return getattr(self._files, name)
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_run_that_is_cut_short_anywhere_is_gone_on_with(
+    bench: Bench, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(run_module, "LISTING_BYTES_MAX", 500)
+    monkeypatch.setattr("blockstore.backup.packing.PACK_BYTES", 200 * KiB)
+    rng, n_cut = random.Random(seed), 0
+    then: dict[str, dict[str, bytes]] = {}
+    for _ in range(3):
+        for _ in range(30):
+            bench.bucket.put(str(rng.randrange(60)), rng.randbytes(rng.choice([0, 40, 30_000])))
+        bench.bucket.delete_many([str(rng.randrange(60)) for _ in range(5)])
+        while True:
+            bench.repository.files = _Failing(bench, rng.randrange(1, 30))
+            bench.bucket.put("always", rng.randbytes(9))
+            try:
+                done = bench.back_up(partial_seconds=0.0)
+                break
+            except BlockStoreError:
+                n_cut += 1
+                for name, content in then.items():
+                    assert bench.content(name) == content
+        bench.repository.files = bench.files
+        snapshot = bench.bucket.at(done.snapshot)
+        then[done.path.rpartition("/")[2]] = {one.name: snapshot.get(one.name) for one in snapshot.list()}
+    assert n_cut > 0
+    for name, content in then.items():
+        assert bench.content(name) == content
+    assert not [one for one in bench.repository.versions() if one.version.until is not None]
+
+
+def test_a_store_that_is_open_for_a_minute_at_a_time_gets_its_first_backup(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("blockstore.backup.fetching.BATCH_BYTES", 10 * KiB)
+    for number in range(200):
+        bench.bucket.put(f"{number:03}", bytes([number]) * 10 * KiB)
+    now = 0.0
+    monkeypatch.setattr(run_module, "time", SimpleNamespace(monotonic=lambda: now))
+
+    def read_for_a_minute(keys: int, n_bytes: int) -> None:
+        nonlocal now
+        now += 1.0  # for each value
+        if now >= end:
+            raise KeyboardInterrupt
+
+    for _ in range(8):
+        end = now + 60
+        try:
+            bench.back_up(on_progress=read_for_a_minute)
+            break
+        except KeyboardInterrupt:
+            pass
+    assert bench.content() == bench.present()
+
+
+def test_a_bucket_becomes_what_it_was(bench: Bench) -> None:
+    rng = random.Random(3)
+    for number, size in enumerate([*SIZES, 9 * MiB, 20 * MiB]):
+        bench.bucket.put(f"a/{number}", rng.randbytes(size), metadata={"n": str(number)})
+    before = {
+        one.name: (bench.bucket.get(one.name), one.modified, one.metadata) for one in bench.bucket.list()
+    }
+    done = bench.back_up()
+    bench.bucket.put("a/2", b"changed")
+    bench.bucket.put("a/new", b"")
+    bench.bucket.put("b", b"elsewhere")
+    bench.bucket.delete_many(["a/9", "a/10", "a/5"])
+    version = choose(bench.repository.versions(), "photos", done.path.rpartition("/")[2]).version
+
+    def wanted():
+        kept = (one.kept for one in objects(bench.repository, version, "a/"))
+        plan = RestorePlan(bench.repository, version, bench.volume(), lambda: kept, b"a/", b"a/", delete=True)
+        return plan.find_steps()
+
+    restored, damaged = carry_out(wanted(), bench.volume(), bench.repository, lambda keys, n_bytes: None)
+    assert (restored.added, restored.changed, restored.removed, damaged) == (3, 1, 1, [])
+    assert list(wanted()) == []
+    after = {
+        one.name: (bench.bucket.get(one.name), one.modified, one.metadata) for one in bench.bucket.list()
+    }
+    assert after.pop("b")[0] == b"elsewhere"
+    assert after == before
+
+
+def test_without_its_snapshot_new_metadata_is_seen(bench: Bench) -> None:
+    bench.bucket.put("a", b"1", metadata={"n": "1"})
+    bench.back_up()
+    for one in bench.bucket.snapshots():
+        bench.bucket.delete_snapshot(one.name)
+    bench.bucket.put("a", b"1", metadata={"n": "2"})
+    bench.back_up()
+    version = choose(bench.repository.versions(), "photos").version
+    assert find_object(bench.repository, version, "a").metadata == {"n": "2"}
+
+
+class _Counting:
+    """A repository's files; which of its versions were read."""
+
+    def __init__(self, files) -> None:
+        self._files, self.read_names = files, []
+
+    def read(self, name, *arguments):
+        if name.startswith("versions/"):
+            self.read_names.append(name)
+        return self._files.read(name, *arguments)
+
+    def __getattr__(self, name):
+        return getattr(self._files, name)
+
+
+def test_a_run_of_all_reads_each_version_once(bench: Bench) -> None:
+    bench.store.create_bucket("other")
+    key = bench.repository._data_key
+    for number in range(4):
+        bench.bucket.put("x", b"%d" % number)
+        files = _Counting(bench.files)
+        repository = Repository(files, bench.repository.ident, key)
+        before = {one.name for one in bench.files.list("versions")}
+        for _ in back_up(bench.store, repository, (), lambda: (), lambda _: lambda keys, n_bytes: None):
+            pass
+        assert before <= set(files.read_names)
+        assert len(files.read_names) == len(set(files.read_names))
+    assert len(before) == 6
+
+
+def test_what_a_prune_may_be_deleting_is_stored_anew(bench: Bench) -> None:
+    """A run that had slept published a version of it, and may be about to take that back."""
+    bench.bucket.put("a", random.Random(1).randbytes(50 * KiB))
+    bench.back_up()
+    packs = [stored.name for stored in bench.repository.files.list("packs")]
+    bench.repository.put_mark(1, Mark((), tuple(packs)))
+    bench.bucket.put("b", b"b" * 5_000)
+    bench.back_up()
+    for name in packs:
+        bench.repository.files.delete(name)
+    assert bench.content() == bench.present()

@@ -1,0 +1,88 @@
+"""A repository in a bucket of S3, with a real server on this machine."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.api.objects.s3_import import import_objects
+from blockstore.backup.copying import copy_repository
+from blockstore.backup.places import place_of
+from blockstore.backup.prune import prune
+from blockstore.backup.repository import Repository
+from blockstore.backup.verifying import verify_files
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.ids import KiB, MiB
+from blockstore.runtime import s3_listing
+from blockstore.runtime.object_store import DirectoryStore
+from tests.support.backup.fixtures import Bench, content_of
+from tests.support.backup.s3_server import Server, needs_server
+
+pytestmark = needs_server
+
+
+def test_files_are_made_once_read_in_parts_listed_and_deleted(s3: Server) -> None:
+    files = s3.place("plain")
+    content = bytes(range(256)) * 64 * KiB
+    assert files.create("a/b", [content[:100], content[100:]])
+    assert not files.create("a/b", [b"other"])
+    assert files.read("a/b") == content
+    assert files.read("a/b", 100, 50) == content[100:150]
+    assert files.read("a/b", -8) == content[-8:]
+    assert abs(files.clock() - time.time()) < 10
+    files.create("a/c/d", [b""])
+    assert sorted((one.name, one.size) for one in files.list("a")) == [("a/b", len(content)), ("a/c/d", 0)]
+    files.delete("a/b")
+    files.delete("a/b")
+    with pytest.raises(NotFound, match="a/b"):
+        files.read("a/b")
+    assert list(files.list("nothing")) == []
+
+
+def test_a_backup_there_is_like_one_in_a_directory(s3: Server, tmp_path: Path) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        bench = Bench(store, s3.place("backup"), tmp_path)
+        bench.bucket.put("x", b"1" * 200_000)
+        bench.bucket.put("large", b"abc" * 4 * MiB)
+        first = bench.back_up()
+        bench.bucket.put("y", b"2")
+        assert bench.back_up().n_read_bytes == 1
+        assert bench.content() == bench.present()
+        assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+        carried = DirectoryStore(tmp_path / "carried")
+        copied = copy_repository(bench.files, carried, lambda *_: None)
+        assert copied.files == 2 + 2 + 2 + 2  # ways in, packs, listings, versions
+        assert copy_repository(bench.files, carried, lambda *_: None).files == 0
+        assert (
+            content_of(Repository(carried, bench.repository.ident, bench.repository._data_key))
+            == bench.present()
+        )
+        prune(bench.repository, [first.path], now=True)
+        assert bench.content() == bench.present()
+
+
+def test_objects_of_s3_come_into_a_bucket(
+    s3: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(s3_listing, "PAGE_KEYS", 2)
+    content = {"a/1": b"x", "a/ü b": b"", "large": bytes(range(250)) * 80_000}
+    for name, value in content.items():
+        s3.put(f"data/{name}", value)
+    with blockstore.open(tmp_path / "store") as store:
+        bucket = store.create_bucket("birds")
+        done = import_objects("s3://backups/data", bucket, "in/", lambda *_: None, settings=s3.settings())
+        assert (done.copied, done.equal, done.left_out) == (3, 0, {})
+        assert {one.name: bucket.get(one.name) for one in bucket.list()} == {
+            f"in/{name}": value for name, value in content.items()
+        }
+        bucket.delete("in/a/1")
+        done = import_objects("s3://backups/data", bucket, "in/", lambda *_: None, settings=s3.settings())
+        assert done[:3] == (1, 1, 2)
+
+
+def test_a_place_has_a_bucket() -> None:
+    with pytest.raises(InvalidRequest, match="names no bucket"):
+        place_of("s3://")

@@ -1,0 +1,256 @@
+"""S3 as it is: what servers, credentials and buckets answer that are not like ours."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup.places import place_of
+from blockstore.backup.prune import prune
+from blockstore.errors import InvalidRequest, NotFound, PermissionDenied
+from blockstore.ids import MiB
+from tests.support.backup.fixtures import Bench
+from tests.support.backup.s3_proxy import RESET, Answer, Proxy, Request, listing, refusal
+from tests.support.backup.s3_server import Server, needs_server
+
+pytestmark = needs_server
+
+DENIED = (
+    "<DeleteResult><Error><Key>{}</Key><Code>{}</Code><Message>Access Denied</Message></Error></DeleteResult>"
+)
+
+
+def is_put(request: Request, name: str = "") -> bool:
+    return request.method == "PUT" and request.path.endswith(name)
+
+
+def deletes(request: Request) -> bool:
+    return request.method == "DELETE" or (request.method == "POST" and "?delete" in request.path)
+
+
+# --- credentials that cannot delete
+
+
+def denied_per_key(request: Request) -> Answer | None:
+    """As AWS answers DeleteObjects: 200, and what went wrong with each key."""
+    if not deletes(request):
+        return None
+    key = request.body.partition(b"<Key>")[2].partition(b"</Key>")[0].decode()
+    return Answer(200, DENIED.format(key, "AccessDenied").encode())
+
+
+def test_a_run_that_cannot_delete_leaves_that_to_a_prune(proxy: Proxy, tmp_path: Path) -> None:
+    proxy.rule = denied_per_key
+    with blockstore.open(tmp_path / "store") as store:
+        bench = Bench(store, proxy.place("append-only"), tmp_path)
+        for number in range(3):
+            bench.bucket.put(str(number), bytes([number]) * 5 * MiB)
+        bench.back_up(partial_seconds=0.0)
+        assert any(map(deletes, proxy.requests)), "there were parts to delete"
+        assert any(one.version.until is not None for one in bench.repository.versions())
+        bench.bucket.put("new", b"1")
+        newest = bench.back_up()
+        assert bench.content() == bench.present()
+        with pytest.raises(PermissionDenied, match="Access Denied"):
+            prune(bench.repository, [newest.path], now=True)
+        proxy.rule = lambda request: None
+        prune(bench.repository, [], now=True)
+        assert all(one.version.until is None for one in bench.repository.versions())
+
+
+def test_a_refusal_of_the_whole_request_is_one_too(proxy: Proxy) -> None:
+    files = proxy.place("whole")
+    files.create("x", [b"1"])
+    proxy.rule = lambda request: refusal(403, "AccessDenied") if deletes(request) else None
+    with pytest.raises(PermissionDenied, match="refuses x"):
+        files.delete("x")
+
+
+def test_a_deletion_that_failed_within_a_good_answer_is_tried_again(proxy: Proxy) -> None:
+    files = proxy.place("inside")
+    files.create("x", [b"1"])
+    answers = [Answer(200, DENIED.format("inside/x", "InternalError").encode())]
+    proxy.rule = lambda request: answers.pop() if deletes(request) and answers else None
+    files.delete("x")
+    assert not list(files.list("x"))
+    with pytest.raises(NotFound):
+        files.read("x")
+
+
+# --- conflicts
+
+
+def test_a_conflict_means_to_try_again(proxy: Proxy) -> None:
+    files = proxy.place("conflict")
+    answers = [refusal(409, "ConditionalRequestConflict")] * 2
+    proxy.rule = lambda request: answers.pop() if is_put(request, "/x") and answers else None
+    assert files.create("x", [b"ours"])
+    assert not answers
+    assert files.read("x") == b"ours"
+
+
+def test_after_a_conflict_the_name_may_be_somebody_elses(proxy: Proxy, s3: Server) -> None:
+    files = proxy.place("race")
+
+    def lose(request: Request) -> Answer | None:
+        if not is_put(request, "/x"):
+            return None
+        s3.place("race").create("x", [b"theirs"])
+        return refusal(409, "ConditionalRequestConflict")
+
+    proxy.rule = lose
+    assert not files.create("x", [b"ours"])
+    assert files.read("x") == b"theirs"
+
+
+def test_a_file_whose_answer_was_lost_is_still_ours(proxy: Proxy) -> None:
+    files = proxy.place("lost")
+    assert files.create("before", [b""])
+    lost = [RESET]
+    proxy.after = lambda request, answer: lost.pop() if is_put(request, "/x") and lost else answer
+    assert files.create("x", [b"ours"]), "else a prune takes its own mark for another's"
+    assert not files.create("x", [b"ours"])
+
+
+# --- buckets with Object Lock
+
+
+def demands_checksum(request: Request) -> Answer | None:
+    if is_put(request) and not request.headers.get("x-amz-checksum-sha256"):
+        words = (
+            "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock"
+        )
+        return refusal(400, "InvalidRequest", f"{words} parameters")
+    return None
+
+
+def test_a_locked_bucket_gets_checksums(proxy: Proxy) -> None:
+    proxy.rule = demands_checksum
+    files = proxy.place("locked")
+    assert files.create("x", [b"1"])
+    assert not files.create("x", [b"2"])
+    assert files.read("x") == b"1"
+
+
+def test_so_does_a_bucket_that_is_locked_later(proxy: Proxy) -> None:
+    files = proxy.place("locked-later")
+    files.create("x", [b"1"])
+    proxy.rule = demands_checksum
+    assert files.clock() > 0
+    assert files.create("y", [b"1"])
+
+
+def test_servers_that_refuse_checksums_get_none(proxy: Proxy) -> None:
+    def refuse(request: Request) -> Answer | None:
+        has_one = request.headers.get("x-amz-checksum-sha256")
+        return refusal(400, "InvalidArgument", "Unsupported header") if is_put(request) and has_one else None
+
+    proxy.rule = refuse
+    assert proxy.place("no-checksums").create("x", [b"1"])
+
+
+# --- servers without If-None-Match
+
+
+def test_a_server_that_passes_over_conditions_replaces_nothing(proxy: Proxy, s3: Server) -> None:
+    proxy.place("heedless").create("x", [b"1"])
+
+    def put_anyway(request: Request) -> Answer | None:
+        if not request.headers.get("if-none-match"):
+            return None
+        s3.put(request.path.removeprefix("/backups/"), request.body)
+        return Answer(200, b"", (("ETag", '"1"'),))
+
+    proxy.rule = put_anyway
+    files = proxy.place("heedless")  # a later process, and a repository that is there
+    assert not files.create("x", [b"2"])
+    assert files.create("y", [b"2"])
+    assert (files.read("x"), files.read("y")) == (b"1", b"2")
+
+
+@pytest.mark.parametrize(("status", "code"), [(501, "NotImplemented"), (400, "InvalidArgument")])
+def test_neither_does_one_that_refuses_them(proxy: Proxy, status: int, code: str) -> None:
+    proxy.rule = lambda request: refusal(status, code) if request.headers.get("if-none-match") else None
+    files = proxy.place(f"refused-{status}")
+    assert files.create("x", [b"1"])
+    assert not files.create("x", [b"2"])
+    assert files.read("x") == b"1"
+
+
+# --- listings
+
+
+def test_an_error_in_place_of_a_listing_is_no_empty_one(proxy: Proxy) -> None:
+    """Else a prune would find no versions, and delete what they need."""
+    files = proxy.place("listed")
+    files.create("versions/x", [b""])
+    n_errors = 3
+
+    def answer(request: Request) -> Answer | None:
+        nonlocal n_errors
+        if "list-type" not in request.path or not n_errors:
+            return None
+        n_errors -= 1
+        return refusal(200, "InternalError")
+
+    proxy.rule = answer
+    assert [one.name for one in files.list("versions")] == ["versions/x"]
+    assert n_errors == 0
+
+
+def test_neither_does_one_end_a_listing(proxy: Proxy) -> None:
+    names = [f"{number:03}" for number in range(150)]
+
+    def answer(request: Request) -> Answer:
+        if "continuation-token" in request.path:
+            return refusal(200, "InternalError")
+        is_rest = "start-after=long/099" in request.path
+        found = [f"long/{name}" for name in (names[100:] if is_rest else names[:100])]
+        return listing(found, more="" if is_rest else "token")
+
+    proxy.rule = answer
+    assert [one.name for one in proxy.place("long").list("")] == names
+
+
+def test_keys_of_others_do_not_hide_ours(proxy: Proxy) -> None:
+    proxy.rule = lambda request: listing(["shared/", "shared/a", "shared/b//c", "shared/d/", "shared/e"])
+    assert [one.name for one in proxy.place("shared").list("")] == ["a", "e"]
+
+
+# --- what is wrong is said
+
+
+@pytest.mark.parametrize(
+    ("answer", "kind", "said", "helps"),
+    [
+        (refusal(403, "RequestTimeTooSkewed"), PermissionDenied, "clock", "Set this machine's clock"),
+        (refusal(403, "ExpiredToken"), PermissionDenied, "have ended", "does not end"),
+        (
+            refusal(400, "AuthorizationHeaderMalformed", "expecting &apos;eu-west-1&apos;"),
+            InvalidRequest,
+            "expecting 'eu-west-1'",
+            "AWS_REGION",
+        ),
+    ],
+)
+def test_the_reason_of_a_refusal_is_told(
+    proxy: Proxy, answer: Answer, kind: type[blockstore.BlockStoreError], said: str, helps: str
+) -> None:
+    proxy.rule = lambda request: answer
+    files = proxy.place("refused")
+    for work in (lambda: list(files.list("keys")), lambda: files.create("x", [b"1"])):
+        with pytest.raises(kind, match=said) as caught:
+            work()
+        assert helps in caught.value.next_step
+
+
+def test_a_wrong_secret_and_a_missing_bucket_are_told_apart(s3: Server) -> None:
+    with pytest.raises(PermissionDenied, match="s3://backups/ours refuses a listing: the secret") as caught:
+        list(s3.place("ours", AWS_SECRET_ACCESS_KEY="wrong").list("keys"))
+    assert "AWS_SECRET_ACCESS_KEY" in caught.value.next_step
+    with pytest.raises(PermissionDenied, match="access key is not known"):
+        list(s3.place("ours", AWS_ACCESS_KEY_ID="nobody").list("keys"))
+    with pytest.raises(NotFound, match="no bucket 'missing'"):
+        list(place_of("s3://missing/ours", settings=s3.settings()).list("keys"))

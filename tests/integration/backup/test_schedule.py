@@ -1,0 +1,76 @@
+"""Backups that a cluster makes by itself: status knows of them, and says so when one fails."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup.job import share_of
+from blockstore.backup.repository import open_repository
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.runtime.object_store import DirectoryStore
+from blockstore.schedules.slots import parse_schedule
+from tests.support.backup.fixtures import content_of
+from tests.support.processes.command import Command
+from tests.support.processes.waiting import wait_until
+
+SECRET = "correct horse"
+
+
+def test_a_node_backs_everything_up(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
+    command, place = Command(capfd), tmp_path / "repository"
+    with LocalCluster.create(tmp_path / "lab", 2) as cluster:
+        where = ["--store", cluster.location, "--credentials", str(cluster.credentials)]
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            store.create_bucket("photos").put("a", b"1")
+            command("backup", "init", place)
+            assert "--node N" in command(*where, "backup", "schedule", place, "daily=3", code=64).err
+            command(*where, "backup", "schedule", place, "daily=3", "--node", "2")
+            wait_until(lambda: any(one.finished for one in store.backup_schedules()))
+            assert store.backup_schedules()[0].error == ""
+            repository = open_repository(DirectoryStore(place), SECRET)
+            assert content_of(repository) == {"a": b"1"}
+            ((backup,), (version,)) = store.status().backups, repository.versions()
+            assert (backup.name, backup.place, backup.taken) == ("photos", str(place), version.version.taken)
+            assert repository.sets()[-1].credentials != (), "what to issue again after a rebuild"
+
+            command(*where, "backup", "unschedule", place)
+            shutil.rmtree(place / "keys")
+            store.set_backup_schedule(str(place), "daily=3", "another", node=1)
+            wait_until(lambda: any(fact.code == "backup-failed" for fact in store.status().facts))
+            (fact,) = (fact for fact in store.status().facts if fact.code == "backup-failed")
+            assert "failed: There is no backup repository" in fact.what
+
+
+def test_every_part_has_its_turn_within_a_month() -> None:
+    for keep, n_parts in (("hourly=24", 672), ("daily=14", 28), ("weekly=8", 4), ("monthly=12", 1)):
+        schedule = parse_schedule(keep, "Europe/Berlin", 150)
+        slot, turns = 1.79e9, set()
+        for _ in range(n_parts + 1):
+            slot = schedule.next_slot(slot)
+            turns.add(share_of(schedule, slot))
+        assert turns == {(part, n_parts) for part in range(n_parts)}
+
+
+def test_an_embedded_store_backs_up_while_a_program_has_it_open(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
+    monkeypatch.setattr("blockstore.daemon.embedded.BACKUPS_BEGIN_SECONDS", 0.1)
+    command, place, where = Command(capfd), tmp_path / "repository", ["--store", tmp_path / "store"]
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("photos").put("a", b"1")
+        command("backup", "init", place)
+        assert (
+            "no nodes" in command(*where, "backup", "schedule", place, "daily=3", "--node", "2", code=64).err
+        )
+        command(*where, "backup", "schedule", place, "daily=3")
+        wait_until(lambda: any(one.finished for one in store.backup_schedules()))
+        assert store.backup_schedules()[0].error == ""
+        assert content_of(open_repository(DirectoryStore(place), SECRET)) == {"a": b"1"}

@@ -1,0 +1,220 @@
+"""What a repository has is not stored again, and what a version refers to stays."""
+
+from __future__ import annotations
+
+import random
+import threading
+
+import pytest
+
+from blockstore.backup import copies
+from blockstore.backup import prune as prune_module
+from blockstore.backup.prune import prune
+from blockstore.backup.repository import Repository
+from blockstore.backup.run import Done, Run
+from blockstore.backup.verifying import mend_later, verify_files
+from blockstore.ids import KiB, MiB
+from tests.support.backup.fixtures import Bench, damage
+
+
+def damaged(bench: Bench) -> dict[str, str]:
+    return verify_files(bench.repository, read_data=True, on_progress=lambda *_: None)
+
+
+def back_up_other(bench: Bench) -> Done:
+    return Run(bench.volume("other"), bench.repository).carry_out()
+
+
+def test_a_renamed_object_is_not_stored_again(bench: Bench) -> None:
+    value = random.Random(1).randbytes(5 * MiB + 7)
+    bench.bucket.put("old", value)
+    assert bench.back_up().n_stored_bytes > len(value)
+    bench.bucket.rename("old", "new")
+    assert bench.back_up().n_stored_bytes == 0
+    assert bench.content() == {"new": value}
+    assert damaged(bench) == {}
+
+
+def test_one_changed_byte_costs_its_piece(bench: Bench) -> None:
+    value = bytearray(random.Random(1).randbytes(9 * MiB + 7))
+    bench.bucket.put("x", bytes(value))
+    bench.back_up()
+    value[5 * MiB + 9] ^= 1
+    bench.bucket.put("x", bytes(value))
+    assert MiB < bench.back_up().n_stored_bytes < MiB + KiB
+    assert bench.content() == {"x": bytes(value)}
+
+
+def test_copies_in_one_run_and_in_other_volumes_are_stored_once(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(copies, "RECENT_MAX", 2)
+    rng = random.Random(1)
+    values = [rng.randbytes(size) for size in (3 * MiB + 1, 400 * KiB, 400 * KiB, 40 * KiB, 2 * KiB)]
+    for number, value in enumerate(values):
+        for name in (f"{number}", f"{number} copy", f"z{number}"):
+            bench.bucket.put(name, value)
+    n_bytes = sum(map(len, values))
+    assert n_bytes < bench.back_up().n_stored_bytes < n_bytes + 4 * KiB
+    assert bench.content() == bench.present()
+    other = bench.store.create_bucket("other")
+    for number, value in enumerate(values):
+        other.put(f"{number}", value)
+    assert back_up_other(bench).n_stored_bytes == 0
+    assert damaged(bench) == {}
+
+
+def test_without_prints_more_is_stored_and_nothing_is_lost(bench: Bench) -> None:
+    value = random.Random(1).randbytes(MiB)
+    bench.bucket.put("a", value)
+    bench.back_up()
+    [prints] = bench.directory.glob("prints/*")
+    damage(prints)
+    assert list(damaged(bench)) == [f"prints/{prints.name}"]
+    bench.bucket.put("b", value)
+    assert bench.back_up().n_stored_bytes > MiB
+    assert damaged(bench) == {}, "the damaged one is replaced"
+    bench.bucket.put("c", value)
+    assert bench.back_up().n_stored_bytes == 0
+    assert bench.content() == dict.fromkeys("abc", value)
+
+
+def test_few_files_of_prints_are_left(bench: Bench) -> None:
+    rng = random.Random(1)
+    for number in range(9):
+        bench.bucket.put(f"{number}", rng.randbytes(2 * KiB))
+        bench.back_up()
+    assert len(list(bench.files.list("prints"))) <= 4
+
+
+def test_prints_of_what_a_prune_deletes_go_with_it(bench: Bench) -> None:
+    bench.bucket.put("a", random.Random(1).randbytes(MiB))
+    first = bench.back_up().path
+    bench.bucket.delete("a")
+    bench.back_up()
+    prune(bench.repository, [first], now=True)
+    assert list(bench.files.list("packs")) == list(bench.files.list("prints")) == []
+
+
+def test_a_pack_that_several_volumes_share_is_not_thin_for_one(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    values = [random.Random(number).randbytes(400 * KiB) for number in range(9)]
+    for number, value in enumerate(values):
+        bench.bucket.put(f"{number}", value)
+    bench.back_up()
+    bench.store.create_bucket("other").put("a", values[0])
+    back_up_other(bench)
+    prune(bench.repository, [], now=True)
+    assert list(bench.files.list("leave")) == []
+
+
+def test_a_damaged_pack_is_not_referred_to_again(bench: Bench) -> None:
+    """Neither by the run that mends it, nor later, when no note tells of it any more."""
+    value = random.Random(1).randbytes(MiB)
+    bench.bucket.put("a", value)
+    bench.back_up()
+    [pack] = bench.directory.glob("packs/*/*")
+    damage(pack)
+    mend_later(bench.repository, damaged(bench).keys())
+    [prints] = bench.directory.glob("prints/*")
+    for number in range(3):
+        bench.bucket.put(f"z{number}", random.Random(number).randbytes(5 * KiB))
+    bench.back_up()
+    assert bench.content() == bench.present()
+    for path in set(bench.directory.glob("prints/*")) - {prints}:
+        path.unlink()
+    assert prints.exists()
+    bench.bucket.put("b", value)
+    bench.back_up()
+    assert bench.content() == bench.present()
+
+
+def test_a_pack_that_is_gone_is_not_referred_to(bench: Bench) -> None:
+    value = random.Random(1).randbytes(MiB)
+    bench.store.create_bucket("other").put("a", value)
+    back_up_other(bench)
+    [pack] = bench.directory.glob("packs/*/*")
+    pack.unlink()
+    bench.bucket.put("a", value)
+    bench.back_up()
+    assert bench.content() == {"a": value}
+
+
+def test_a_run_takes_back_what_refers_to_a_pack_that_a_prune_deletes_meanwhile(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The second prune lists files before the run stores its listing, and versions before it publishes."""
+    monkeypatch.setattr(prune_module, "MARK_SECONDS", 0.0)
+    value = random.Random(1).randbytes(MiB)
+    other = bench.store.create_bucket("other")
+    other.put("a", value)
+    former = back_up_other(bench).path
+    bench.bucket.put("b", value)
+    store_listing, publish, put_mark = Repository.store_listing, Repository.publish, Repository.put_mark
+    has_looked, may_store, has_checked, may_publish = (threading.Event() for _ in range(4))
+
+    def store_later(self, writer):
+        if threading.current_thread() is run:
+            has_looked.set()
+            assert may_store.wait(60)
+        return store_listing(self, writer)
+
+    def publish_later(self, version):
+        if threading.current_thread() is run:
+            has_checked.set()
+            assert may_publish.wait(60)
+        return publish(self, version)
+
+    def put_later(self, number, mark):
+        if number == 2:
+            may_store.set()
+            assert has_checked.wait(60)
+        return put_mark(self, number, mark)
+
+    monkeypatch.setattr(Repository, "store_listing", store_later)
+    monkeypatch.setattr(Repository, "publish", publish_later)
+    monkeypatch.setattr(Repository, "put_mark", put_later)
+    run = threading.Thread(target=bench.back_up)
+    run.start()
+    assert has_looked.wait(60)
+    other.delete("a")
+    back_up_other(bench)
+    prune(bench.repository, [former])
+    assert prune(bench.repository, []).freed_bytes > MiB
+    may_publish.set()
+    run.join()
+    assert bench.content() == {"b": value}
+    assert damaged(bench) == {}
+
+
+def test_what_was_looked_up_before_a_part_was_published_counts_from_then(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Parts are published, and prunes go on, between the moment at which a copy is found and its turn."""
+    monkeypatch.setattr(prune_module, "MARK_SECONDS", 0.0)
+    rng = random.Random(1)
+    value = rng.randbytes(3 * MiB)
+    other = bench.store.create_bucket("other")
+    other.put("a", value)
+    former = back_up_other(bench).path
+    for number in range(5):
+        bench.bucket.put(f"{number}", rng.randbytes(300 * KiB))
+    bench.bucket.put("z", value)  # in the next batch
+    publish, n_parts, freed = Repository.publish, 0, 0
+
+    def prune_then(self, version):
+        nonlocal n_parts, freed
+        path = publish(self, version)
+        if version.name == "photos" and n_parts < 4:
+            n_parts += 1
+            if n_parts == 1:
+                other.delete("a")
+                back_up_other(bench)
+            freed += prune(bench.repository, [former] if n_parts == 1 else []).freed_bytes
+        return path
+
+    monkeypatch.setattr(Repository, "publish", prune_then)
+    bench.back_up(partial_seconds=0.0)
+    assert freed > 3 * MiB
+    assert bench.content() == bench.present()

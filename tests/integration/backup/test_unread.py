@@ -1,0 +1,175 @@
+"""What the store cannot read keeps nothing else from its backup; it is named, and tried again."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup import prune as prune_module
+from blockstore.backup.job import Job, carry_out
+from blockstore.backup.prune import prune
+from blockstore.backup.verifying import verify_files
+from blockstore.backup.volume import Volume
+from blockstore.errors import Corrupt, Unavailable
+from blockstore.ids import KiB, MiB
+from tests.support.backup.fixtures import SECRET, Bench
+from tests.support.processes.command import Command, command
+
+__all__ = ["command"]
+
+
+@pytest.fixture
+def store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[blockstore.Store]:
+    """Open, so that commands need milliseconds."""
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
+    monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "store"))
+    with blockstore.open(tmp_path / "store") as opened:
+        yield opened
+
+
+def flip(store: Path, *values: bytes) -> None:
+    """Damage these on the disk of a store; once more, and they are what they were."""
+    wanted = set(values)
+    for path in store.glob("disk-*/fragments/*"):
+        try:
+            content = path.read_bytes()
+        except FileNotFoundError:  # the store is making it, under another name
+            continue
+        for value in [one for one in wanted if one[101:200] in content]:
+            wanted.remove(value)
+            at = content.index(value[101:200]) - 1
+            with path.open("r+b") as file:
+                file.seek(at)
+                file.write(bytes([content[at] ^ 4]))
+    assert not wanted
+
+
+def test_all_but_what_is_damaged_is_backed_up_and_that_is_tried_again(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    place, rng = tmp_path / "repository", random.Random(1)
+    small, large = rng.randbytes(200 * KiB), rng.randbytes(11 * MiB)
+    content = {"1": b"1", "2": small, "3": rng.randbytes(100 * KiB), "4": large, "5": b"5"}
+    for bucket in ("alpha", "beta", "gamma"):
+        store.create_bucket(bucket).put("x", bucket.encode())
+    for name, value in content.items():
+        store.bucket("alpha").put(name, value)
+    flip(tmp_path / "store", small, large)
+    command("backup", "init", place)
+    for _ in range(2):  # also when the store says that nothing has changed
+        said = command("backup", "run", place, code=74)
+        assert "left out: alpha:2: " in said.err
+        assert "left out: alpha:4: " in said.err
+        assert said.err.count("left out") == 2
+    assert len(command("backup", "list", place, "--json").json()["versions"]) == 6
+    assert "could not read it then" in command("backup", "verify", place, "--read-data", code=74).out
+    assert command("backup", "restore", place, "alpha:5", "-").out == "5"
+    said = command("backup", "restore", place, "alpha:", tmp_path / "out", code=74)
+    assert "left out: 2: " in said.err
+    assert {path.name for path in (tmp_path / "out").iterdir()} == {"1", "3", "5", "x"}
+    assert (tmp_path / "out" / "5").read_bytes() == b"5"
+    said = command("backup", "rebuild", place, "--store", tmp_path / "new", code=74)
+    assert "Not all of this is there: alpha. The rest is." in said.out
+    flip(tmp_path / "store", small, large)  # another copy was found
+    command("backup", "run", place)
+    command("backup", "restore", place, "alpha:", tmp_path / "out")
+    assert {name: (tmp_path / "out" / name).read_bytes() for name in content} == content
+
+
+def test_a_device_and_a_tree_with_a_damaged_place_come_back_without_it(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    place, rng = tmp_path / "repository", random.Random(2)
+    content = rng.randbytes(3 * MiB)
+    texts = {name: rng.randbytes(300 * KiB) for name in "abc"}
+    store.create_block_device("vm", 4 * MiB).write(0, content)
+    home = store.create_file_tree("home")
+    for name, text in texts.items():
+        home.write(f"/{name}", text)
+    flip(tmp_path / "store", content[MiB : 2 * MiB], texts["b"])
+    command("backup", "init", place)
+    command("backup", "run", place, code=74)
+    said = command("backup", "restore", place, "vm:", tmp_path / "image", code=74)
+    assert "1,048,576 bytes at 1,048,576" in said.err
+    assert (tmp_path / "image").read_bytes() == content[:MiB] + bytes(MiB) + content[2 * MiB :] + bytes(MiB)
+    said = command("backup", "restore", place, "home:", tmp_path / "home", code=74)
+    assert "left out: /b: " in said.err
+    assert {path.name for path in (tmp_path / "home").iterdir()} == {"a", "c"}
+
+
+def test_a_volume_that_does_not_answer_keeps_no_other_from_its_backup(
+    command: Command, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = tmp_path / "repository"
+    for bucket in ("alpha", "beta", "gamma"):
+        store.create_bucket(bucket).put("x", bucket.encode())
+    command("backup", "init", place)
+    command("backup", "run", place)
+    ask = Volume._ask
+
+    def refuse(self, work):
+        async def refused(session):
+            if session.name == "beta" and hasattr(self, "cluster"):
+                raise Unavailable("Its nodes do not answer.")
+            return await work(session)
+
+        return ask(self, refused)
+
+    monkeypatch.setattr(Volume, "_ask", refuse)
+    said = command("backup", "run", place, code=75)
+    assert "beta is not backed up: Its nodes do not answer." in said.err
+    monkeypatch.setattr(Volume, "_ask", ask)
+    command("backup", "rebuild", place, "--store", tmp_path / "new")
+    with blockstore.open(tmp_path / "new") as new:
+        assert {view.name: new.bucket(view.name).get("x") for view in new.buckets()} == {
+            name: name.encode() for name in ("alpha", "beta", "gamma")
+        }
+
+
+def test_the_backup_of_a_value_stays_when_the_store_has_lost_it(
+    bench: Bench, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its pack is mostly dead, and would be left: but this may be the last copy."""
+    monkeypatch.setattr(prune_module, "MARK_SECONDS", 0.0)
+    rng = random.Random(1)
+    for number in range(40):
+        bench.bucket.put(str(number), rng.randbytes(20 * KiB))
+    first = bench.back_up().path
+    for number in range(37):
+        bench.bucket.put(str(number), b"small now")
+    content = bench.present()
+    second = bench.back_up().path
+    prune(bench.repository, [first])
+    read = Volume.read
+
+    def refuse(self, keys, at):
+        if b"38" in keys:
+            raise Corrupt("Chunk 1.2.1", "too few of its fragments are sound")
+        return read(self, keys, at)
+
+    monkeypatch.setattr(Volume, "read", refuse)
+    assert [*bench.back_up().unread] == [b"38"]
+    for _ in range(2):
+        prune(bench.repository, [second])
+    assert bench.content() == content
+    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+
+
+def test_a_backup_by_schedule_names_what_is_damaged_when_all_else_is_done(
+    command: Command, store: blockstore.Store, tmp_path: Path
+) -> None:
+    place, value = tmp_path / "repository", random.Random(4).randbytes(100 * KiB)
+    for bucket in ("alpha", "beta"):
+        store.create_bucket(bucket).put("x", bucket.encode())
+    store.bucket("alpha").put("bad", value)
+    flip(tmp_path / "store", value)
+    command("backup", "init", place)
+    job = Job(str(place), SECRET, {}, "daily=3", "UTC", 0, 0.0, str(tmp_path / "store"), "", ())
+    with pytest.raises(Corrupt, match=r"alpha:bad is damaged .* All else is backed up"):
+        carry_out(job)
+    assert command("backup", "restore", place, "beta:x", "-").out == "beta"
+    assert list(place.glob("marks/*")), "it was pruned, too"

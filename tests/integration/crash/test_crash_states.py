@@ -1,0 +1,85 @@
+"""Every crash state of a fixed share of the sequences of two operations (`explore.py`).
+
+`python -m tests.search.crash` tries all sequences, and with `--operations 3` longer ones. The counts are
+asserted, so that an exploration that stops looking does not pass.
+"""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from blockstore.runtime.interfaces import Write
+from blockstore.runtime.sim import disk as sim_disk
+from tests.support.crash.explore import Explorer, Found
+from tests.support.crash.losses import WatchedDisk, losses
+from tests.support.crash.node import NodeFacts, NodeSubject
+from tests.support.crash.raft import RaftFacts, RaftSubject
+from tests.support.crash.shares import PARTS, explore
+from tests.support.seeds import FIRST_SEED
+
+pytestmark = pytest.mark.timeout(3600)
+
+
+@pytest.mark.parametrize(
+    ("name", "n_operations", "depth", "one_in", "sequences", "judged"),
+    [
+        ("node", 2, 0, 12, 60, 200),
+        ("node", 1, 1, 4, 3, 80),
+        ("raft", 2, 0, 3, 400, 2_000),
+        ("raft", 1, 1, 1, 32, 1_500),
+    ],
+)
+def test_every_crash_state_is_recovered(
+    name: str, n_operations: int, depth: int, one_in: int, sequences: int, judged: int
+) -> None:
+    parts = range(FIRST_SEED % one_in, PARTS, one_in)
+    found = explore(name, n_operations, depth, parts=parts)
+    print(f"{name}: {found.counts}; {found.cpu_seconds:.0f} CPU seconds")
+    assert found.failures == []
+    assert found.counts.sequences >= sequences
+    assert found.counts.judged >= judged
+
+
+# --- the explorer finds what is planted
+
+
+def test_an_acknowledgement_before_the_sync_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sim_disk.SimFile, "_sync_content", _sync_nothing)
+    node = Explorer[NodeFacts](NodeSubject(), depth=0)
+    with node.subject.small_files(), pytest.raises(Found):
+        node.run("few-slots", None, ("append", "append"))
+    raft = Explorer[RaftFacts](RaftSubject(), depth=0)
+    with raft.subject.small_files(), pytest.raises(Found):
+        raft.run("one-segment", None, ("append", "append"))
+
+
+def _sync_nothing(_: sim_disk.SimFile) -> None:
+    pass
+
+
+def test_losses_are_the_prefixes_of_each_sector() -> None:
+    disk = WatchedDisk()
+    file = disk.open("file", 4096)
+    file.submit([Write(0, [b"a" * 1024]), Write(512, [b"b" * 512])], lambda error: None)
+    for _ in range(3):
+        disk.step()
+    found = {tuple(dict(left.files)["file"].stored) for left in losses(disk.freeze())}
+    # The first sector holds zeros or a; the second zeros, a or b.
+    assert len(found) == 6
+
+
+def test_every_loss_that_chance_finds_is_listed() -> None:
+    disk = WatchedDisk()
+    disk.replace_file("small", b"old")
+    file = disk.open("file", 8192)
+    file.submit([Write(0, [b"a" * 600]), Write(700, [b"b" * 700])], lambda error: None)
+    for _ in range(3):
+        disk.step()
+    state = disk.freeze()
+    listed = set(losses(state))
+    for seed in range(300):
+        crashed = WatchedDisk(state)
+        crashed.crash(Random(seed))
+        assert crashed.freeze() in listed

@@ -1,0 +1,260 @@
+"""The bytes of one file, written in every way there is, are those of a model."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import random
+import tempfile
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.codec.messages import ListKeys, VolumeInfo
+from blockstore.kinds.tree import is_block, span_of, span_prefix
+from tests.support.seeds import seeds
+
+KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
+BYTES_MAX = 5 << 20
+N_STEPS = 120
+
+
+@pytest.mark.parametrize("has_name", [True, False])
+@pytest.mark.parametrize("seed", seeds(4))
+def test_whatever_is_done_to_a_file(here: Path, seed: int, has_name: bool) -> None:
+    rng, model, path = random.Random(seed), bytearray(), here / "f"
+    libc = ctypes.CDLL(None, use_errno=True)
+    file = os.open(path, os.O_RDWR | os.O_CREAT)
+    done = []
+    if not has_name:
+        path.unlink()
+
+    def some_range() -> tuple[int, int]:
+        start = rng.choice([rng.randrange(BYTES_MAX), rng.randrange(1 << 20), len(model), (1 << 20) - 5])
+        return start, rng.choice([1, 4096, 100_000, rng.randrange(1, 1_500_000)])
+
+    def put(start: int, data: bytes) -> None:
+        if start > len(model):
+            model.extend(bytes(start - len(model)))
+        model[start : start + len(data)] = data
+
+    for _ in range(N_STEPS):
+        start, length = some_range()
+        what = rng.choice(
+            [
+                "write",
+                "write",
+                "write",
+                "read",
+                "read in order",
+                "truncate",
+                "append",
+                "map",
+                "punch",
+                "zero",
+                "allocate",
+                "sync",
+                "open",
+            ]
+        )
+        done.append((what, start, length))
+        if what == "write":
+            data = rng.randbytes(length)
+            assert os.pwrite(file, data, start) == length
+            put(start, data)
+        elif what == "read":
+            is_right = os.pread(file, length, start) == model[start : start + length]
+            assert is_right, (seed, done)
+        elif what == "truncate":
+            os.truncate(path if has_name and rng.random() < 0.5 else file, start)
+            put(start, b"")
+            del model[start:]
+        elif what == "append":
+            log = os.open(f"/proc/self/fd/{file}", os.O_WRONLY | os.O_APPEND)
+            for _ in range(3):
+                data = rng.randbytes(length % 10_000)
+                assert os.write(log, data) == len(data)
+                put(len(model), data)
+            os.close(log)
+        elif what == "map" and model:
+            with mmap.mmap(file, 0) as mapped:
+                is_right = mapped[:] == model  # else pytest would compare megabytes for hours
+                assert is_right, (seed, done)
+                at = rng.randrange(len(model))
+                data = rng.randbytes(min(length, len(model) - at))
+                mapped[at : at + len(data)] = data
+                put(at, data)
+        elif what in ("punch", "zero", "allocate"):
+            mode = {"punch": KEEP_SIZE | PUNCH_HOLE, "zero": ZERO_RANGE, "allocate": 0}[what]
+            assert libc.fallocate(file, mode, ctypes.c_long(start), ctypes.c_long(length)) == 0
+            end = min(start + length, len(model)) if what == "punch" else start + length
+            if what == "allocate":
+                put(max(len(model), end), b"")
+            elif start < end:
+                put(start, bytes(end - start))
+        elif what == "sync":
+            os.fsync(file)
+        elif what == "read in order":
+            if rng.random() < 0.5:
+                os.fsync(file)
+            os.posix_fadvise(file, 0, 0, os.POSIX_FADV_DONTNEED)
+            parts = [os.pread(file, 200_000, at) for at in range(0, len(model), 200_000)]
+            is_right = b"".join(parts) == model
+            assert is_right, (seed, done)
+        elif what == "open" and has_name:
+            os.close(file)
+            file = os.open(path, os.O_RDWR)
+        assert os.fstat(file).st_size == len(model), (seed, done)
+    is_right = os.pread(file, BYTES_MAX * 2, 0) == model
+    assert is_right, (seed, done)
+    os.close(file)
+    is_right = not has_name or path.read_bytes() == model
+    assert is_right, (seed, done)
+
+
+def test_a_log_is_stored_when_it_is_synced(store: blockstore.Store, here: Path) -> None:
+    """Not line by line."""
+    (here / "log").write_bytes(b"0" * 900_000)
+    tree, path = store.file_tree("home"), f"/{here.name}/log"
+
+    def n_changes() -> int:
+        return int(tree.etag(path).split("-")[1], 16)
+
+    with (here / "log").open("ab", buffering=0) as log:
+        before = n_changes()
+        for number in range(200):
+            log.write(b"line %03d\n" % number)
+        os.fsync(log.fileno())
+        assert n_changes() - before < 20, "the mount stores something by itself each second"
+    assert tree.read(path)[900_000:] == b"".join(b"line %03d\n" % number for number in range(200))
+
+
+def test_a_hole_of_many_mib_is_punched_without_writing(store: blockstore.Store, here: Path) -> None:
+    content = os.urandom(6 << 20)
+    (here / "f").write_bytes(content)
+    with (here / "f").open("r+b") as file:
+        start, length = (1 << 20) + 5_000, 4 << 20
+        libc = ctypes.CDLL(None, use_errno=True)
+        mode = KEEP_SIZE | PUNCH_HOLE
+        assert libc.fallocate(file.fileno(), mode, ctypes.c_long(start), ctypes.c_long(length)) == 0
+    is_right = (here / "f").read_bytes() == content[:start] + bytes(length) + content[start + length :]
+    assert is_right
+    tree = store.file_tree("home")
+    number = tree.stat(f"/{here.name}/f").st_ino
+    page = tree._run(lambda one: one.session.fetch_page(ListKeys(prefix=span_prefix(number)), 5.0))
+    there = {span_of(entry.key) for entry in page.entries if not is_block(entry.key)}
+    assert there == {1, 5}, "nothing is left of whole MiBs"
+    n_with_bytes = sum(entry.size > 0 for entry in page.entries if is_block(entry.key))
+    assert n_with_bytes == 2, "no zeros are written"
+
+
+@pytest.mark.parametrize("size", [0, 1_000, 200_000, (1 << 20) - 50, 1 << 20, 3_000_000])
+def test_what_was_appended_counts_at_once(here: Path, size: int) -> None:
+    for number in range(10):
+        (here / "log").write_bytes(b"1" * size)
+        if number % 2:
+            assert (here / "log").stat().st_size == size
+        with (here / "log").open("ab", buffering=0) as log:
+            for added in (100, 200):
+                log.write(b"2" * 100)
+                assert os.fstat(log.fileno()).st_size == size + added
+        assert (here / "log").stat().st_size == size + 200
+        assert (here / "log").read_bytes()[-201:] == b"1" * bool(size) + b"2" * 200
+
+
+def test_copies_refer_to_what_is_there(store: blockstore.Store, here: Path) -> None:
+    content = random.Random(1).randbytes((9 << 20) + 12_345)
+    (here / "source").write_bytes(content)
+    tree = store.file_tree("home")
+    before = tree._run(lambda one: one.session.ask(VolumeInfo(), 5.0)).facts["stored_bytes"]
+    with (here / "source").open("rb") as source, (here / "copy").open("wb") as copy:
+        copied = 0
+        while n_bytes := os.copy_file_range(source.fileno(), copy.fileno(), len(content)):
+            copied += n_bytes
+    assert copied == len(content)
+    is_right = (here / "copy").read_bytes() == content
+    assert is_right
+    after = tree._run(lambda one: one.session.ask(VolumeInfo(), 5.0)).facts["stored_bytes"]
+    assert after - before < 1 << 20
+    with (here / "copy").open("r+b") as copy:
+        copy.seek(5 << 20)
+        copy.write(b"changed")
+    is_right = (here / "source").read_bytes() == content
+    assert is_right, "they are two files"
+    with (here / "source").open("rb") as source, (here / "part").open("wb") as copy:
+        os.copy_file_range(source.fileno(), copy.fileno(), 3_000, 1_234)  # byte by byte
+    assert (here / "part").read_bytes() == content[1_234:4_234]
+
+
+def test_holes_are_known(here: Path) -> None:
+    with (here / "sparse").open("w+b") as file:
+        file.seek(20 << 20)
+        file.write(b"1")
+        file.seek(40 << 20)
+        file.write(b"2")
+        file.truncate(60 << 20)
+        file.flush()
+        number = file.fileno()
+        assert os.lseek(number, 0, os.SEEK_DATA) == 20 << 20
+        assert os.lseek(number, 20 << 20, os.SEEK_HOLE) == 21 << 20
+        assert os.lseek(number, 21 << 20, os.SEEK_DATA) == 40 << 20
+        with pytest.raises(OSError, match="No such device"):
+            os.lseek(number, 41 << 20, os.SEEK_DATA)
+        assert os.lseek(number, 50 << 20, os.SEEK_HOLE) == 50 << 20
+
+
+def test_a_new_file_is_one_for_all_who_open_it(here: Path) -> None:
+    with (here / "f").open("w") as one:
+        one.write("a long text")
+        one.flush()
+        assert (here / "f").read_text() == "a long text"
+        with (here / "f").open("w") as other:
+            other.write("short")
+        assert (here / "f").read_text() == "short"
+        assert os.listdir(here) == ["f"]
+        (here / "f").rename(here / "g")
+        one.write(" and more")
+    assert (here / "g").read_bytes() == b"short\0\0\0\0\0\0 and more"
+    with (here / "h").open("w") as one:
+        one.write("1")
+        one.flush()
+        os.chmod(here / "h", 0o600)
+        (here / "h").unlink()
+        assert os.fstat(one.fileno()).st_nlink == 0
+    assert os.listdir(here) == ["g"]
+
+
+def test_a_file_without_a_name_is_a_file_until_it_is_closed(here: Path) -> None:
+    """As programs use them for what they need for a while."""
+    with tempfile.TemporaryFile(dir=here, buffering=0) as file:
+        content = random.Random(1).randbytes(3 << 20)
+        file.write(content)
+        os.fsync(file.fileno())
+        for at, data in ((5, b"a"), (2 << 20, b"b" * 99), (4 << 20, b"c")):
+            os.pwrite(file.fileno(), data, at)
+            content = content[:at].ljust(at, b"\0") + data + content[at + len(data) :]
+            os.fsync(file.fileno())
+        os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert os.pread(file.fileno(), 5 << 20, 0) == content
+        file.truncate(2_500_000)
+        os.fchmod(file.fileno(), 0o600)
+        status = os.fstat(file.fileno())
+        assert (status.st_nlink, status.st_size, status.st_mode & 0o777) == (0, 2_500_000, 0o600)
+        assert os.pread(file.fileno(), 5 << 20, 1) == content[1:2_500_000]
+    assert os.listdir(here) == []
+
+
+def test_who_has_a_file_open_keeps_it_when_names_are_exchanged(here: Path) -> None:
+    (here / "a").write_bytes(b"a")
+    (here / "b").write_bytes(b"b")
+    with (here / "a").open("r+b", 0) as one, (here / "b").open("r+b", 0) as other:
+        libc = ctypes.CDLL(None, use_errno=True)
+        names = os.fsencode(here / "a"), os.fsencode(here / "b")
+        assert libc.renameat2(-100, names[0], -100, names[1], 2) == 0  # AT_FDCWD, RENAME_EXCHANGE
+        one.write(b"A")
+        other.write(b"B")
+        os.fsync(one.fileno())
+        os.fsync(other.fileno())
+    assert ((here / "a").read_bytes(), (here / "b").read_bytes()) == (b"B", b"A")

@@ -1,0 +1,54 @@
+"""What a tree was is in the hidden directory `.snapshots` of each directory, or mounted by itself."""
+
+from __future__ import annotations
+
+import filecmp
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.support.mounts.fixtures import Mounted
+
+
+def test_yesterdays_file_is_one_copy_away(store: blockstore.Store, home: Mounted, here: Path) -> None:
+    (here / "docs").mkdir()
+    (here / "docs" / "f").write_text("then")
+    store.file_tree("home").snapshot("monday")
+    (here / "docs" / "f").write_text("now")
+    (here / "docs").rename(here / "papers")
+    assert os.listdir(here) == ["papers"], "it is not listed"
+    then = here / "papers" / ".snapshots" / "monday"
+    assert (then / "f").read_text() == "then", "also where the directory has another name by now"
+    assert "monday" in os.listdir(here / ".snapshots")
+    assert os.system(f"cp {then}/f {here}/papers/") == 0
+    assert (here / "papers" / "f").read_text() == "then"
+    with pytest.raises(OSError, match="Read-only"):
+        (then / "f").write_text("")
+    with pytest.raises(FileNotFoundError):
+        (here / ".snapshots" / "never").stat()
+    (here / "new").mkdir()
+    assert not (here / "new" / ".snapshots" / "monday").exists(), "it was not there then"
+    assert "monday" not in os.listdir(here / "new" / ".snapshots")
+
+
+def test_a_snapshot_is_mounted(
+    store: blockstore.Store, place: str, mount: Callable[..., Mounted], tmp_path: Path
+) -> None:
+    tree = store.create_file_tree("data")
+    for number in range(50):
+        tree.write(f"/{number}", os.urandom(number * 3_000))
+    tree.mkdir("/d")
+    tree.symlink("../1", "/d/link")
+    tree.snapshot("v1")
+    tree.rmtree("/")
+    fixed = mount(place, "data", "--at", "v1").directory
+    tree.restore("/d", "v1")
+    tree.at("v1").copy_out("/", tmp_path / "copy")
+    assert sorted(os.listdir(fixed)) == sorted(os.listdir(tmp_path / "copy"))
+    assert not filecmp.cmpfiles(fixed, tmp_path / "copy", [str(number) for number in range(50)], False)[1]
+    assert (fixed / "d" / "link").read_bytes() == (fixed / "1").read_bytes()
+    with pytest.raises(OSError, match="Read-only"):
+        (fixed / "new").touch()

@@ -1,0 +1,34 @@
+"""What a listing costs: questions of the kernel, each of which the program that lists waits for."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+from pathlib import Path
+
+import blockstore
+from blockstore.gateway.fuse.protocol import Op
+from tests.support.mounts.fixtures import Mounted
+
+N_FILES = 300
+
+
+def test_a_long_listing_asks_little_more_than_the_names(namespace: None, tmp_path: Path) -> None:
+    """`ls -l` looks for ACLs and labels of each file, and the kernel for its name before that, unless the
+    first answer says that there are none."""
+    place, directory = str(tmp_path / "store"), tmp_path / "m"
+    directory.mkdir()
+    with blockstore.open(place) as store:
+        tree = store.create_file_tree("home")
+        (tmp_path / "some").mkdir()
+        for number in range(N_FILES):
+            (tmp_path / "some" / f"{number}").write_text("1")
+        tree.copy_in(tmp_path / "some", "/")
+    mounted = Mounted(place, "home", directory, program="tests.integration.mounts.counted")
+    told = subprocess.run(["ls", "-l", directory], check=True, capture_output=True, text=True).stdout
+    assert len(told.splitlines()) == N_FILES + 1
+    mounted.process.send_signal(signal.SIGTERM)
+    asked = json.loads(mounted.process.communicate(timeout=30)[0].splitlines()[-1])
+    assert asked[str(Op.LOOKUP)] >= 1
+    assert sum(asked.values()) <= 3 * N_FILES + 50, asked

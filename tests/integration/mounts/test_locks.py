@@ -1,0 +1,315 @@
+"""Locks exclude each other on all mounts, as they do on one machine's own files. Who waits, for a lock or for
+the store, can be killed."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import signal
+import sqlite3
+import struct
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.support.mounts.fixtures import Mounted
+from tests.support.processes.waiting import wait_until
+
+
+@pytest.fixture(scope="module")
+def two(
+    store: blockstore.Store, home: Mounted, place: str, mount: Callable[..., Mounted]
+) -> tuple[Path, Path]:
+    other = mount(place, "home")
+    (home.directory / "locks").mkdir()
+    return home.directory / "locks", other.directory / "locks"
+
+
+def refused(work, *arguments) -> None:
+    with pytest.raises(OSError) as caught:  # noqa: PT011
+        work(*arguments)
+    assert caught.value.errno in (errno.EAGAIN, errno.EACCES)
+
+
+def ofd(file, kind: int, start: int, length: int, command: int = 37) -> None:
+    """An open-file-description lock: its owner is the opening, not the program."""
+    fcntl.fcntl(file, command, struct.pack("hhqqi4x", kind, os.SEEK_SET, start, length, 0))
+
+
+def test_flock(two: tuple[Path, Path]) -> None:
+    with (two[0] / "f").open("w") as one, (two[1] / "f").open("a") as other:
+        fcntl.flock(one, fcntl.LOCK_EX)
+        refused(fcntl.flock, other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        refused(fcntl.flock, other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        fcntl.flock(one, fcntl.LOCK_SH)
+        fcntl.flock(other, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        refused(fcntl.flock, one, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with (two[0] / "f").open("a") as one:
+        fcntl.flock(one, fcntl.LOCK_EX)  # the kernel tells a moment later that the others were closed
+
+
+def test_ranges(two: tuple[Path, Path]) -> None:
+    (two[0] / "r").write_bytes(bytes(100))
+    with (two[0] / "r").open("r+b") as one, (two[1] / "r").open("r+b") as other:
+        fcntl.lockf(one, fcntl.LOCK_EX, 30, 10)
+        ofd(other, fcntl.F_WRLCK, 0, 10)
+        ofd(other, fcntl.F_WRLCK, 40, 0)
+        refused(ofd, other, fcntl.F_RDLCK, 35, 1)
+        fcntl.lockf(one, fcntl.LOCK_UN, 10, 20)  # the middle goes
+        ofd(other, fcntl.F_RDLCK, 20, 10)
+        refused(ofd, other, fcntl.F_RDLCK, 19, 1)
+        refused(ofd, other, fcntl.F_RDLCK, 30, 1)
+        refused(fcntl.lockf, one, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, 25)
+        with (two[0] / "r").open("r+b"):
+            pass  # closing any opening ends what the program had by fcntl()
+        ofd(other, fcntl.F_WRLCK, 0, 0)
+
+
+def test_who_waits_sees_what_was_written_before(two: tuple[Path, Path]) -> None:
+    (two[0] / "n").write_text("0")
+
+    def count(directory: Path) -> None:
+        for _ in range(15):
+            with (directory / "n").open("r+") as file:
+                fcntl.flock(file, fcntl.LOCK_EX)
+                number = int(file.read())
+                file.seek(0)
+                file.write(str(number + 1))
+                file.flush()
+                fcntl.flock(file, fcntl.LOCK_UN)
+
+    threads = [threading.Thread(target=count, args=(one,)) for one in two]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert (two[0] / "n").read_text() == "30"
+
+
+def test_a_wait_is_interrupted(two: tuple[Path, Path]) -> None:
+    class Woken(Exception):
+        pass
+
+    def wake(number: int, frame: object) -> None:
+        raise Woken
+
+    former = signal.signal(signal.SIGALRM, wake)
+    with (two[0] / "w").open("w") as one, (two[1] / "w").open("a") as other:
+        fcntl.flock(one, fcntl.LOCK_EX)
+        signal.setitimer(signal.ITIMER_REAL, 0.5)
+        began = time.monotonic()
+        with pytest.raises(Woken):
+            fcntl.flock(other, fcntl.LOCK_EX)
+        assert time.monotonic() - began < 5
+    signal.signal(signal.SIGALRM, former)
+
+
+def test_they_end_with_their_program(two: tuple[Path, Path]) -> None:
+    (two[0] / "p").touch()
+    process = os.fork()
+    if not process:
+        file = os.open(two[0] / "p", os.O_RDWR)
+        fcntl.lockf(file, fcntl.LOCK_EX)
+        (two[0] / "taken").touch()
+        time.sleep(60)
+    wait_until(lambda: (two[1] / "taken").exists())
+    with (two[1] / "p").open("r+b") as other:
+        refused(fcntl.lockf, other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        os.kill(process, signal.SIGKILL)
+        os.waitpid(process, 0)
+        fcntl.lockf(other, fcntl.LOCK_EX)
+
+
+def test_a_database_that_both_write_to(two: tuple[Path, Path]) -> None:
+    with sqlite3.connect(two[0] / "db") as first:
+        first.execute("create table t (who text, n integer)")
+    first.close()
+
+    def write(directory: Path, who: str) -> None:
+        database = sqlite3.connect(directory / "db", timeout=60)
+        for number in range(10):
+            with database:
+                database.execute("begin immediate")
+                database.execute("insert into t values (?, ?)", (who, number))
+        database.close()
+
+    threads = [threading.Thread(target=write, args=(one, who)) for one, who in zip(two, "ab", strict=True)]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    database = sqlite3.connect(two[1] / "db")
+    assert database.execute("select who, count(*), sum(n) from t group by who").fetchall() == [
+        ("a", 10, 45), ("b", 10, 45)
+    ]  # fmt: skip
+    assert database.execute("pragma integrity_check").fetchall() == [("ok",)]
+    database.close()
+
+
+@contextmanager
+def away(home: Mounted) -> Iterator[None]:
+    """Nobody serves the store."""
+    home.process.send_signal(signal.SIGSTOP)
+    try:
+        yield
+    finally:
+        home.process.send_signal(signal.SIGCONT)
+
+
+@contextmanager
+def program(code: str, *arguments: object) -> Iterator[subprocess.Popen]:
+    """It says when it begins to wait."""
+    command = [sys.executable, "-c", code, *map(str, arguments)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "ready\n"
+        yield process
+
+
+def has_timer_rung(process: subprocess.Popen) -> bool:
+    """While it waits for the mount: else it would have heard it."""
+    lines = dict(line.split(":\t") for line in Path(f"/proc/{process.pid}/status").read_text().splitlines())
+    return bool(int(lines["ShdPnd"], 16) & 1 << signal.SIGALRM - 1)
+
+
+def waits_in_kernel(process: subprocess.Popen) -> bool:
+    """For a mount, if it asks for nothing else."""
+    return Path(f"/proc/{process.pid}/wchan").read_text() == "request_wait_answer"
+
+
+LOOKS = """
+import os, signal, sys
+signal.signal(signal.SIGALRM, lambda *_: None)
+print("ready", flush=True)
+sys.stdin.readline()
+signal.setitimer(signal.ITIMER_REAL, 0.05, 0.05)
+print(os.stat(sys.argv[1]).st_size)
+"""
+WRITES = """
+import sys
+file = open(sys.argv[1], "wb", buffering=0)
+file.write(b"2")
+print("ready", flush=True)
+sys.stdin.readline()
+file.close()
+"""
+
+
+def go_on(process: subprocess.Popen) -> None:
+    process.stdin.write("\n")
+    process.stdin.flush()
+
+
+def test_who_waits_can_be_killed_whatever_signals_came_before(home: Mounted, two: tuple[Path, Path]) -> None:
+    (two[0] / "size").write_bytes(bytes(7))
+    with program(LOOKS, two[1] / "size") as looks, away(home):
+        go_on(looks)
+        wait_until(lambda: has_timer_rung(looks))
+        looks.kill()
+        assert looks.wait(20) == -signal.SIGKILL
+
+
+def test_who_was_killed_does_not_wait_for_files_that_he_had_open(
+    home: Mounted, two: tuple[Path, Path]
+) -> None:
+    with program(WRITES, two[1] / "h") as writes, away(home):
+        writes.kill()
+        assert writes.wait(20) == -signal.SIGKILL
+    wait_until(lambda: (two[1] / "h").read_bytes() == b"2")
+
+
+LOCKS = """
+import fcntl, sys
+file = open(sys.argv[1], "r+b")
+print("ready", flush=True)
+sys.stdin.readline()
+fcntl.flock(file, fcntl.LOCK_EX)
+"""
+
+
+def test_who_was_killed_gets_no_lock_any_more(home: Mounted, two: tuple[Path, Path]) -> None:
+    """Whether he waited for somebody to unlock the file, or for the store."""
+    (two[0] / "wanted").touch()
+    with (two[0] / "wanted").open("r+b") as one, (two[1] / "wanted").open("r+b") as other:
+        fcntl.flock(one, fcntl.LOCK_EX)
+        with program(LOCKS, two[1] / "wanted") as locks:
+            go_on(locks)
+            wait_until(lambda: waits_in_kernel(locks))
+            locks.kill()
+        fcntl.flock(one, fcntl.LOCK_UN)
+        fcntl.flock(other, fcntl.LOCK_EX)
+        fcntl.flock(other, fcntl.LOCK_UN)
+        with program(LOCKS, two[1] / "wanted") as locks, away(home):
+            go_on(locks)
+            wait_until(lambda: waits_in_kernel(locks))
+            locks.kill()
+            locks.wait()
+        fcntl.flock(one, fcntl.LOCK_EX)
+
+
+OPENS = """
+import sys
+print("ready", flush=True)
+sys.stdin.readline()
+open(sys.argv[1], "rb")
+"""
+
+
+def test_who_was_killed_has_no_file_open(
+    store: blockstore.Store, home: Mounted, two: tuple[Path, Path]
+) -> None:
+    """Though the mount opened it for him: else it would stay when it is removed."""
+    (two[1] / "opened").touch()
+    with program(OPENS, two[1] / "opened") as opens, away(home):
+        go_on(opens)
+        wait_until(lambda: waits_in_kernel(opens))
+        opens.kill()
+        opens.wait()
+    (two[1] / "opened").unlink()
+    wait_until(lambda: store.file_tree("home").check() == ([], 0))
+
+
+def test_a_program_with_a_timer_gets_no_error(home: Mounted, two: tuple[Path, Path]) -> None:
+    (two[0] / "size").write_bytes(bytes(7))
+    with program(LOOKS, two[1] / "size") as looks:
+        with away(home):
+            go_on(looks)
+            wait_until(lambda: has_timer_rung(looks))
+        assert looks.stdout.read() == "7\n"
+
+
+def test_a_mount_ends_though_nobody_serves_the_store(
+    home: Mounted, mount: Callable[..., Mounted], place: str
+) -> None:
+    one = mount(place, "home")
+    (one.directory / "kept").mkdir()
+    with away(home):
+        assert one.end(signal.SIGINT) in (0, 130)
+
+
+def test_a_signal_right_behind_a_wait_for_a_lock_ends_it(two: tuple[Path, Path]) -> None:
+    class Woken(Exception):
+        pass
+
+    def wake(number: int, frame: object) -> None:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        raise Woken
+
+    def wait(seconds: float) -> None:
+        signal.setitimer(signal.ITIMER_REAL, seconds, 0.5)  # once more later: the first may come too early
+        fcntl.flock(file, fcntl.LOCK_EX)
+
+    former = signal.signal(signal.SIGALRM, wake)
+    with (two[0] / "race").open("wb") as one, (two[1] / "race").open("ab") as file:
+        fcntl.flock(one, fcntl.LOCK_EX)
+        for number in range(60):
+            with pytest.raises(Woken):
+                wait(0.0001 + number % 20 / 50_000)
+    signal.signal(signal.SIGALRM, former)

@@ -1,0 +1,37 @@
+"""Random operations, on a mount and on this machine's own file system: results, errors and what is there at
+the end are alike."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.api.trees.test_random import content, outcome, step
+from tests.support.seeds import seeds
+from tests.support.trees.twins import RealTree
+
+N_STEPS = 200
+
+
+@pytest.mark.parametrize("seed", seeds(5))
+def test_a_mount_does_what_the_machine_does(
+    store: blockstore.Store, here: Path, tmp_path: Path, seed: int
+) -> None:
+    rng, real, mounted = random.Random(seed), RealTree(tmp_path), RealTree(here)
+    done = []
+    for _ in range(N_STEPS):
+        state = rng.getstate()
+        name, _ = step(rng)
+        after = rng.getstate()
+        rng.setstate(state)
+        expected = outcome(step(rng)[1], real)
+        rng.setstate(state)
+        got = outcome(step(rng)[1], mounted)
+        rng.setstate(after)
+        done.append((name, expected if isinstance(expected, int) else "done"))
+        assert got == expected, f"seed {seed}: {done}"
+    assert content(mounted) == content(real), (seed, done)
+    assert store.file_tree("home").check() == ([], 0), (seed, done)

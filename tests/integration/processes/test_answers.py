@@ -1,0 +1,437 @@
+"""What each command answers, in words and in JSON, against what is really so in an embedded store."""
+
+from __future__ import annotations
+
+import io
+import random
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from blockstore.ids import KiB, MiB
+from blockstore_cli.volumes import kept_space
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+pytestmark = pytest.mark.usefixtures("store")
+
+LARGE = random.Random(3).randbytes(5 * MiB).hex().encode()[: 9 * MiB + 7]
+"""Several pieces of 4 MiB, wherever something is copied piece by piece."""
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "file"
+    path.write_bytes(b"0123456789" * 200)
+    return path
+
+
+def cells(text: str) -> list[list[str]]:
+    """Of a table, whose columns have two blanks between them."""
+    return [[cell.strip() for cell in line.split("  ") if cell.strip()] for line in text.splitlines()]
+
+
+def local(seconds: float) -> str:
+    """On the clock of the one who reads it, which tests keep away from UTC."""
+    found = time.localtime(seconds)
+    day = f"{found.tm_year}-{found.tm_mon:02}-{found.tm_mday:02}"
+    return f"{day} {found.tm_hour:02}:{found.tm_min:02}:{found.tm_sec:02}"
+
+
+def test_an_object_is_described_alike_in_words_and_in_json(command: Command, file: Path) -> None:
+    command("bucket", "create", "a1")
+    assert command("put", file, "a1:d/x", "--meta", "b=2").out == "a1:d/x is stored, 2.0 KiB.\n"
+    info = command("put", file, "a1:d/x", "--meta", "a=1", "--meta", "formula=e=m c²", "--json").json()
+    assert abs(info["modified"] - time.time()) < 60
+    assert info == {
+        "name": "d/x", "size": 2_000, "etag": info["etag"], "modified": info["modified"],
+        "metadata": {"a": "1", "formula": "e=m c²"},
+    }  # fmt: skip
+    written = local(info["modified"])
+    assert command("stat", "a1:d/x", "--json").json() == info
+    assert command("ls", "-r", "a1", "--json").lines() == [info]
+    assert cells(command("stat", "a1:d/x").out) == [
+        ["WHAT", "VALUE"],
+        ["name", "d/x"],
+        ["size", "2.0 KiB (2,000 bytes)"],
+        ["written", written],
+        ["etag", info["etag"]],
+        ["metadata a", "1"],
+        ["metadata formula", "e=m c²"],
+    ]
+    assert cells(command("ls", "-lr", "a1").out) == [["2.0 KiB", written, info["etag"], "d/x"]]
+    assert cells(command("ls", "-l", "a1").out) == [["-", "-", "d/"]]
+    assert cells(command("log", "a1:d/x").out)[1] == [written, "2.0 KiB", info["etag"], "now"]
+    file.write_bytes(b"")
+    command("put", file, "a1:empty")
+    assert [one[1] for one in cells(command("stat", "a1:empty").out)[1:3]] == ["empty", "0 B"]
+    two = command("stat", "a1:empty", "a1:d/x").out
+    assert [block.split()[3] for block in two.split("\n\n")] == ["empty", "d/x"]
+    assert [one["name"] for one in command("stat", "a1:empty", "a1:d/x", "--json").lines()] == [
+        "empty",
+        "d/x",
+    ]
+
+
+def test_listings_are_of_the_bucket_the_prefix_and_the_snapshot_that_were_named(
+    command: Command, file: Path
+) -> None:
+    command("bucket", "create", "a2")
+    command("bucket", "create", "a2-other")
+    for name in ("d/1", "d/e/2", "dx", "x"):
+        command("put", file, f"a2:{name}")
+    command("snapshot", "create", "a2", "one")
+    command("rm", "a2:d/1")
+    command("put", file, "a2:new")
+    assert command("ls", "a2").out.split() == ["d/", "dx", "new", "x"]
+    assert command("ls", "a2:d").out.split() == ["d/", "dx"]
+    assert command("ls", "a2:d/").out.split() == ["d/e/"]
+    assert command("ls", "-r", "a2:d").out.split() == ["d/e/2", "dx"]
+    assert command("ls", "-r", "a2@one").out.split() == ["d/1", "d/e/2", "dx", "x"]
+    assert command("ls", "a2@one:d/").out.split() == ["d/1", "d/e/"]
+    assert {"a2", "a2-other"} <= set(command("ls", "--json").json()["buckets"])
+    assert command("ls", "a2-other").out == ""
+
+    assert command("du", "a2@one", "--json").lines() == [
+        {"prefix": "d/", "objects": 2, "bytes": 4_000},
+        {"objects": 4, "bytes": 8_000},
+    ]
+    assert cells(command("du", "a2").out) == [["2.0 KiB", "1", "d/"], ["7.8 KiB", "4", "a2"]]
+    assert command("du", "a2@one:d", "--json").lines() == [
+        {"prefix": "d/e/", "objects": 1, "bytes": 2_000},
+        {"objects": 2, "bytes": 4_000},
+    ]
+    assert cells(command("du", "-s", "a2").out) == [["7.8 KiB", "4", "a2"]]
+    everything = cells(command("du").out)
+    assert ["7.8 KiB", "4", "a2:"] in everything
+    assert everything[-1][2] == "all buckets"
+    assert int(everything[-1][1]) == sum(int(line[1]) for line in everything[:-1])
+
+
+@pytest.mark.parametrize(
+    ("start", "end"),
+    [(0, 0), (5, 5), (3, None), (0, 4 * MiB + 1), (4 * MiB - 1, 8 * MiB + 1), (len(LARGE), None), (7, 2**40)],
+)
+def test_just_the_bytes_that_were_asked_for_are_written(
+    command: Command, tmp_path: Path, start: int, end: int | None
+) -> None:
+    if "a3" not in command("ls").out.split():
+        command("bucket", "create", "a3")
+        (tmp_path / "large").write_bytes(LARGE)
+        command("put", tmp_path / "large", "a3:d/large")
+    line = ["get", "a3:d/large", tmp_path / "out", "--start", str(start)]
+    told = command(*line, *([] if end is None else ["--end", str(end)]), "--json").json()
+    wanted = LARGE[start:end]
+    assert (tmp_path / "out").read_bytes() == wanted
+    assert told == {"name": "d/large", "file": str(tmp_path / "out"), "bytes": len(wanted)}
+    assert command(*line[:2], *line[3:], *([] if end is None else ["--end", str(end)])).out.encode() == wanted
+
+
+def test_standard_input_is_stored_whole(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    command("bucket", "create", "a9")
+    command("block", "create", "v6", "10M")
+    for line in (("put", "-", "a9:x"), ("block", "write", "v6", "-", "--offset", "5000")):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(LARGE)))
+        told = command(*line, "--json").json()
+        assert told.get("size", told.get("bytes")) == len(LARGE)
+    assert command("cat", "a9:x", "a9:x").out.encode() == LARGE * 2
+    told = command("block", "read", "v6").out.encode()
+    assert told == bytes(5_000) + LARGE + bytes(10 * MiB - len(LARGE) - 5_000)
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"x" * 5_001)))
+    command("block", "write", "v6", "-", "--offset", str(10 * MiB - 5_000), code=64)
+
+
+def test_a_file_goes_where_it_was_said_and_folders_are_made(
+    command: Command, file: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    command("bucket", "create", "a4")
+    command("put", file, "a4")  # under its own name
+    command("put", file, "a4:2026/it's a report.txt")
+    command("put", file, "a4:..")
+    assert command("ls", "-r", "a4").out.splitlines() == ["..", "2026/it's a report.txt", "file"]
+    told = command("get", "a4:2026/it's a report.txt", "new/folder/").out
+    assert told == "new/folder/it's a report.txt is written, 2.0 KiB.\n"
+    assert (tmp_path / "new" / "folder" / "it's a report.txt").read_bytes() == file.read_bytes()
+    assert command("get", "a4:file", "over/there", "--json").json()["file"] == "over/there"
+    assert "gives no file name" in command("get", "a4:..", "new", code=64).err
+    command("get", "a4:..", "new/dots")
+    command("cp", "a4:file", "copied")
+    assert (tmp_path / "new" / "dots").read_bytes() == (tmp_path / "copied").read_bytes() == file.read_bytes()
+    file.write_bytes(b"new")
+    command("put", file, "a4:file")
+    command("get", "a4:file", "copied")  # over what is there
+    assert (tmp_path / "copied").read_bytes() == b"new"
+    assert not list(tmp_path.rglob(".*"))
+
+
+def test_objects_are_joined_and_deleted_as_named(command: Command, file: Path) -> None:
+    for name in ("a5", "a5b"):
+        command("bucket", "create", name)
+    for place, content in (("a5:x", b"one "), ("a5b:x", b"two "), ("a5b:y", b"three ")):
+        file.write_bytes(content)
+        command("put", file, place)
+    command("snapshot", "create", "a5", "s")
+    command("rm", "a5:x", "a5b:x")
+    assert command("cat", "a5b:y", "a5@s:x", "a5b:y").out == "three one three "
+    assert command("ls", "-r", "a5").out + command("ls", "-r", "a5b").out == "y\n"
+    for name in ("z1", "z2"):
+        command("put", file, f"a5:{name}")
+    told = command("rm", "a5:z1", "a5:no", "a5b:neither", "a5:z2", code=66).err
+    assert told.startswith(
+        "There is no object 'no' in bucket 'a5' (and 1 more of those named); the other 2 were deleted"
+    )
+    for name in ("d/1", "d/2", "dx", "d"):
+        command("put", file, f"a5:{name}")
+    assert command("rm", "-r", "a5:d", "a5b:", "--yes").out == "3 deleted.\n"
+    assert command("ls", "-r", "a5").out.split() == ["d", "dx"]
+    assert command("rm", "a5:d", "a5:dx", "--json").json() == {"deleted": 2}
+
+
+def test_buckets_are_listed_with_policy_and_parent(command: Command, file: Path) -> None:
+    policy = "replicated(1,domain=disk)"
+    made = command("bucket", "create", "a6", "--policy", "replicated(1)")
+    assert made.out == f"Bucket a6 is there, {command('bucket', 'show', 'a6', '--json').json()['policy']}.\n"
+    assert command("bucket", "create", "a6b", "--json").json() == {"name": "a6b", "policy": policy}
+    command("put", file, "a6b:x")
+    command("snapshot", "create", "a6b", "s")
+    assert command("snapshot", "clone", "a6b@s", "a6c").out == "Bucket a6c is there, a clone of a6b@s.\n"
+    listed = cells(command("bucket", "list").out)
+    assert listed[0] == ["BUCKET", "POLICY", "CLONE OF"]
+    assert ["a6b", policy] in listed
+    assert ["a6c", policy, "a6b@s"] in listed
+    told = dict(line for line in cells(command("bucket", "show", "a6b", "--all").out) if len(line) == 2)
+    found = command("bucket", "show", "a6b", "--json").json()
+    assert (told["name"], told["policy"], told["snapshots"], told["clones"]) == ("a6b", policy, "s", "1")
+    assert (found["snapshots"], found["clone_of"], found["is_flattening"]) == (["s"], "", False)
+    assert ["snapshots", "none"] in cells(command("bucket", "show", "a6").out)
+    assert command("bucket", "delete", "a6c", "--yes").out == "Bucket a6c is deleted.\n"
+    assert "a6c" not in command("ls").out.split()
+    assert "a6b" in command("ls").out.split()
+
+
+def test_snapshots_are_listed_with_their_time_and_what_only_they_have(
+    command: Command, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "a7")
+    command("put", file, "a7:x")
+    assert command("snapshot", "create", "a7", "one").out == "Snapshot a7@one is taken.\n"
+    command("rm", "a7:x")
+    command("put", file, "a7:y")
+    made = command("snapshot", "create", "a7", "two", "--json").json()
+    assert command("snapshot", "hold", "a7", "two").out == "Snapshot a7@two is held.\n"
+    first, second = command("snapshot", "list", "a7", "--json").json()["snapshots"]
+    assert {**second, "bucket": "a7"} == {**made, "held": True, "only_bytes": 0}
+    assert (first["name"], first["held"], first["only_bytes"]) == ("one", False, 2_000)
+    assert cells(command("snapshot", "list", "a7").out) == [
+        ["SNAPSHOT", "TAKEN", "SEQUENCE", "ONLY THERE", "HELD"],
+        ["one", local(first["created"]), str(first["sequence"]), "2.0 KiB"],
+        ["two", local(second["created"]), str(second["sequence"]), "0 B", "held"],
+    ]
+    assert command("snapshot", "release", "a7", "two").out == "Snapshot a7@two may be deleted.\n"
+    monkeypatch.setattr(kept_space, "NAMES_COMPARED_MAX", 1)
+    assert [one["only_bytes"] for one in command("snapshot", "list", "a7", "--json").json()["snapshots"]] == [
+        None
+    ] * 2
+    assert cells(command("snapshot", "list", "a7").out)[1][3] == "-"
+    assert cells(command("snapshot", "list", "a7", "--space").out)[1][3] == "2.0 KiB"
+    assert command("snapshot", "delete", "a7", "one", code=64).err.startswith(
+        "Delete snapshot a7@one, and what only it holds (up to 2.0 KiB)? "
+    )
+    monkeypatch.setattr(kept_space, "NAMES_COMPARED_MAX", 0)
+    assert command("snapshot", "delete", "a7", "one", code=64).err.startswith(
+        "Delete snapshot a7@one, and what only it holds? "
+    )
+    assert command("snapshot", "delete", "a7", "one", "one", "--yes", "--json").json() == {
+        "bucket": "a7", "deleted": "one", "freed_bytes_max": None,
+    }  # fmt: skip
+    monkeypatch.undo()
+
+
+def test_versions_are_listed_with_when_and_where_they_were(command: Command, file: Path) -> None:
+    command("bucket", "create", "a8")
+    old = command("put", file, "a8:x", "--json").json()
+    for name in ("one", "two"):
+        command("snapshot", "create", "a8", name)
+    command("rm", "a8:x")
+    taken = command("snapshot", "create", "a8", "three", "--json").json()["created"]
+    file.write_bytes(b"now")
+    new = command("put", file, "a8:x", "--json").json()
+    assert cells(command("log", "a8:x").out) == [
+        ["WRITTEN", "SIZE", "ETAG", "SEEN IN"],
+        [local(new["modified"]), "3 B", new["etag"], "now"],
+        [f"before {local(taken)}", "deleted", "-", "@three"],
+        [local(old["modified"]), "2.0 KiB", old["etag"], "@one to @two (2 snapshots)"],
+    ]
+    found = command("log", "a8:x", "--json").json()
+    assert found["name"] == "x"
+    current, gone, former = found["versions"]
+    assert current == {
+        "object": new, "current": True, "snapshots": 0, "first_snapshot": "", "last_snapshot": "",
+        "first_taken": 0,
+    }  # fmt: skip
+    assert gone == {
+        "object": None, "current": False, "snapshots": 1, "first_snapshot": "three", "last_snapshot": "three",
+        "first_taken": taken,
+    }  # fmt: skip
+    assert (former["object"], former["first_snapshot"], former["last_snapshot"]) == (old, "one", "two")
+
+
+# --- virtual disks
+
+
+def test_devices_are_listed_and_described(command: Command, file: Path) -> None:
+    policy = "replicated(1,domain=disk)"
+    assert command("block", "create", "v1", "6M").out == f"Block device v1 is there, 6.0 MiB, {policy}.\n"
+    for written, n_bytes in (
+        ("8K", 8 * KiB),
+        ("4096", 4 * KiB),
+        ("1MiB", MiB),
+        ("2gb", 2 << 30),
+        ("3T", 3 << 40),
+    ):
+        made = command("block", "create", "v2", written, "--json")
+        assert made.err == ""  # less than that was probably meant to be GiB
+        assert made.json() == {
+            "name": "v2", "size_bytes": n_bytes, "policy": policy,
+        }  # fmt: skip
+        assert command("block", "delete", "v2", "--yes").out == "Block device v2 is deleted.\n"
+    assert command("block", "write", "v1", file, "--offset", "1M", "--json").json() == {
+        "name": "v1", "offset": MiB, "bytes": 2_000,
+    }  # fmt: skip
+    made = command("block", "snapshot", "create", "v1", "one", "--json").json()
+    assert (made["device"], made["name"], made["size_bytes"]) == ("v1", "one", 6 * MiB)
+    assert command("block", "resize", "v1", "8M").out == "Block device v1 has 8.0 MiB now.\n"
+    assert command("block", "snapshot", "create", "v1", "two").out == "Snapshot v1@two is taken.\n"
+    command("snapshot", "clone", "v1@one", "v3")
+    listed = cells(command("block", "list").out)
+    assert listed[0] == ["DEVICE", "SIZE", "POLICY", "CLONE OF"]
+    assert ["v1", "8.0 MiB", policy] in listed
+    assert ["v3", "6.0 MiB", policy, "v1@one"] in listed
+    snapshots = cells(command("block", "snapshot", "list", "v1").out)
+    assert snapshots[0] == ["SNAPSHOT", "TAKEN", "SIZE", "HELD"]
+    assert snapshots[1] == ["one", local(made["created"]), "6.0 MiB"]
+    assert (snapshots[2][0], snapshots[2][2]) == ("two", "8.0 MiB")
+    found = command("block", "show", "v1", "--json").json()
+    assert (found["name"], found["policy"], found["size_bytes"], found["clone_of"]) == (
+        "v1",
+        policy,
+        8 * MiB,
+        "",
+    )
+    assert found["snapshots"] == ["one", "two"]
+    told = dict(line for line in cells(command("block", "show", "v1").out) if len(line) == 2)
+    assert (told["size"], told["snapshots"]) == ("8.0 MiB", "one, two")
+    assert (
+        command("block", "snapshot", "together", "both", "v1", "v3").out
+        == "v1@both, v3@both: taken, of one instant.\n"
+    )
+    assert (
+        command("block", "snapshot", "delete", "v1", "both", "--yes").out == "Snapshot v1@both is deleted.\n"
+    )
+    assert [one[0] for one in cells(command("block", "snapshot", "list", "v3").out)[1:]] == ["both"]
+
+
+def test_what_changed_on_a_device_is_named_by_range(command: Command, file: Path) -> None:
+    command("block", "create", "v4", "64K")
+    file.write_bytes(b"x" * 12 * KiB)
+    command("block", "write", "v4", file)
+    command("block", "snapshot", "create", "v4", "one")
+    command("block", "write", "v4", file, "--offset", "16K")
+    assert (
+        command("block", "discard", "v4", "--offset", "0", "--length", "8K", "--yes").out
+        == "8.0 KiB of v4 are discarded.\n"
+    )
+    command("block", "snapshot", "create", "v4", "two")
+    command("block", "discard", "v4", "--offset", "8K", "--length", "4K", "--yes")
+    expected = [["zeroed", "0", "8,192"], ["written", "16,384", "12,288"]]
+    *lines, total = command("block", "diff", "v4@one", "v4@two").out.splitlines()
+    assert [line.split() for line in lines] == expected
+    assert total == "12.0 KiB written, 8.0 KiB zeroed."
+    assert command("block", "diff", "v4@one").out.splitlines()[-1] == "12.0 KiB written, 12.0 KiB zeroed."
+
+
+def expected_device() -> bytearray:
+    """12 MiB and a bit: data in the first piece, none in the second, and up to the end but for 100 bytes."""
+    found = bytearray(12 * MiB + 300)
+    found[5_000:9_000] = LARGE[:4_000]
+    found[8 * MiB + 10 : 12 * MiB + 200] = LARGE[: 4 * MiB + 190]
+    return found
+
+
+@pytest.mark.parametrize(
+    ("offset", "length"),
+    [
+        (0, None),
+        (4_999, 3 * MiB),
+        (5 * MiB, 2 * MiB),
+        (8 * MiB, 4 * MiB + 250),
+        (12 * MiB + 190, None),
+        (7, 0),
+    ],
+)
+@pytest.mark.parametrize("to_file", [True, False])
+def test_a_range_of_a_device_is_read_zeros_and_all(
+    command: Command, tmp_path: Path, offset: int, length: int | None, to_file: bool
+) -> None:
+    content = expected_device()
+    if "v5" not in command("block", "list").out.split():
+        command("block", "create", "v5", str(len(content)))
+        (tmp_path / "in").write_bytes(content)
+        assert command("block", "write", "v5", tmp_path / "in").out == "12.0 MiB are written to v5.\n"
+    wanted = content[offset:] if length is None else content[offset : offset + length]
+    options = ["--offset", str(offset), *([] if length is None else ["--length", str(length)])]
+    if to_file:
+        (tmp_path / "out").write_bytes(b"x" * 20_000)  # which is overwritten
+        told = command("block", "read", "v5", tmp_path / "out", *options, "--json").json()
+        assert told == {"name": "v5", "file": str(tmp_path / "out"), "bytes": len(wanted)}
+        assert (tmp_path / "out").read_bytes() == wanted
+    else:
+        assert command("block", "read", "v5", *options).out.encode() == wanted
+
+
+def test_a_snapshot_is_as_long_as_its_device_was(command: Command, tmp_path: Path) -> None:
+    command("block", "create", "v18", str(2 * MiB))
+    (tmp_path / "in").write_bytes(LARGE[: 2 * MiB])
+    command("block", "write", "v18", tmp_path / "in")
+    command("block", "snapshot", "create", "v18", "before")
+    command("block", "resize", "v18", str(MiB), "--yes")
+    command("block", "read", "v18@before", tmp_path / "out")
+    assert (tmp_path / "out").read_bytes() == LARGE[: 2 * MiB]
+    command("block", "read", "v18", tmp_path / "out")
+    assert (tmp_path / "out").read_bytes() == LARGE[:MiB]
+
+
+def test_holes_of_a_file_are_zeros_on_a_device_and_holes_again(command: Command, tmp_path: Path) -> None:
+    command("block", "create", "v7", "20M")
+    (tmp_path / "full").write_bytes(b"x" * 20 * MiB)
+    command("block", "write", "v7", tmp_path / "full")
+    with (tmp_path / "holes").open("wb") as file:
+        file.seek(9 * MiB + 5)
+        file.write(b"data")
+        file.truncate(19 * MiB)
+    command("block", "write", "v7", tmp_path / "holes")
+    command("block", "read", "v7", tmp_path / "out")
+    assert (tmp_path / "out").read_bytes() == (tmp_path / "holes").read_bytes() + b"x" * MiB
+    assert (tmp_path / "out").stat().st_blocks * 512 < 3 * MiB
+
+
+def test_on_standard_output_there_is_the_content_alone(command: Command, file: Path) -> None:
+    command("bucket", "create", "a10")
+    command("block", "create", "v8", "2000")
+    command("put", file, "a10:x")
+    command("block", "write", "v8", file)
+    for line in (
+        ("get", "a10:x"),
+        ("get", "a10:x", "-"),
+        ("cat", "a10:x"),
+        ("cp", "a10:x", "-"),
+        ("block", "read", "v8"),
+    ):
+        for options in ([], ["--json"]):
+            told = command(*line, *options)
+            assert (told.out.encode(), told.err) == (file.read_bytes(), ""), line

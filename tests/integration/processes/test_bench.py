@@ -1,0 +1,74 @@
+"""`blockstore bench` on a cluster of its own: what it answers, and that it leaves nothing behind."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from blockstore_cli import main
+from blockstore_cli.bench import bench_objects, bench_repair
+from blockstore_cli.bench.bench import MB
+
+
+def bench(capfd: pytest.CaptureFixture[str], *arguments: object) -> tuple[dict[str, Any], str]:
+    """What it answers, and what it tells meanwhile."""
+    code = main.run(["bench", "--json", *map(str, arguments)])
+    said = capfd.readouterr()
+    assert code == 0, said.err
+    return json.loads(said.out), said.err
+
+
+def test_very_many_objects_are_put_and_survive_their_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(bench_objects, "TURNS", 5)
+    facts, told = bench(capfd, "--objects", 1_000, "--dir", tmp_path)
+    assert (facts["objects"], facts["nodes"], facts["object_bytes"]) == (1_000, 6, 1_024)
+    assert (facts["keys_after_restart"], facts["wrong"]) == (2_000, 0)
+    assert len(facts["puts_per_second"]) == 2
+    assert min(*facts["puts_per_second"], facts["batched_per_second"]) > 0
+    assert min(*facts["at_few"].values(), *facts["at_all"].values()) > 0
+    assert facts["owner_rss_bytes"] > 2**24
+    assert 0 < facts["restart_to_first_answer_seconds"] < 30
+    assert "1,000 objects:" in told, "it tells how far it is"
+    assert not list(tmp_path.iterdir())
+
+
+def test_ctrl_c_removes_what_was_made(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "blockstore_cli.main", "bench", "--objects", "1000", "--dir", tmp_path]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as running:
+        assert running.stderr is not None
+        assert "objects" in running.stderr.readline()  # it is at work
+        running.send_signal(signal.SIGINT)
+        said, told = running.communicate(timeout=60)
+    assert running.returncode == 130, told
+    assert (said, told.splitlines()[-1]) == ("", "Interrupted.")
+    assert "Traceback" not in told
+    assert not list(tmp_path.iterdir())
+
+
+def test_what_a_data_set_takes_is_measured(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    facts, _ = bench(capfd, "--space", 1_000, "--seconds", 0.1, "--dir", tmp_path)
+    assert 1.5 < facts["disk_bytes"] / facts["put_bytes"] < 3.5, "parity, and what is not packed yet"
+    assert 2.9 < facts["written_bytes"] / facts["put_bytes"] < 5.5
+    assert facts["system_written_bytes"] == 0 or facts["system_written_bytes"] > 2.5 * facts["put_bytes"]
+    assert min(facts["objects_per_second"].values()) > 0
+    assert {"get", "replicated_get", "read_many", "get_without_a_node"} <= facts["objects_per_second"].keys()
+    assert not list(tmp_path.iterdir())
+
+
+def test_two_disks_are_lost_and_made_good_under_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bench_repair, "QUIET_SECONDS", 1.5)
+    facts = bench_repair.measure_repair(100 * MB, 6, tmp_path)
+    assert (facts["wrong"], facts["errors"]) == (0, [])
+    assert len(facts["repairs"]) == 2
+    for one in facts["repairs"]:
+        assert one["written_bytes"] > 10 * MB
+        assert one["read_bytes"] <= 1.1 * one["needed_bytes"]
+    assert "Disk 2 emptied" in bench_repair.repair_text(facts)

@@ -1,0 +1,220 @@
+"""Clusters that share a network: containers with directories of their own at one path, and a port that is
+another's by now.
+
+A container is a mount namespace here, where the same path leads to another directory."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from blockstore import connect
+from blockstore.codec.frame import FrameWire
+from blockstore.codec.messages import Hello, Ping
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from blockstore.daemon.setup.node_directory import NodeDirectory
+from blockstore.daemon.setup.setup import Security
+from blockstore.errors import Unavailable, WrongNode
+from blockstore.ids import KiB
+from blockstore.runtime.interfaces import Address
+from blockstore.runtime.net.blocking_net import BlockingCaller, run
+from blockstore_cli.dev import wait_until_settled
+
+SECURITIES: tuple[Security, ...] = ("tls", "plain")
+
+READER_AND_WRITER = """
+import json, sys, blockstore
+location, credentials, said = sys.argv[1:]
+with blockstore.connect(location, credentials=credentials or None) as store:
+    bucket, wanted = store.bucket("set"), [(f"{n}", 5, 9) for n in range(4)]
+    found = {b"".join(bucket.read_many(wanted)).decode() for _ in range(20)}
+    bucket.put("said", said.encode())
+    print(json.dumps(sorted(found)))
+"""
+
+
+def inside(directory: Path, path: Path) -> tuple[str, ...]:
+    """A command that becomes another, for which `path` is `directory`."""
+    script = 'mount --bind "$0" "$1" && shift && exec "$@"'
+    return ("unshare", "--mount", "--propagation", "private", "sh", "-c", script, str(directory), str(path))
+
+
+@pytest.fixture(scope="module")
+def containers() -> None:
+    try:
+        subprocess.run(["unshare", "--mount", "true"], check=True, capture_output=True)
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip("mount namespaces take root")
+
+
+@pytest.fixture
+def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Short, so that sockets fit."""
+    return tmp_path_factory.mktemp("c")
+
+
+def restart(cluster: LocalCluster, directories: dict[int, Path], path: Path) -> None:
+    """Each node in a container where `path` is a directory of its own."""
+    cluster.stop()
+    path.mkdir(exist_ok=True)
+    for node in cluster.nodes:
+        node.wrapper = inside(directories[node.node], path)
+        node.directory = path / node.directory.relative_to(directories[node.node])
+        node.directory.parent.mkdir(exist_ok=True)  # for its log
+    cluster.start()
+
+
+def fill(cluster: LocalCluster, letter: str) -> None:
+    """The same names, sizes and policies everywhere: so the same chunks."""
+    with connect(cluster.location, credentials=cluster.credentials) as store:
+        bucket = store.create_bucket("set", policy="replicated(1)")
+        for n in range(4):
+            bucket.put(f"{n}", letter.encode() * 300 * KiB)
+
+
+def said_in(cluster: LocalCluster) -> list[str]:
+    with connect(cluster.location, credentials=cluster.credentials) as store:
+        bucket = store.bucket("set")
+        return [bucket.get(one.name).decode() for one in bucket.list("said")]
+
+
+@pytest.fixture(params=SECURITIES)
+def two_clusters(
+    request: pytest.FixtureRequest, place: Path, containers: None
+) -> Iterator[tuple[LocalCluster, LocalCluster]]:
+    with (
+        LocalCluster.create(place / "a" / "lab", 1, security=request.param) as first,
+        LocalCluster.create(place / "b" / "lab", 1, security=request.param) as second,
+    ):
+        for cluster, name in ((first, "a"), (second, "b")):
+            restart(cluster, {1: place / name}, place / "data")
+            fill(cluster, name)
+        yield first, second
+
+
+def test_a_program_in_one_container_uses_the_cluster_in_the_other(
+    two_clusters: tuple[LocalCluster, LocalCluster], place: Path
+) -> None:
+    here, there = two_clusters
+    program = (sys.executable, "-c", READER_AND_WRITER, there.location, str(there.credentials or ""), "hello")
+    command = (*inside(place / "a", place / "data"), *program)
+    ran = subprocess.run(command, check=True, stdout=subprocess.PIPE)
+    assert json.loads(ran.stdout) == ["b" * 16]
+    assert (said_in(here), said_in(there)) == ([], ["hello"])
+
+
+@pytest.mark.usefixtures("containers")
+@pytest.mark.parametrize("security", SECURITIES)
+def test_nodes_of_one_cluster_hear_each_other(security: Security, place: Path) -> None:
+    with LocalCluster.create(place / "lab", 3, security=security) as cluster:
+        restart(cluster, {node.node: node.directory for node in cluster.nodes}, place / "data")
+        wait_until_settled(cluster)
+        with connect(cluster.location, credentials=cluster.credentials) as store:
+            for n in range(3):  # each owns one, and writes to the others
+                bucket = store.create_bucket(f"b{n}", policy="replicated(3)")
+                bucket.put("large", b"x" * 300 * KiB)
+                assert bucket.get("large") == b"x" * 300 * KiB
+
+
+@pytest.mark.parametrize("security", SECURITIES)
+def test_a_port_that_another_cluster_has_taken(security: Security, place: Path) -> None:
+    """Programs go on with the other nodes, and the clusters do not hear each other."""
+    first_port = free_ports(5)
+    with LocalCluster.create(place / "ours", 3, security=security, first_port=first_port) as ours:
+        wait_until_settled(ours)
+        lost = ours.nodes[2]
+        with (
+            connect(ours.location, credentials=ours.credentials) as store,
+            connect(f"tcp://{lost.address}", credentials=ours.credentials) as by_one_address,
+        ):
+            store.create_bucket("set", policy="replicated(2)").put("kept", b"ours")
+            lost.kill()
+            with LocalCluster.create(
+                place / "them", 3, security=security, first_port=first_port + 4
+            ) as theirs:
+                wait_until_settled(theirs)
+                fill(theirs, "t")
+                with connect(theirs.location, credentials=theirs.credentials) as other:
+                    for n in range(10):  # its state is newer than ours
+                        other.create_bucket(f"more-{n}")
+                for connected in (store, by_one_address):
+                    bucket = connected.bucket("set")
+                    for _ in range(20):
+                        bucket.put("said", b"to ours")
+                        assert bucket.get("kept") == b"ours"
+                assert said_in(theirs) == []
+                ours.stop()
+                for connected in (store, by_one_address):
+                    with pytest.raises(Unavailable):
+                        connected.bucket("set", timeout=1.0)
+                with connect(theirs.location, credentials=theirs.credentials) as other:
+                    assert len(other.buckets()) == 11
+                    assert other.bucket("set").get("0", end=3) == b"ttt"
+
+
+def test_a_node_refuses_who_looks_for_another(place: Path) -> None:
+    with (
+        LocalCluster.create(place / "lab", 1, security="plain") as cluster,
+        BlockingCaller(FrameWire(), hello=Hello("client", "1")) as caller,
+    ):
+        facts = NodeDirectory(cluster.nodes[0].directory).read()
+        right = Address(facts.host, facts.port, cluster=facts.cluster, node=1)
+        run(caller.call(right, Ping(), (), caller.now() + 10))
+        for wrong in (replace(right, cluster="another"), replace(right, node=2)):
+            told = f"This is {right.meant}, not {wrong.meant}"
+            with pytest.raises(WrongNode, match=told):
+                run(caller.call(wrong, Ping(), (), caller.now() + 10))
+
+
+@pytest.mark.usefixtures("containers")
+def test_a_copy_of_a_node_does_not_start_beside_it(place: Path) -> None:
+    with LocalCluster.create(place / "a" / "lab", 1) as cluster:
+        cluster.stop()
+        subprocess.run(["cp", "-a", place / "a", place / "b"], check=True)
+        restart(cluster, {1: place / "a"}, place / "data")
+        fill(cluster, "a")
+        start = (
+            sys.executable,
+            "-m",
+            "blockstore_cli.main",
+            "node",
+            "start",
+            str(cluster.nodes[0].directory),
+        )
+        command = (*inside(place / "b", place / "data"), *start)
+        ran = subprocess.run(command, check=False, capture_output=True, text=True)
+        assert ran.returncode == 69
+        assert "already in use" in ran.stderr
+        with connect(cluster.location, credentials=cluster.credentials) as store:
+            assert store.bucket("set").get("0", end=3) == b"aaa"
+
+
+@pytest.mark.usefixtures("containers")
+@pytest.mark.parametrize(
+    ("user", "owner", "is_trusted"), [(0, 0, True), (1234, 1234, True), (1234, 0, False)]
+)
+def test_who_listens_in_another_container_is_judged_by_its_user(
+    place: Path, user: int, owner: int, is_trusted: bool
+) -> None:
+    """Its process has no id here, which once was enough to be given our data."""
+    path = str(place / "lanes.sock")
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(path)
+        os.seteuid(user)  # whoever begins to listen is the peer of all who connect
+        try:
+            listener.listen()
+        finally:
+            os.seteuid(0)
+        os.chown(place, owner, -1)
+        program = "import sys; from blockstore.runtime.net.sockets import *; connect_neighbour(sys.argv[1])"
+        command = ("unshare", "--pid", "--fork", sys.executable, "-c", program, path)
+        ran = subprocess.run(command, check=False, capture_output=True, text=True)
+    assert (ran.returncode == 0, "another user's process" in ran.stderr) == (is_trusted, not is_trusted)

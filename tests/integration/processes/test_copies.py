@@ -1,0 +1,621 @@
+"""Copying, moving and restoring: what arrives, where, with which metadata, and what is said of it."""
+
+from __future__ import annotations
+
+import os
+import random
+import re
+import shlex
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.errors import Corrupt, Unavailable
+from blockstore.ids import MiB
+from blockstore_cli import main, output
+from blockstore_cli.files import copying, directions
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+LARGE = random.Random(4).randbytes(9 * MiB + 7)
+ODD_NAMES = [
+    ".hidden",
+    "n" * 255,
+    "a b",
+    "it's",
+    'say "hi"',
+    "é猫",
+    "x=y",
+    "-n",
+    "*",
+    "$HOME",
+    "line\nbreak",
+    "tab\t",
+    "d/ /x",
+    "a:b@c",
+    "\\",
+    "#",
+]
+
+
+@pytest.fixture
+def bucket(store: blockstore.Store) -> Iterator[blockstore.Bucket]:
+    """`b`, beside an empty `c`."""
+    made = store.create_bucket("b")
+    store.create_bucket("c")
+    yield made
+    for view in store.buckets():
+        store.delete_bucket(view.name, even_held=True)
+
+
+def contents(bucket: blockstore.Bucket) -> dict[str, bytes]:
+    return {info.name: bucket.get(info.name) for info in bucket.list()}
+
+
+def files_in(folder: Path) -> dict[str, bytes]:
+    return {
+        path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()
+    }
+
+
+@pytest.mark.parametrize("content", [b"small", LARGE], ids=["small", "large"])
+@pytest.mark.parametrize(
+    ("line", "place"),
+    [
+        ("cp b:d/x b:e/x", "b:e/x"),
+        ("cp b@one:d/x b:e/x", "b:e/x"),
+        ("cp b:d/x c:", "c:x"),
+        ("cp -r b:d b:e", "b:e/x"),
+        ("cp -r b:d c:", "c:x"),
+        ("cp -r b@one:d c:e", "c:e/x"),
+        ("mv b:d/x b:x", "b:x"),
+        ("mv b:d/x c:", "c:x"),
+        ("mv -r b:d c:e", "c:e/x"),
+        ("restore b:d/x --at one --to e/ --yes", "b:e/x"),
+        ("restore -r b:d --at one --to e --yes", "b:e/x"),
+    ],
+)
+def test_an_object_arrives_whole_with_its_metadata(
+    command: Command,
+    store: blockstore.Store,
+    bucket: blockstore.Bucket,
+    line: str,
+    place: str,
+    content: bytes,
+) -> None:
+    metadata = {"camera": "old", "mtime": "1445438282.123456789"}
+    bucket.put("d/x", content, metadata=metadata)
+    bucket.snapshot("one")
+    command(*line.split())
+    there, _, name = place.partition(":")
+    assert store.bucket(there).get(name) == content
+    assert store.bucket(there).stat(name).metadata == metadata
+    is_moved = line.startswith("mv")
+    assert ("d/x" in contents(bucket)) != is_moved
+    assert len(contents(bucket)) + len(contents(store.bucket("c"))) == 2 - is_moved
+
+
+def test_undoing_a_restore_to_the_top_takes_away_what_it_brought(
+    command: Command, bucket: blockstore.Bucket
+) -> None:
+    bucket.put("d/x", b"old")
+    bucket.snapshot("one")
+    bucket.put("d/x", b"new")
+    undo = command("restore", "-r", "b:d", "--at", "one", "--to", "", "--yes", "--json").json()["undo"]
+    assert contents(bucket) == {"d/x": b"new", "x": b"old"}
+    command(*shlex.split(undo)[1:], "--yes")
+    assert contents(bucket) == {"d/x": b"new"}
+
+
+def test_what_was_copied_or_moved_is_said(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    bucket.put("d/x", b"12345", metadata={"k": "v"})
+    assert command("cp", "b:d/x", "c:").out == "c:x is stored, 5 B.\n"
+    told = command("cp", "b:d/x", "c:e/", "--json").json()
+    assert (told["name"], told["size"], told["metadata"]) == ("e/x", 5, {"k": "v"})
+    assert command("cp", "b:d/x", tmp_path / "file").out == f"{tmp_path}/file is written, 5 B.\n"
+    assert command("mv", "c:x", "c:y").out == "c:x is c:y now.\n"
+    assert command("mv", "c:y", "b:", "--json").json() == {"bucket": "b", "name": "y", "objects": 1}
+    assert command("mv", "c:e/x", "b:z/").out == "c:e/x is b:z/x now.\n"
+    assert command("mv", "-r", "b:d", "c:new").out == "1 moved to c:new.\n"
+    assert command("mv", "-r", "b:", "c:", "--json").json() == {"objects": 2}
+    assert command("ls", "-r", "c").out.split() == ["new/x", "y", "z/x"]
+
+
+def test_a_folder_is_not_one_whose_name_begins_alike(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    for name in ("d", "d/1", "dx", "dx/1"):
+        bucket.put(name, name.encode())
+    command("cp", "-r", "b:d", tmp_path / "out")
+    assert files_in(tmp_path / "out") == {"1": b"d/1"}
+    (tmp_path / "link").symlink_to("out")  # named by its user, it is followed
+    bucket.put("d/2", b"d/2")
+    command("cp", "-r", "b:d", tmp_path / "link")
+    assert files_in(tmp_path / "out") == {"1": b"d/1", "2": b"d/2"}
+    bucket.delete("d/2")
+    command("cp", "-r", "b:d", "c:d")
+    assert contents(store.bucket("c")) == {"d/1": b"d/1"}
+    command("cp", "-r", "b:d", "b:dd")  # beside it, not within
+    command("mv", "-r", "b:d", "c:moved")
+    assert list(contents(bucket)) == ["d", "dd/1", "dx", "dx/1"]
+    bucket.snapshot("one")
+    command("rm", "-r", "b:dx", "--yes")
+    command("cp", "-r", "b@one:dx", "b:dx")  # what was may go where it was
+    assert list(contents(bucket)) == ["d", "dd/1", "dx", "dx/1"]
+
+
+def test_odd_names_go_in_out_and_back(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    tree = {name: name.encode() for name in ODD_NAMES}
+    for name, content in tree.items():
+        (tmp_path / "in" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "in" / name).write_bytes(content)
+    command("cp", "-r", tmp_path / "in", "b:")
+    assert contents(bucket) == tree
+    command("cp", "-r", "b:", tmp_path / "out")
+    assert files_in(tmp_path / "out") == tree
+    assert sorted(one["name"] for one in command("ls", "-r", "b", "--json").lines()) == sorted(tree)
+    assert len(command("ls", "-r", "b").out.splitlines()) == len(tree)
+    bucket.snapshot("one")
+    for name, content in tree.items():
+        assert command("cat", f"b:{name}").out.encode() == content
+        command("get", f"b:{name}", tmp_path / "got")
+        assert (tmp_path / "got").read_bytes() == content
+        command("mv", f"b:{name}", "c:moved", "--exact")
+        undo = command("restore", f"b:{name}", "--at", "one", "--yes", "--json").json()["undo"]
+        assert bucket.get(name) == content
+        command(*shlex.split(undo)[1:], "--yes")
+        assert name not in contents(bucket)
+    assert contents(store.bucket("c")) == {"moved": ODD_NAMES[-1].encode()}
+
+
+def test_a_tree_is_like_its_source_also_when_nothing_is_copied(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    folder = tmp_path / "in"
+    for name in ("kept", "d/1", "d/2"):
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(name.encode())
+    command("cp", "-r", folder, "b:x")
+    command("cp", "-r", "b:x", "c:")
+    command("cp", "-r", "b:x", tmp_path / "out")
+    for name in ("d/1", "d/2"):
+        (folder / name).unlink()
+    (tmp_path / "out" / "link").symlink_to("kept")  # what copying never makes, it does not delete
+    for source, target in ((folder, "b:x"), ("b:x", "c:"), ("b:x", tmp_path / "out")):
+        told = command("cp", "-r", source, target, "--delete", "--yes").out
+        assert re.fullmatch(r"Copied 0 objects, 0 B, .* s, 0 B/s; 1 equal already; deleted 2\.\n", told)
+    assert contents(bucket) == {"x/kept": b"kept"}
+    assert contents(store.bucket("c")) == {"kept": b"kept"}
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["kept", "link"]
+    (folder / "kept").unlink()  # an empty folder may be a disk that is not there
+    command("cp", "-r", folder, "b:", "--delete", "--yes", code=66)
+    assert contents(bucket) == {"x/kept": b"kept"}
+
+
+def test_what_became_a_folder_or_a_file_comes_out_as_that(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    for name in ("grows", "falls/1", "falls/d/2", "kept"):
+        bucket.put(name, b"1")
+    command("cp", "-r", "b:", tmp_path / "out")
+    for name in ("grows", "falls/1", "falls/d/2"):
+        bucket.delete(name)
+    for name in ("grows/d/1", "falls"):
+        bucket.put(name, b"2")
+    assert "left out" in command("cp", "-r", "b:", tmp_path / "out", code=64).err
+    assert files_in(tmp_path / "out").keys() == {"grows", "falls/1", "falls/d/2", "kept"}
+    command("cp", "-r", "--delete", "--yes", "b:", tmp_path / "out")
+    assert files_in(tmp_path / "out") == {"grows/d/1": b"2", "falls": b"2", "kept": b"1"}
+
+
+def test_files_and_objects_keep_their_time_whatever_their_size(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    (tmp_path / "in" / "d").mkdir(parents=True)
+    times = {"empty": 1, "d/small": 1_445_438_282_123_456_789, "large": 1_600_000_000_000_000_001}
+    for name, content in (("empty", b""), ("d/small", b"x"), ("large", LARGE)):
+        (tmp_path / "in" / name).write_bytes(content)
+        os.utime(tmp_path / "in" / name, ns=(0, times[name]))
+    command("cp", "-r", tmp_path / "in", "b:")
+    command("cp", "-r", "b:", "c:")
+    command("cp", "-r", "c:", tmp_path / "out")
+    assert {name: (tmp_path / "out" / name).stat().st_mtime_ns for name in times} == times
+    assert files_in(tmp_path / "out") == files_in(tmp_path / "in")
+    for source, target in ((tmp_path / "in", "c:"), ("c:", tmp_path / "in"), ("b:", "c:")):
+        again = command("cp", "-r", source, target, "--json").json()
+        assert (again["objects"], again["bytes"], again["equal"]) == (0, 0, 3)
+
+
+def test_many_are_compared_and_deleted_as_few_are(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(directions, "STATS_MAX", 5)
+    monkeypatch.setattr(copying, "DELETED_TOGETHER", 3)
+    for number in range(10):
+        (tmp_path / f"{number}").write_bytes(b"x" * number)
+    bucket.put("beside", b"")
+    told = command("cp", "-r", tmp_path, "b:x").out
+    assert told.startswith("Copied 10 objects, 45 B, ")
+    again = command("cp", "-r", tmp_path, "b:x", "--json").json()
+    assert (again["objects"], again["equal"], again["deleted"]) == (0, 10, 0)
+    for number in range(1, 10):
+        (tmp_path / f"{number}").unlink()
+    asked = command("cp", "-r", tmp_path, "b:x", "--delete", code=64).err
+    assert asked.startswith(
+        "Delete 'x/1', 'x/2', 'x/3', 'x/4', 'x/5' and 4 more, which the source does not have? "
+    )
+    command("cp", "-r", tmp_path, "b:x", "--delete", "--yes")
+    assert list(contents(bucket)) == ["beside", "x/0"]
+    for number in range(7):
+        bucket.put(f"y/{number}", b"")
+    assert command("rm", "-r", "b:y", "--yes").out == "7 deleted.\n"
+    assert list(contents(bucket)) == ["beside", "x/0"]
+
+
+def test_progress_ends_where_it_was_to(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ended: list[tuple[str, int, int, int, int]] = []
+
+    def end(one: output.Progress) -> None:
+        ended.append((one.verb, one.items, one.n_items, one.bytes, one.n_bytes))
+
+    monkeypatch.setattr(output.Progress, "end", end)
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in" / "large").write_bytes(LARGE)
+    (tmp_path / "in" / "small").write_bytes(b"12345")
+    both = len(LARGE) + 5
+    command("block", "create", "v", str(len(LARGE)))
+    for line, *expected in (
+        ("put {here}/in/large b:x", ("stored", 0, 1, len(LARGE), len(LARGE))),
+        ("get b:x {here}/out", ("written", 0, 1, len(LARGE), len(LARGE))),
+        ("get b:x {here}/out --start 5 --end 8", ("written", 0, 1, 3, 3)),
+        ("cp b:x c:", ("copied", 1, 1, len(LARGE), len(LARGE))),
+        ("cp b:x b:y", ("copied", 1, 1, len(LARGE), len(LARGE))),
+        ("cp -r {here}/in b:t", ("copied", 2, 2, both, both), ("deleted", 0, 0, 0, 0)),
+        ("cp -r b:t {here}/t", ("copied", 2, 2, both, both), ("deleted", 0, 0, 0, 0)),
+        ("cp -r b:t c:t", ("copied", 2, 2, both, both), ("deleted", 0, 0, 0, 0)),
+        ("rm -r b:t --yes", ("found", 2, 0, both, 0), ("deleted", 2, 2, 0, 0)),
+        ("mv -r c:t b:t", ("moved", 2, 2, both, 0)),
+        ("block write v {here}/in/large", ("written", 0, 1, len(LARGE), len(LARGE))),
+        ("block read v {here}/out", ("read", 0, 1, len(LARGE), len(LARGE))),
+    ):
+        ended.clear()
+        command(*line.format(here=tmp_path).split())
+        assert ended[-len(expected) :] == expected, line
+    command("block", "delete", "v", "--yes")
+
+
+def test_contents_decide_when_asked_for(command: Command, bucket: blockstore.Bucket, tmp_path: Path) -> None:
+    for name in ("same", "rotten"):
+        bucket.put(name, b"12345", metadata={"mtime": "1445438282.5"})
+    command("cp", "-r", "b:", tmp_path)
+    (tmp_path / "rotten").write_bytes(b"54321")
+    os.utime(tmp_path / "rotten", ns=(0, 1_445_438_282_500_000_000))
+    assert command("cp", "-r", "b:", tmp_path, "--json").json()["equal"] == 2
+    told = command("cp", "-r", "b:", tmp_path, "--checksum", "--json").json()
+    assert (told["objects"], told["bytes"], told["equal"]) == (1, 5, 1)
+    assert files_in(tmp_path) == {"same": b"12345", "rotten": b"12345"}
+    assert (tmp_path / "rotten").stat().st_mtime_ns == 1_445_438_282_500_000_000
+
+
+def test_what_is_left_out_is_told_and_is_no_success_unless_allowed(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    os.mkfifo(tmp_path / "pipe")
+    (tmp_path / "fine").write_bytes(b"x")
+    told = command("cp", "-r", tmp_path, "b:", code=64)
+    assert told.err.splitlines() == [
+        f"left out: {tmp_path}/pipe: not a regular file",
+        "Something was left out; say --skip if nothing is wrong with that.",
+    ]
+    assert told.out.endswith("; 1 left out.\n")
+    told = command("cp", "-r", tmp_path, "b:", "--skip")
+    assert told.err == f"left out: {tmp_path}/pipe: not a regular file\n"
+    assert told.out.endswith("; 1 equal already; 1 left out.\n")
+    assert contents(bucket) == {"fine": b"x"}
+
+
+def test_what_was_left_out_keeps_its_copy_of_before(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    (tmp_path / "linked").write_bytes(b"file")
+    (tmp_path / "piped").write_bytes(b"file")
+    command("cp", "-r", tmp_path, "b:")
+    for name in ("linked", "piped"):
+        (tmp_path / name).unlink()
+    (tmp_path / "linked").symlink_to(__file__)
+    os.mkfifo(tmp_path / "piped")
+    bucket.put("gone", b"1")
+    command("cp", "-r", tmp_path, "b:", "--delete", "--skip", "--yes")
+    assert contents(bucket) == {"linked": b"file", "piped": b"file"}
+
+
+@pytest.mark.parametrize("options", [[], ["--skip"]])
+def test_a_damaged_object_is_never_a_success(
+    command: Command,
+    store: blockstore.Store,
+    bucket: blockstore.Bucket,
+    monkeypatch: pytest.MonkeyPatch,
+    options: list[str],
+) -> None:
+    copy = copying.copy_object
+
+    async def copy_object(source, name, *others):
+        if name == "bad":
+            raise Corrupt("A fragment", "disk 1")
+        await copy(source, name, *others)
+
+    monkeypatch.setattr(directions, "copy_object", copy_object)
+    for name in ("a", "bad", "c"):
+        bucket.put(name, b"x")
+    told = command("cp", "-r", "b:", "c:", *options, "--json", code=74)
+    assert told.err.startswith("left out: bad: ")
+    assert (told.json()["objects"], [one["name"] for one in told.json()["left_out"]]) == (2, ["bad"])
+    assert list(contents(store.bucket("c"))) == ["a", "c"]
+
+
+def test_what_is_put_while_an_object_moves_is_moved_too(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    copy, versions = copying.copy_object, [b"newer", b"newest"]
+
+    async def copy_object(source, name, *others):
+        await copy(source, name, *others)
+        if versions:
+            await source.put(name, versions.pop(0))
+
+    monkeypatch.setattr(copying, "copy_object", copy_object)
+    bucket.put("x", b"old")
+    command("mv", "b:x", "c:")
+    assert contents(bucket) == {}
+    assert contents(store.bucket("c")) == {"x": b"newest"}
+
+
+def test_what_somebody_else_deletes_meanwhile_ends_no_move(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    move = copying.move_object
+
+    async def move_object(source, name, *others):
+        if name == "d/gone":
+            await source.delete(name)
+        await move(source, name, *others)
+
+    monkeypatch.setattr(copying, "move_object", move_object)
+    for target in ("b:e", "c:"):
+        for name in ("d/1", "d/gone", "d/longer"):
+            bucket.put(name, b"x")
+        assert command("mv", "-r", "b:d", target, "--json").json() == {"objects": 2}
+    assert list(contents(bucket)) == ["e/1", "e/longer"]
+    assert list(contents(store.bucket("c"))) == ["1", "longer"]
+
+
+def test_what_can_be_no_file_is_asked_about_before_anything_is_copied(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    for name in ("../x", "/etc/x", "a", "a/b", "fine"):
+        bucket.put(name, b"x")
+    refused = command("cp", "-r", "b:", tmp_path / "out", code=64).err
+    assert refused.startswith("3 of 5 cannot be copied ('../x': '..' is a component of it; ")
+    assert "Nothing was copied yet: say --skip to leave them out." in refused
+    assert not (tmp_path / "out").exists()
+    told = command("cp", "-r", "b:", tmp_path / "out", "--skip", "--json").json()
+    assert (told["objects"], [one["name"] for one in told["left_out"]]) == (2, ["../x", "/etc/x", "a"])
+    assert files_in(tmp_path) == {"out/a/b": b"x", "out/fine": b"x"}
+
+
+def test_a_file_where_a_folder_is_needed_stays(
+    command: Command, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    (tmp_path / "file").write_bytes(b"mine")
+    bucket.put("d/x", b"x")
+    for line in (("cp", "-r", "b:"), ("get", "b:d/x"), ("cp", "b:d/x")):
+        told = command(*line, f"{tmp_path}/file/" if line[1] == "b:d/x" else tmp_path / "file", code=64)
+        assert "where a folder is needed" in told.err
+    assert files_in(tmp_path) == {"file": b"mine"}
+
+
+@pytest.mark.parametrize(
+    "line", ["cp -r --delete --yes {here} b:", "cp -r --delete --yes c: b:", "mv b:old c:x"]
+)
+def test_what_cannot_be_copied_costs_nothing_that_is_there(
+    command: Command,
+    store: blockstore.Store,
+    bucket: blockstore.Bucket,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    line: str,
+) -> None:
+    async def refuse(*arguments: object, **options: object) -> None:
+        raise Unavailable("Nobody answers.")
+
+    bucket.put("old", b"old")
+    store.bucket("c").put("new", b"new")
+    (tmp_path / "new").write_bytes(b"new")
+    for kind in (directions.Inward, directions.Across):
+        monkeypatch.setattr(kind, "copy", refuse)
+    monkeypatch.setattr(copying, "copy_object", refuse)
+    command(*line.format(here=tmp_path).split(), code=75)
+    assert contents(bucket) == {"old": b"old"}
+
+
+def test_what_is_missing_is_said_and_nothing_is_made(
+    command: Command, store: blockstore.Store, bucket: blockstore.Bucket, tmp_path: Path
+) -> None:
+    bucket.put("d/x", b"x")
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in" / "file").write_bytes(b"x")
+    for line, missing in (
+        ("cp -r {here}/in none:", "bucket 'none'"),
+        ("cp -r b: none:", "bucket 'none'"),
+        ("cp b:d/x none:", "bucket 'none'"),
+        ("cp {here}/in/file none:", "bucket 'none'"),
+        ("mv b:d/x none:", "bucket 'none'"),
+        ("mv -r b:d none:", "bucket 'none'"),
+        ("mv -r b:no c:", "object below 'b:no'"),
+        ("cp -r none: {here}/out", "bucket 'none'"),
+        ("cp -r b:no {here}/out", "object below 'b:no'"),
+        ("cp -r b@no: {here}/out", "snapshot 'no' of bucket 'b'"),
+        ("cp b:no {here}/out", "object 'no' in bucket 'b'"),
+        ("cp b:no c:", "object 'no' in bucket 'b'"),
+        ("get b@no:d/x {here}/out", "snapshot 'no' of bucket 'b'"),
+        ("restore b:d/x --at no --to y", "neither a snapshot"),
+    ):
+        told = command(*line.format(here=tmp_path).split(), code=64 if "restore" in line else 66)
+        assert missing in told.err, line
+        assert told.out == ""
+    assert contents(bucket) == {"d/x": b"x"}
+    assert contents(store.bucket("c")) == {}
+    assert [path.name for path in tmp_path.iterdir()] == ["in"]
+    assert {view.name for view in store.buckets()} == {"b", "c"}
+
+
+PRINTING = (
+    """
+ls b|ls -r b|ls -lr b|ls -l b|du b|stat b@one:d\a/x\a|stat b:d\a/x\a|log b:d\a/x\a|snapshot diff b@one
+restore b:d\a/x\a --at one --dry-run|restore b:d\a/x\a --at one|restore b:d\a/x\a --at one --yes
+put {here}/in\a/y\a b:|cp b:y\a b:z\a|mv b:z\a b:zz\a|cp b:y\a {here}/out\a|get b:y\a {here}/out\a
+cp -r {here}/in\a b:w\a --dry-run|cp -r {here}/in\a b:w\a|cp -r b:w\a {here}/in\a --delete
+rm b:no\a|rm -r b:no\a|rm -r b:d\a|get b:no\a|mv -r b:w\a b:v\a|mv b:v\a b:u|put {here}/no\a b:
+cp no\a b:|get b:y\a {here}/in\a|cp -r no\a b:|ls no\a|bucket show no\a|block show no\a|snapshot create b no\a
+no\a
+""".strip()
+    .replace("\n", "|")
+    .split("|")
+)
+
+
+def test_no_name_steers_the_terminal(command: Command, bucket: blockstore.Bucket, tmp_path: Path) -> None:
+    """Whatever prints a name, or a value that somebody else has chosen. A bell, since escapes are left out of
+    what is no terminal anyhow."""
+    bucket.put("d\a/x\a", b"1", metadata={"k\a": "v\a"})
+    bucket.snapshot("one")
+    bucket.put("d\a/x\a", b"2")
+    (tmp_path / "in\a").mkdir()
+    (tmp_path / "in\a" / "y\a").write_bytes(b"x")
+    os.mkfifo(tmp_path / "in\a" / "pipe\a")
+    for line in PRINTING:
+        told = spoken(command, *line.format(here=tmp_path).split(" "))
+        assert told, line
+        assert told.replace("\n", "").isprintable(), (line, told)
+
+
+def spoken(command: Command, *line: str) -> str:
+    """All that was said, whatever the exit code."""
+    with pytest.MonkeyPatch.context() as patch:
+        codes: list[int] = []
+        run = main.run
+
+        def run_any(arguments: list[str]) -> int:
+            codes.append(run(arguments))
+            return 0
+
+        patch.setattr(main, "run", run_any)
+        told = command(*line)
+    assert codes[0] != 70
+    return told.out + told.err
+
+
+# --- what was
+
+
+def test_a_snapshot_called_like_a_date_is_that_snapshot(command: Command, bucket: blockstore.Bucket) -> None:
+    for name in ("2026-11-23", "2999-01-01", "20300101", "later"):
+        bucket.put("x", name.encode())
+        bucket.snapshot(name)
+    for name in ("2026-11-23", "2999-01-01", "20300101"):
+        command("restore", "b:x", "--at", name, "--yes")
+        assert bucket.get("x") == name.encode()
+
+
+def test_a_time_is_the_newest_snapshot_taken_by_then(command: Command, bucket: blockstore.Bucket) -> None:
+    taken = []
+    for name in ("one", "two", "three"):
+        bucket.put("x", name.encode())
+        taken.append(bucket.snapshot(name).created)
+    local = datetime.fromtimestamp((taken[1] + taken[2]) / 2)
+    assert taken[1] < local.timestamp() < taken[2]
+    for text in (str(local), local.isoformat(), str(local.astimezone(UTC)), str(local.astimezone())):
+        bucket.put("x", b"now")
+        assert command("restore", "b:x", "--at", text, "--yes", "--json").json()["snapshot"] == "two"
+        assert bucket.get("x") == b"two"
+    assert "no snapshot" in command("restore", "b:x", "--at", "2001-01-01", "--yes", code=66).err
+    assert "nor a date and time" in command("restore", "b:x", "--at", "lunch", "--yes", code=64).err
+
+
+def test_restoring_elsewhere_leaves_what_is_there_now(command: Command, bucket: blockstore.Bucket) -> None:
+    bucket.put("d/1", b"old")
+    bucket.put("d/2", b"2")
+    bucket.snapshot("one")
+    bucket.put("d/1", b"new")
+    bucket.put("d/3", b"3")
+    now = contents(bucket)
+    line = ["restore", "-r", "b:d", "--at", "one", "--to", "found"]
+    assert command(*line, "--dry-run").out.splitlines() == [
+        "+ found/1  3 B", "+ found/2  1 B",
+        "As of @one: 2 would be added, 0 changed, 0 removed. Nothing was changed.",
+    ]  # fmt: skip
+    told = command(*line, "--yes").out.splitlines()
+    assert told[0] == "As of @one: 2 added, 0 changed, 0 removed."
+    assert contents(bucket) == {**now, "found/1": b"old", "found/2": b"2"}
+    undo = shlex.split(told[2])
+    assert undo[:5] == ["blockstore", "restore", "-r", "b:found/", "--at"]
+    assert told[1] == f"What was before is kept as @{undo[5]}; this undoes it:"
+    command(*undo[1:], "--yes")
+    assert contents(bucket) == now
+    command("restore", "b:d/1", "--at", "one", "--to", "x/", "--yes")
+    command("restore", "b:d/1", "--at", "one", "--to", "y", "--yes")
+    assert contents(bucket) == {**now, "x/1": b"old", "y": b"old"}
+
+
+def test_the_command_that_undoes_names_the_same_store(
+    command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    elsewhere = tmp_path / "my store"
+    with blockstore.open(elsewhere) as opened:
+        made = opened.create_bucket("b")
+        made.put("x", b"old")
+        made.snapshot("one")
+        made.put("x", b"new")
+        mine = ("--store", elsewhere)
+        for line in (("snapshot", "rollback", "b@one"), ("restore", "b:x", "--at", "one")):
+            undo = shlex.split(command(*line, *mine, "--yes", "--json").json()["undo"])
+            assert made.get("x") == b"old"
+            assert undo[-2:] == ["--store", str(elsewhere)]
+            command(*undo[1:], "--yes")
+            assert made.get("x") == b"new"
+
+
+def test_differences_are_named_between_any_two_snapshots(command: Command, bucket: blockstore.Bucket) -> None:
+    bucket.put("d/x", b"1")
+    bucket.snapshot("one")
+    bucket.put("d/x", b"2")
+    bucket.put("e", b"333")
+    bucket.snapshot("two")
+    bucket.delete("e")
+    assert command("snapshot", "diff", "b@one", "b@two").out.splitlines() == [
+        "~ d/x  1 B", "+ e  3 B", "1 added, 1 changed, 0 removed.",
+    ]  # fmt: skip
+    assert command("snapshot", "diff", "b@two").out.splitlines() == [
+        "- e  3 B",
+        "0 added, 0 changed, 1 removed.",
+    ]
+    assert (
+        command("snapshot", "diff", "b@one:d/", "b@two").out.splitlines()[-1]
+        == "0 added, 1 changed, 0 removed."
+    )
+    old, new = [
+        line["old"]["size"] if line["old"] else None
+        for line in command("snapshot", "diff", "b@one", "b@two", "--json").lines()[:-1]
+    ]
+    assert (old, new) == (1, None)

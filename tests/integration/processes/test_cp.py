@@ -1,0 +1,173 @@
+"""`cp -r` in its three directions: what is copied, passed over, left out and deleted."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from blockstore_cli.files import tree_copy
+from tests.integration.processes.test_command import tree_of
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory
+
+__all__ = ["command", "directory"]
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Path:
+    folder = tmp_path / "source"
+    (folder / "d").mkdir(parents=True)
+    for name in ("a", "d/1", "d/2"):
+        (folder / name).write_bytes(os.urandom(200_000))
+    return folder
+
+
+def meanwhile(monkeypatch: pytest.MonkeyPatch, work: Callable[[], object]) -> None:
+    """`work` happens after `cp -r` has looked at what there is, and before it copies."""
+    compare = tree_copy.compare
+
+    def comparing(*arguments, **options):
+        with ThreadPoolExecutor() as pool:  # a store is not opened from within trio
+            pool.submit(work).result()
+        return compare(*arguments, **options)
+
+    monkeypatch.setattr(tree_copy, "compare", comparing)
+
+
+def test_a_repeated_copy_sends_what_has_changed(command: Command, source: Path, tmp_path: Path) -> None:
+    command("bucket", "create", "r1")
+    assert command("cp", "-r", source, "r1:x", "--json").json()["objects"] == 3
+    command("snapshot", "create", "r1", "one")
+    again = command("cp", "-r", source, "r1:x", "--json").json()
+    assert (again["objects"], again["equal"], again["bytes"]) == (0, 3, 0)
+    assert command("snapshot", "diff", "r1@one").out == "0 added, 0 changed, 0 removed.\n"
+
+    times = (source / "a").stat()
+    (source / "a").write_bytes(os.urandom(200_000))
+    assert command("cp", "-r", source, "r1:x", "--dry-run").out.splitlines() == [
+        "~ x/a  195 KiB",
+        "Would copy 1 objects; 2 equal already. Nothing was changed.",
+    ]
+    os.utime(source / "a", ns=(times.st_atime_ns, times.st_mtime_ns))  # only its content tells
+    assert command("cp", "-r", source, "r1:x", "--json").json()["objects"] == 0
+    assert command("cp", "-r", source, "r1:x", "--checksum", "--json").json()["objects"] == 1
+
+    back = tmp_path / "back"
+    assert command("cp", "-r", "r1:x", back, "--json").json()["objects"] == 3
+    assert tree_of(back) == tree_of(source)
+    assert (back / "a").stat().st_mtime_ns == times.st_mtime_ns
+    (back / "d" / "1").unlink()
+    assert command("cp", "-r", "r1:x", back, "--json").json()["objects"] == 1
+    assert tree_of(back) == tree_of(source)
+
+
+def test_what_has_no_time_is_compared_by_its_content(command: Command, source: Path, tmp_path: Path) -> None:
+    command("bucket", "create", "r2")
+    command("put", source / "a", "r2:a")  # as it was before `cp -r` kept times
+    (tmp_path / "other").write_bytes(os.urandom(200_000))
+    command("put", tmp_path / "other", "r2:d/1")
+    copied = command("cp", "-r", source, "r2:", "--json").json()
+    assert (copied["objects"], copied["equal"]) == (2, 1)
+    assert command("get", "r2:d/1", tmp_path / "got").code == 0
+    assert (tmp_path / "got").read_bytes() == (source / "d" / "1").read_bytes()
+
+
+def test_what_the_source_lacks_is_deleted_when_asked(command: Command, source: Path, tmp_path: Path) -> None:
+    command("bucket", "create", "r3")
+    command("cp", "-r", source, "r3:x")
+    command("cp", "-r", "r3:x", tmp_path / "back")
+    command("put", __file__, "r3:beside")
+    (source / "d" / "1").unlink()
+    (source / "d" / "2").unlink()
+    assert "- x/d/1" in command("cp", "-r", source, "r3:x", "--delete", "--dry-run").out
+    refused = command("cp", "-r", source, "r3:x", "--delete", code=64).err
+    assert "Delete 'x/d/1', 'x/d/2', which the source does not have?" in refused
+    assert command("ls", "-r", "r3").out.split() == ["beside", "x/a", "x/d/1", "x/d/2"]
+    assert command("cp", "-r", source, "r3:x", "--delete", "--yes", "--json").json()["deleted"] == 2
+    assert command("ls", "-r", "r3").out.split() == ["beside", "x/a"]
+    command("cp", "-r", "r3:x", tmp_path / "back", "--delete", "--yes")
+    assert [path.name for path in (tmp_path / "back").rglob("*")] == ["a"]
+
+
+def test_nothing_is_deleted_where_the_source_cannot_be_seen(
+    command: Command, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "r4")
+    command("cp", "-r", source, "r4:")
+    scandir = os.scandir
+
+    def refusing(folder: str):  # root, who runs some of our tests, may read everything
+        if str(folder).endswith("source/d"):
+            raise PermissionError(13, "Permission denied", folder)
+        return scandir(folder)
+
+    monkeypatch.setattr(os, "scandir", refusing)
+    (source / "a").unlink()
+    done = command("cp", "-r", source, "r4:", "--delete", "--yes", "--json", code=64)
+    assert done.json()["left_out"] == [{"name": str(source / "d"), "reason": "Permission denied"}]
+    assert command("ls", "-r", "r4").out.split() == ["d/1", "d/2"]
+
+
+def test_what_cannot_be_copied_is_left_out_and_the_rest_is_copied(
+    command: Command, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "r5")
+    os.mkfifo(source / "pipe")
+    (source / "broken").symlink_to("nowhere")
+    (source / "\udcff").write_bytes(b"x")
+    (source / ("n" * 200)).mkdir()
+    long = "/".join(["n" * 200] * 6)
+    (source / long).parent.mkdir(parents=True)
+    (source / long).write_bytes(b"x")
+    meanwhile(monkeypatch, (source / "d" / "1").unlink)
+    done = command("cp", "-r", source, "r5:", "--json", code=64)
+    reasons = {Path(one["name"]).name: one["reason"] for one in done.json()["left_out"]}
+    assert reasons.pop("n" * 200).endswith("the most is 1024")
+    assert reasons == {
+        "pipe": "not a regular file",
+        "broken": "a symbolic link that leads nowhere",
+        "\udcff": "its name is not UTF-8",
+        "1": "cannot be read: No such file or directory",
+    }
+    assert "Traceback" not in done.err
+    assert command("ls", "-r", "r5").out.split() == ["a", "d/2"]
+    monkeypatch.undo()
+
+
+def test_objects_that_are_deleted_meanwhile_are_left_out(
+    command: Command, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "r6")
+    command("cp", "-r", source, "r6:")
+    (tmp_path / "back" / "a").mkdir(parents=True)  # in the way of a file
+    meanwhile(monkeypatch, lambda: command("rm", "r6:d/1"))
+    done = command("cp", "-r", "r6:", tmp_path / "back", "--json", code=64).json()
+    assert [one["name"] for one in done["left_out"]] == ["a", "d/1"]
+    assert list(tree_of(tmp_path / "back")) == ["d/2"]
+
+
+def test_buckets_are_copied_from_one_to_another(command: Command, source: Path) -> None:
+    command("bucket", "create", "r7")
+    command("bucket", "create", "r8")
+    (source / "large").write_bytes(os.urandom(9_000_000))  # several pieces
+    command("cp", "-r", source, "r7:x")
+    command("put", source / "a", "r7:x/b", "--meta", "camera=old")
+    command("snapshot", "create", "r7", "one")
+    command("rm", "r7:x/a")
+    assert command("cp", "-r", "r7@one:x", "r8:y", "--json").json()["objects"] == 5
+    assert command("cp", "-r", "r7:x", "r7:z", "--json").json()["objects"] == 4
+    again = command("cp", "-r", "r7:x", "r8:y", "--delete", "--yes", "--json").json()
+    assert (again["objects"], again["equal"], again["deleted"]) == (0, 4, 1)
+    sums = {
+        place: {line["name"][2:]: line["etag"][-8:] for line in command("ls", "-r", place, "--json").lines()}
+        for place in ("r7:x/", "r8:y/", "r7:z/")
+    }
+    assert sums["r7:x/"] == sums["r8:y/"] == sums["r7:z/"]
+    assert command("stat", "r8:y/b", "--json").json()["metadata"] == {"camera": "old"}
+    for inner, outer in (("r7:x", "r7:x/y"), ("r7:x", "r7:x")):
+        assert "one within the other" in command("cp", "-r", inner, outer, code=64).err
+    assert "one within the other" in command("cp", "-r", "r7:x/d", "r7:x", "--delete", code=64).err

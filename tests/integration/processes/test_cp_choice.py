@@ -1,0 +1,156 @@
+"""`cp` of what was chosen: by patterns, from lists, from several sources. What the patterns mean is tested in
+`tests/unit/api/test_selection.py`."""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.integration.processes.test_command import tree_of
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+pytestmark = pytest.mark.usefixtures("store")
+
+NAMES = ("a.txt", "b.tmp", "cache/c.txt", "docs/d.txt", "docs/e.tmp", "docs/cache/f.txt")
+
+
+@pytest.fixture
+def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    folder = tmp_path / "source"
+    for name in NAMES:
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(name)
+    monkeypatch.chdir(tmp_path)
+    return folder
+
+
+def listed(command: Command, place: str) -> list[str]:
+    return command("ls", "-r", place).out.split()
+
+
+def test_patterns_choose_in_every_direction(command: Command, source: Path, tmp_path: Path) -> None:
+    chosen = ("--include", "e.tmp", "--exclude", "*.tmp", "--exclude", "/cache/")
+    for bucket in ("p1", "p2", "p3"):
+        command("bucket", "create", bucket)
+    assert command("cp", "-r", *chosen, source, "p1:x", "--json").json()["objects"] == 4
+    wanted = ["a.txt", "docs/cache/f.txt", "docs/d.txt", "docs/e.tmp"]
+    assert listed(command, "p1") == [f"x/{name}" for name in wanted]
+    command("cp", "-r", source, "p2:")
+    command("cp", "-r", "p2:", "p3:y", *chosen)
+    assert listed(command, "p3") == [f"y/{name}" for name in wanted]
+    command("cp", "-r", *chosen, "p2:", tmp_path / "back")
+    assert sorted(tree_of(tmp_path / "back")) == wanted
+    later = ("--exclude", "*.tmp", "--include", "e.tmp")  # too late: the first that fits decides
+    assert "e.tmp" not in command("cp", "-r", "--dry-run", *later, source, "p3:z").out
+
+
+def test_what_patterns_leave_out_is_not_deleted(command: Command, source: Path, tmp_path: Path) -> None:
+    command("bucket", "create", "kept")
+    command("cp", "-r", source, "kept:")
+    command("cp", "-r", "kept:", tmp_path / "back")
+    for name in ("a.txt", "b.tmp", "cache/c.txt"):
+        (source / name).unlink()
+        command("rm", f"kept:{name}")
+        command("put", "source/docs/d.txt", f"kept:{name}")
+    chosen = ("--delete", "--yes", "--exclude", "*.tmp", "--exclude", "/cache")
+    assert command("cp", "-r", *chosen, source, "kept:", "--json").json()["deleted"] == 1
+    assert listed(command, "kept") == sorted(set(NAMES) - {"a.txt"})
+    command("rm", "kept:b.tmp", "kept:cache/c.txt")
+    assert command("cp", "-r", *chosen, "kept:", "back", "--json").json()["deleted"] == 1
+    assert sorted(tree_of(tmp_path / "back")) == sorted(set(NAMES) - {"a.txt"})
+
+
+def test_links_that_are_left_out_are_in_nobodys_way(command: Command, source: Path) -> None:
+    command("bucket", "create", "links")
+    (source / "link").symlink_to("a.txt")
+    assert "symbolic link" in command("cp", "-r", source, "links:", code=64).err
+    assert command("cp", "-r", source, "links:", "--exclude", "link", "--json").json()["objects"] == 6
+
+
+def test_a_list_names_what_is_copied(
+    command: Command, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "lists")
+    (source / "new\nline").write_text("1")
+    (source / "link").symlink_to("docs")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"./docs\0a.txt\0new\nline\0")))
+    assert command("cp", "-r", "--files-from", "-", source, "lists:x", "--json").json()["objects"] == 5
+    Path("list").write_text("docs/cache\ngone\n\nlink/d.txt\n")
+    done = command("cp", "-r", "--files-from", "list", source, "lists:y", "--skip", "--json").json()
+    assert {Path(one["name"]).name: one["reason"] for one in done["left_out"]} == {
+        "gone": "No such file or directory",
+        "d.txt": "behind a symbolic link",
+    }
+    assert listed(command, "lists:y/") == ["y/docs/cache/f.txt"]
+    Path("list").write_text("docs\ngone\n")
+    done = command("cp", "-r", "--files-from", "list", "lists:x", tmp_path / "back", "--json", code=64).json()
+    assert done["left_out"] == [{"name": "x/gone", "reason": "no such object"}]
+    assert sorted(tree_of(tmp_path / "back")) == ["docs/cache/f.txt", "docs/d.txt", "docs/e.tmp"]
+    assert "cannot be used" in command("cp", "-r", "--files-from", "none", source, "lists:", code=64).err
+
+
+def test_several_files_come_into_a_folder(command: Command, source: Path, tmp_path: Path) -> None:
+    command("bucket", "create", "many")
+    Path("link").symlink_to("source/b.tmp")
+    assert command("cp", "source/a.txt", "link", "many:x/", "--json").json()["objects"] == 2
+    assert command("cat", "many:x/link").out == "b.tmp"
+    assert "write many:x/" in command("cp", "source/a.txt", "link", "many:x", code=64).err
+    assert "say -r" in command("cp", "source/a.txt", "source/docs", "many:x/", code=64).err
+    command("put", "link", "many:x/folder/b")
+    (tmp_path / "back").mkdir()
+    done = command("cp", "many:x/a.txt", "many:x/link", "many:x/folder", "back", "--json", code=64).json()
+    assert done["left_out"] == [{"name": "x/folder", "reason": "no such object"}]
+    assert tree_of(tmp_path / "back").keys() == {"a.txt", "link"}
+    assert "none is none" in command("cp", "many:x/a.txt", "many:x/link", "none", code=64).err
+
+
+def test_several_folders_come_under_their_names(command: Command, source: Path, tmp_path: Path) -> None:
+    for bucket in ("s1", "s2"):
+        command("bucket", "create", bucket)
+    command("cp", "-r", "source/docs", "source/cache/", "source/a.txt", "s1:x", "--exclude", "/docs/cache")
+    assert listed(command, "s1") == ["x/a.txt", "x/c.txt", "x/docs/d.txt", "x/docs/e.tmp"]
+    command("cp", "-r", "s1:x/docs", "source/cache", "s2:")  # from a bucket, and from here
+    assert listed(command, "s2") == ["cache/c.txt", "docs/d.txt", "docs/e.tmp"]
+    command("cp", "-r", "s1:x/docs", "s2:cache", "s1:x/a.txt", "back")
+    assert sorted(tree_of(tmp_path / "back")) == ["a.txt", "cache/c.txt", "docs/d.txt", "docs/e.tmp"]
+    assert "one within the other" in command("cp", "-r", "s1:x", "s1:y", "s1:x", code=64).err
+
+
+def test_several_delete_only_below_their_names(command: Command, source: Path) -> None:
+    command("bucket", "create", "sd")
+    command("cp", "-r", source, "sd:")
+    (source / "docs" / "d.txt").unlink()
+    (source / "a.txt").unlink()
+    done = command("cp", "-r", "--delete", "--yes", "source/docs", "source/cache", "sd:", "--json").json()
+    assert (done["equal"], done["deleted"]) == (3, 1)
+    assert listed(command, "sd") == sorted(set(NAMES) - {"docs/d.txt"})
+
+
+@pytest.mark.parametrize("chosen", [(), ("--dry-run",), ("--include", "*.jpg", "--exclude", "*")])
+def test_an_empty_source_deletes_nothing(command: Command, source: Path, chosen: tuple[str, ...]) -> None:
+    """Mostly it is a disk that is not mounted."""
+    command("bucket", "create", "full", "--exist-ok")
+    command("cp", "-r", source, "full:")
+    command("put", "source/a.txt", "full:a.jpg")
+    Path("empty").mkdir()
+    said = command("cp", "-r", "--delete", "--yes", *chosen, "empty", "full:", code=66).err
+    assert "no file to copy below 'empty'" in said
+    assert len(listed(command, "full")) == 7
+    command("cp", "-r", "empty", "full:")
+
+
+def test_what_goes_with_r_says_so(command: Command, source: Path) -> None:
+    command("bucket", "create", "told")
+    for option in ("--exclude", "--include", "--files-from"):
+        assert f"{option} goes with -r" in command("cp", option, "x", "source/a.txt", "told:", code=64).err
+    several = ("--files-from", "x", "source/docs", "source/cache", "told:")
+    assert "below one source" in command("cp", "-r", *several, code=64).err
+    assert "Missing argument" in command("cp", "told:", code=64).err
+    assert os.listdir() == ["source"]

@@ -1,0 +1,155 @@
+"""An embedded store whose disks fail or rot: nothing is lost while copies are left, and status says so.
+
+Real files; what the disk does wrong is done to them, or to the system call that reaches it.
+"""
+
+from __future__ import annotations
+
+import errno
+import itertools
+import os
+import random
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import blockstore
+from blockstore.codec.messages import Placement
+from blockstore.ids import DiskId, KiB
+from blockstore.volume.chunks.chunk_places import ChunkPlaces
+from chaos.rot import fragment_files
+from tests.support.processes.waiting import wait_until
+
+
+def codes(store: blockstore.Store) -> set[str]:
+    return {fact.code for fact in store.status().facts}
+
+
+def rot(directory: Path, content: bytes) -> None:
+    """Flip a bit of each of these bytes, where a fragment has them."""
+    n_rotten = 0
+    for path in fragment_files(directory / "disk"):
+        at = path.read_bytes().find(content)
+        if at >= 0:
+            n_rotten += 1
+            with path.open("r+b") as file:
+                file.seek(at)
+                file.write(bytes(byte ^ 1 for byte in content))
+    assert n_rotten == 1
+
+
+def test_rot_that_a_read_meets_is_read_around_and_told(tmp_path: Path) -> None:
+    directories = [tmp_path / str(number) for number in range(3)]
+    value = os.urandom(300_000)
+    with blockstore.open(directories) as store:
+        bucket = store.create_bucket("b")
+        bucket.put("x", value)
+        assert codes(store) == set()
+        # Whichever copy a client prefers, it is rotten somewhere, and there the others are sound.
+        rotten = [range(at, at + 100) for at in (50_000, 150_000, 250_000)]
+        for directory, place in zip(directories, rotten, strict=True):
+            rot(directory, value[place.start : place.stop])
+
+        def is_told() -> bool:
+            for place in rotten:
+                assert bucket.get("x", start=place.start, end=place.stop) == value[place.start : place.stop]
+            return codes(store) == {"fragments-damaged"}
+
+        wait_until(is_told)
+        status = store.status()
+        assert status.severity == 1
+        assert status.sentence.endswith("not all is as promised (see the facts); any 1 more disk may fail.")
+
+
+def test_a_disk_whose_sync_failed_gets_no_new_chunks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    directories = [tmp_path / str(number) for number in range(3)]
+    failing = directories[1] / "disk" / "fragments"
+    real, fails = os.fdatasync, iter([True])  # threads sync at the same time, and one of them fails
+
+    def fdatasync(fd: int) -> None:
+        if Path(os.readlink(f"/proc/self/fd/{fd}")).parent == failing and next(fails, False):
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        real(fd)
+
+    with blockstore.open(directories) as store:
+        bucket = store.create_bucket("b")
+        bucket.put("before", b"1")
+        monkeypatch.setattr(os, "fdatasync", fdatasync)
+        bucket.put("meanwhile", b"2")
+        assert not next(fails, False)
+        wait_until(lambda: "disk-suspect" in codes(store))
+        chosen = list[Placement]()
+        choose = ChunkPlaces.choose
+
+        def choose_later(places: ChunkPlaces, *args: Any) -> Placement:
+            """What the owner itself saw failing is forgotten: only being suspect keeps the disk away."""
+            places._avoided.clear()
+            chosen.append(choose(places, *args))
+            return chosen[-1]
+
+        monkeypatch.setattr(ChunkPlaces, "choose", choose_later)
+        bucket.put("large", bytes(1_000_000))
+        assert chosen
+        assert not any(DiskId(2) in placement.disks for placement in chosen)
+    monkeypatch.undo()
+    with blockstore.open(directories) as store:
+        bucket = store.bucket("b")
+        assert [bucket.get(name) for name in ("before", "meanwhile")] == [b"1", b"2"]
+        assert bucket.get("large") == bytes(1_000_000)
+
+
+def read_through(store: blockstore.Store) -> None:
+    began = time.time()
+    store.scrub(begin=True)
+    wait_until(lambda: all(disk.finished > began for disk in store.scrub()))
+
+
+def flip(path: Path, rng: random.Random) -> None:
+    with path.open("r+b") as file:
+        for _ in range(20):
+            at = rng.randrange(path.stat().st_size)
+            file.seek(at)
+            byte = file.read(1)[0]
+            file.seek(at)
+            file.write(bytes((byte ^ 1 << rng.randrange(8),)))
+
+
+def truncate(path: Path, rng: random.Random) -> None:
+    os.truncate(path, rng.randrange(8 * KiB, path.stat().st_size // 64))
+
+
+def zero(path: Path, rng: random.Random) -> None:
+    path.write_bytes(bytes(path.stat().st_size))
+
+
+def misplace(path: Path, rng: random.Random) -> None:
+    other = rng.choice([each for each in fragment_files(path.parents[1]) if each != path])
+    path.write_bytes(other.read_bytes())
+
+
+def delete(path: Path, _: random.Random) -> None:
+    path.unlink()
+
+
+def test_one_scrub_finds_all_damage_and_then_it_is_made_whole(tmp_path: Path) -> None:
+    """One disk of three is damaged in every way, then another: if anything had not been healed in between,
+    the values would be lost."""
+    rng = random.Random(5)
+    directories = [tmp_path / str(number) for number in range(3)]
+    values = {f"{number}": rng.randbytes(3_000_000) for number in range(8)}
+    with blockstore.open(directories) as store:
+        bucket = store.create_bucket("b", policy="ec(2,1)")
+        for name, value in values.items():
+            bucket.put(name, value)
+    for directory in directories:
+        with blockstore.open(directories) as store:  # what was open is sealed: all of it can be scrubbed
+            store.bucket("b").put("another", b"")
+            damages = itertools.cycle((flip, truncate, zero, misplace, delete))
+            for path in fragment_files(directory / "disk"):
+                next(damages)(path, rng)
+            read_through(store)
+            assert sum(disk.n_damaged for disk in store.scrub()) > 0
+            wait_until(lambda: store.status().severity == 0)
+            assert {name: store.bucket("b").get(name) for name in values} == values

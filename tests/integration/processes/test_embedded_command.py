@@ -1,0 +1,254 @@
+"""The command as people type it, on an embedded store: what was meant is done, or the way to say it named."""
+
+from __future__ import annotations
+
+import io
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore_cli import main
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory
+
+__all__ = ["command", "directory"]
+
+THIS = Path(__file__).name
+
+
+def test_a_slash_at_the_end_of_a_destination_means_a_folder(
+    command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("bucket", "create", "s1")
+    command("cp", __file__, "s1:2026/")
+    command("put", __file__, "s1:more/")
+    command("cp", f"s1:2026/{THIS}", "s1:again/")
+    command("snapshot", "create", "s1", "one")
+    command("restore", f"s1:2026/{THIS}", "--at", "one", "--to", "old/", "--yes")
+    command("mv", f"s1:again/{THIS}", "s1:moved/")
+    command("get", f"s1:2026/{THIS}", f"{tmp_path}/new/")
+    assert (tmp_path / "new" / THIS).exists()
+    assert command("ls", "-r", "s1").out.split() == [
+        f"{one}/{THIS}" for one in ("2026", "more", "moved", "old")
+    ]
+
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"hello\n")))
+    assert "names no object, only the folder" in command("put", "-", "s1:2026/", code=64).err
+    command("put", "-", "s1:2026/", "--exact")
+    assert command("cat", "s1:2026/").out == "hello\n"
+    command("mv", "s1:2026/", "s1:greeting")
+    assert command("cat", "s1:greeting", "s1:greeting").out == "hello\nhello\n"
+
+
+def test_objects_are_moved_within_a_bucket_and_to_another(command: Command) -> None:
+    command("bucket", "create", "m1")
+    command("bucket", "create", "m2")
+    for name in ("a", "d/1", "d/2"):
+        command("put", __file__, f"m1:{name}", "--meta", "camera=old")
+    command("mv", "m1:a", "m1:b")
+    assert command("mv", "m1:b", "m2:", "--json").json() == {"bucket": "m2", "name": "b", "objects": 1}
+    assert command("stat", "m2:b", "--json").json()["metadata"] == {"camera": "old"}
+    assert "say -r to move what is in it" in command("mv", "m1:d", "m2:e", code=66).err
+    assert "has that name already" in command("mv", "m1:d/1", "m1:d/", code=64).err
+    assert "one within the other" in command("mv", "-r", "m1:d", "m1:d/x", code=64).err
+    assert command("mv", "-r", "m1:d", "m2:e", "--json").json() == {"objects": 2}
+    assert command("ls", "-r", "m1").out == ""
+    assert command("ls", "-r", "m2").out.split() == ["b", "e/1", "e/2"]
+    command("mv", "m1:a", "m1:b", code=66)
+    assert "'a/b' is a path" in command("mv", "a/b", "m1:b", code=64).err
+
+
+def test_a_folder_goes_up_into_one_that_it_lies_in(command: Command, monkeypatch: pytest.MonkeyPatch) -> None:
+    command("bucket", "create", "m3")
+    for name in ("a/x", "a/a/x", "a/a/a/x"):
+        monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(name.encode())))
+        command("put", "-", f"m3:{name}")
+    command("snapshot", "create", "m3", "one")
+    command("mv", "-r", "m3:a", "m3:")
+    assert [command("cat", f"m3:{name}").out for name in ("x", "a/x", "a/a/x")] == ["a/x", "a/a/x", "a/a/a/x"]
+    command("snapshot", "rollback", "m3@one", "--yes")
+    command("cp", "-r", "m3:a", "m3:")
+    assert [command("cat", f"m3:{name}").out for name in ("x", "a/x", "a/a/x")] == ["a/x", "a/a/x", "a/a/a/x"]
+
+
+def test_folders_and_buckets_are_summed_up(command: Command, tmp_path: Path) -> None:
+    command("bucket", "create", "u1")
+    for name, n_bytes in (("a", 1_000), ("d/1", 200), ("d/e/2", 30), ("f/3", 4)):
+        (tmp_path / "file").write_bytes(bytes(n_bytes))
+        command("put", tmp_path / "file", f"u1:{name}")
+    assert command("du", "u1", "--json").lines() == [
+        {"prefix": "d/", "objects": 2, "bytes": 230},
+        {"prefix": "f/", "objects": 1, "bytes": 4},
+        {"objects": 4, "bytes": 1_234},
+    ]
+    assert command("du", "-sh", "u1:d").out.split() == ["230", "B", "2", "u1:d"]
+    assert {"prefix": "u1:", "objects": 4, "bytes": 1_234} in command("du", "--json").lines()
+
+
+def test_snapshots_say_what_only_they_have(command: Command, tmp_path: Path) -> None:
+    command("bucket", "create", "k1")
+    for number, name in enumerate(("one", "two", "three"), 1):
+        (tmp_path / "file").write_bytes(bytes(100 * number))
+        command("put", tmp_path / "file", "k1:x")
+        command("put", tmp_path / "file", f"k1:{name}")
+        command("snapshot", "create", "k1", name)
+    listed = command("snapshot", "list", "k1", "--json").json()["snapshots"]
+    assert [(one["name"], one["only_bytes"]) for one in listed] == [("one", 100), ("two", 200), ("three", 0)]
+    command("rm", "k1:one")  # which all three have
+    refused = command("snapshot", "delete", "k1", "two", "one", "three", code=64).err
+    assert "snapshots k1@two, k1@one, k1@three, and what only they hold (up to 400 B)?" in refused
+    assert "no snapshot 'four'" in command("snapshot", "delete", "k1", "one", "four", "--yes", code=66).err
+    deleted = command("snapshot", "delete", "k1", "two", "one", "three", "--yes", "--json").lines()
+    assert [(one["deleted"], one["freed_bytes_max"]) for one in deleted] == [
+        ("two", 200),
+        ("one", 100),
+        ("three", 100),
+    ]
+    assert "has no snapshots" in command("snapshot", "list", "k1").out
+
+
+@pytest.mark.parametrize(
+    ("line", "code", "said"),
+    [
+        ("ls photos/train", 64, "write photos:train."),
+        ("bucket create t1", 73, "--exist-ok accepts that"),
+        ("block create d1 10", 0, "`blockstore block resize d1 10G`"),
+        ("cp -r nowhere t1:", 64, "does not exist"),
+    ],
+)
+def test_the_next_step_fits(command: Command, line: str, code: int, said: str) -> None:
+    command("bucket", "create", "t1", "--exist-ok")
+    assert said in command(*line.split(), code=code).err
+
+
+def test_sizes_for_people_are_what_they_always_are(command: Command) -> None:
+    command("bucket", "create", "t2")
+    command("put", __file__, "t2:x")
+    assert command("ls", "-lh", "t2").out == command("ls", "-l", "t2").out != ""
+
+
+EVERY_COMMAND = """
+bucket list
+bucket show e1
+bucket set-policy e1 replicated(1)
+bucket flatten e1
+snapshot create e1 two
+snapshot hold e1 two
+snapshot release e1 two
+snapshot diff e1@one
+snapshot clone e1@one e2
+snapshot rollback e1@two
+log e1:x
+restore e1:x --at one --dry-run
+restore -r e1: --at one --dry-run --json
+restore -r e1: --at one --yes
+block list
+block snapshot list v1
+block diff v1@one
+block resize v1 2M
+block set-policy v1 replicated(1)
+block flatten v1
+cluster status
+cluster events
+cluster scrub --wait
+cluster mute kept-once --for 2h
+cluster unmute kept-once
+node list
+node show 1
+node may-stop 1
+node drain 1 --plan
+node pause 1
+node keep 1
+node move 1 --zone a
+node remove 1 --plan
+node replace 1 --with 2
+plan apply 1234 --yes
+durability show
+durability explain e1
+credential list
+credential create x --role read --out x.pem
+credential revoke x --yes
+""".strip().splitlines()
+"""Of the reference, what may be said of an embedded store; `demo`, `dev` and `bench` have their own."""
+
+
+def test_every_command_of_the_reference_knows_embedded_stores(
+    command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    command("bucket", "create", "e1")
+    command("put", __file__, "e1:x")
+    command("snapshot", "create", "e1", "one")
+    command("rm", "e1:x")
+    command("block", "create", "v1", "1M")
+    command("block", "snapshot", "create", "v1", "one")
+    refused = {"node may-stop", "node drain", "node pause", "node remove", "node replace", "plan apply"}
+    refused |= {"credential create", "credential revoke"}
+    for line in EVERY_COMMAND:
+        code = main.run(line.split())
+        said = capfd.readouterr()
+        assert "Traceback" not in said.err, f"{line}: {said.err}"
+        if line != "cluster status":  # which answers with its code: a heartbeat may be late
+            assert (code != 0) == (" ".join(line.split()[:2]) in refused), f"{line}: {said.err}"
+    assert command("ls", "e1").out == "x\n"
+
+
+# --- standard streams: only a process has its own
+
+
+def blockstore_as_process(shell: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    """`shell` with `blockstore` in it."""
+    program = f"{sys.executable} -m blockstore_cli.main"
+    return subprocess.run(
+        ["bash", "-c", re.sub(r"\bblockstore\b", program, shell)],
+        env={**os.environ, "BLOCKSTORE": str(directory)},
+        capture_output=True, text=True, timeout=60, check=False,
+    )  # fmt: skip
+
+
+LISTINGS = ("ls -r q1", "fs ls q3:/", "fs find q3:/ --json", "fs cat q3:/x", "--help")
+"""Whoever reads them may go when it has seen enough."""
+
+
+@pytest.mark.parametrize(
+    ("shell", "code", "said"),
+    [
+        ("blockstore ls q1 > /dev/full", 74, "Standard output takes no more: No space left on device."),
+        ("blockstore cat q1:x > /dev/full", 74, "Standard output takes no more: No space left on device."),
+        ("blockstore --help > /dev/full", 74, "Standard output takes no more: No space left on device."),
+        (f"blockstore put {__file__} q1:y >&-", 74, "Standard output takes no more: Bad file descriptor."),
+        ("blockstore cat q1:x >&-", 74, "Standard output takes no more: Bad file descriptor."),
+        ("blockstore put - q1:z <&-", 64, "Standard input is closed"),
+        ("blockstore restore q1:x --at one --dry-run > /dev/full", 74, "Standard output takes no more"),
+        *((f"blockstore {line} | true; exit ${{PIPESTATUS[0]}}", 141, "") for line in LISTINGS),
+        ("blockstore cat q1:no 2>&1 | true; exit ${PIPESTATUS[0]}", 66, ""),
+        ("blockstore ls -r q1 2> /dev/full > /dev/null", 0, ""),
+    ],
+)
+def test_what_is_wrong_with_a_stream_is_one_sentence(
+    command: Command, directory: Path, shell: str, code: int, said: str
+) -> None:
+    command("bucket", "create", "q1", "--exist-ok")
+    if not command("ls", "q1").out:
+        command("put", __file__, "q1:x")
+        command("snapshot", "create", "q1", "one")
+        command("put", Path(__file__).parent / "conftest.py", "q1:x")
+        command("fs", "create", "q3")
+        command("fs", "cp", __file__, "q3:/x")
+    done = blockstore_as_process(shell, directory)
+    assert done.returncode == code, done.stderr
+    assert done.stderr.startswith(said)
+    assert len(done.stderr.splitlines()) == 2 * bool(said)  # and what to do
+
+
+def test_a_file_of_the_store_does_not_become_standard_output(command: Command, directory: Path) -> None:
+    command("bucket", "create", "q2")
+    for _ in range(3):
+        assert (
+            blockstore_as_process(f"blockstore put {__file__} q2:x >&- 2>&- <&-", directory).returncode == 74
+        )
+    assert command("cat", "q2:x").out == Path(__file__).read_text()

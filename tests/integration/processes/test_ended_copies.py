@@ -1,0 +1,67 @@
+"""A copy that is told to end leaves no part of a file."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.api.copying import outward
+from blockstore_cli import ended
+from blockstore_cli.files.tree import PartFile
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+CONTENT = b"1" * (9 << 20)
+
+
+@pytest.fixture(scope="module")
+def filled(store: blockstore.Store) -> None:
+    store.create_bucket("b").put("d/large", CONTENT)
+    store.create_file_tree("t").write("/large", CONTENT)
+
+
+@pytest.mark.usefixtures("filled")
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("line", ["fs cp t:/large", "fs cp t:/", "get b:d/large", "cp -r b:d"])
+def test_half_a_file_goes_with_the_command(
+    command: Command, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, line: str, number: signal.Signals
+) -> None:
+    died_of: list[int] = []
+    raise_signal, write = signal.raise_signal, PartFile.write
+
+    def die(what: int) -> None:
+        if what == signal.SIGINT:
+            raise_signal(what)
+        else:
+            died_of.append(what)
+
+    def end() -> None:
+        if not died_of:
+            assert any(".blockstore-" in name for _, _, names in os.walk(tmp_path) for name in names)
+            os.kill(os.getpid(), number)
+
+    def write_and_end(file: PartFile, content: bytes) -> None:
+        write(file, content)
+        end()
+
+    def copy_and_end(read, size, file, advance) -> None:
+        file.write(read(0, 1_000))
+        end()
+
+    monkeypatch.setattr(ended.signal, "raise_signal", die)
+    monkeypatch.setattr(PartFile, "write", write_and_end)
+    monkeypatch.setattr(outward, "copy_from_tree", copy_and_end)
+    former = signal.signal(number, signal.SIG_DFL)
+    try:
+        command(*line.split(), tmp_path / "out", code=130)
+    finally:
+        signal.signal(number, former)
+    assert set(died_of) == {number}
+    left = [name for _, _, names in os.walk(tmp_path) for name in names]
+    assert left in ([], [outward.UNFINISHED_NAME])

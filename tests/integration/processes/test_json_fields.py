@@ -1,0 +1,192 @@
+"""Programs find the fields that docs/reference/cli.md promises them, in the answers of every command."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+
+import blockstore
+from blockstore.ids import KiB
+from blockstore_cli import main
+from tests.support.paths import ROOT
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+OBJECT = {"name", "size", "etag", "modified", "metadata"}
+RESTORED = {"snapshot", "added", "changed", "removed", "safety"}
+SNAPSHOT = {"name", "sequence", "created", "held", "size_bytes"}
+BACKED_UP = {
+    "bucket", "version", "objects", "bytes", "changed", "reread", "read_bytes", "stored_bytes", "seconds",
+    "unread",
+}  # fmt: skip
+
+LINES: list[tuple[str, set[str]]] = [
+    # one after the other, each with what those before it left
+    ("bucket create b", {"name", "policy"}),
+    ("put {file} b:x", OBJECT),
+    ("stat b:x", OBJECT),
+    ("ls b", OBJECT),
+    ("ls", {"buckets"}),
+    ("cp b:x b:y", OBJECT),
+    ("cp {file} b:z", OBJECT),
+    ("get b:x {file}", {"name", "file", "bytes"}),
+    ("cp b:x {file}", {"name", "file", "bytes"}),
+    ("mv b:y b:d/y", {"bucket", "name", "objects"}),
+    ("mv -r b:d b:e", {"objects"}),
+    ("cp -r b:e b:f", {"objects", "bytes", "seconds", "equal", "deleted", "left_out"}),
+    ("du -s b", {"objects", "bytes"}),
+    ("backup init {file}.d", {"repository", "recovery_key"}),
+    ("backup run {file}.d b", BACKED_UP),
+    ("backup list {file}.d", {"versions"}),
+    ("backup list {file}.d b:", {"name", "size", "modified", "metadata"}),
+    ("backup restore {file}.d b:x {file}.out", {"objects", "bytes", "left_out"}),
+    ("backup restore {file}.d b:x b:back", {"added", "changed", "removed", "safety"}),
+    ("backup verify {file}.d", {"files", "damaged"}),
+    ("backup drill {file}.d b", {"name", "version", "values", "wrong"}),
+    ("backup export {file}.d --to {file}.e", {"files", "bytes"}),
+    ("backup import {file}.d --from {file}.e", {"files", "bytes"}),
+    ("backup prune {file}.d --keep last=1 --yes", {"dropped", "deleted", "marked_bytes", "freed_bytes"}),
+    ("snapshot create b one", {"bucket", "name", "sequence", "created", "held"}),
+    ("snapshot list b", {"bucket", "snapshots"}),
+    ("snapshot hold b one", {"bucket", "name", "held"}),
+    ("snapshot release b one", {"bucket", "name", "held"}),
+    ("snapshot diff b@one", {"added", "changed", "removed"}),
+    ("snapshot clone b@one c", {"name", "kind", "policy", "clone_of"}),
+    ("rm b:x", {"deleted"}),
+    ("log b:x", {"name", "versions"}),
+    ("restore b:x --at one --dry-run", {"change", "name", "old", "new"}),
+    ("restore b:x --at one --yes", {*RESTORED, "undo"}),
+    ("restore b:x --at one --yes", RESTORED),
+    ("snapshot rollback b@one --yes", RESTORED),
+    ("snapshot delete b one --yes", {"bucket", "deleted", "freed_bytes_max"}),
+    ("bucket set-policy b replicated(1)", {"name", "policy"}),
+    ("bucket flatten b", {"name", "clone_of"}),
+    ("bucket list", {"buckets"}),
+    ("bucket delete b --yes", {"deleted"}),
+    ("block create v 1M", {"name", "size_bytes", "policy"}),
+    ("block write v {file}", {"name", "offset", "bytes"}),
+    ("block discard v --offset 0 --length 4K --yes", {"name", "offset", "bytes"}),
+    ("block resize v 2M", {"name", "size_bytes"}),
+    ("block read v {file}", {"name", "file", "bytes"}),
+    ("block snapshot create v one", {"device", *SNAPSHOT}),
+    ("block snapshot list v", {"device", "snapshots"}),
+    ("block snapshot together two v", {"snapshots"}),
+    ("block diff v@one", {"written_bytes", "zeroed_bytes"}),
+    ("block snapshot delete v one --yes", {"device", "deleted"}),
+    ("block list", {"devices"}),
+    ("block set-policy v replicated(1)", {"name", "policy"}),
+    ("block flatten v", {"name", "clone_of"}),
+    ("block delete v --yes", {"deleted"}),
+    ("cluster scrub", {"disks"}),
+    ("cluster events", {"number", "when", "node", "code", "text"}),
+    ("node list", {"nodes"}),
+    ("durability show", {"protections", "can_heal", "healing", "assumed"}),
+    ("credential list", {"credentials"}),
+]
+
+
+def test_every_answer_has_its_fields(
+    command: Command, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "secret")
+    (tmp_path / "file").write_bytes(b"x")
+    for line, fields in LINES:
+        facts = command(*line.format(file=tmp_path / "file").split(), "--json").lines()
+        assert set(facts[0]) == fields, line
+
+
+def test_and_so_have_the_entries_of_lists(command: Command, store: blockstore.Store) -> None:
+    bucket, device = store.create_bucket("b"), store.create_block_device("v", 8 * KiB)
+    bucket.snapshot("one")
+    bucket.put("x", b"1")
+    device.snapshot("one")
+
+    def first(line: str, field: str) -> dict[str, Any]:
+        found = command(*line.split(), "--json").json()[field][0]
+        assert isinstance(found, dict)
+        return found
+
+    assert set(first("bucket list", "buckets")) == {"name", "policy", "clone_of"}
+    assert set(first("snapshot list b", "snapshots")) == {"name", "sequence", "created", "held", "only_bytes"}
+    assert set(first("block list", "devices")) == {"name", "size_bytes", "policy", "clone_of"}
+    assert set(first("block snapshot list v", "snapshots")) == SNAPSHOT
+    assert set(first("block snapshot together two v", "snapshots")) == {"device", *SNAPSHOT}
+    assert set(first("log b:x", "versions")) == {
+        "object", "current", "snapshots", "first_snapshot", "last_snapshot", "first_taken",
+    }  # fmt: skip
+    assert first("block snapshot list v", "snapshots")["created"] == device.snapshots()[0].created
+    for line in ("bucket show b", "block show v"):
+        found = command(*line.split(), "--json").json()
+        assert {"name", "policy", "clone_of", "is_flattening", "snapshots"} < set(found)
+
+
+VOLUMES = ("bucket", "block", "fs")
+
+
+def commands_in(names: str) -> Iterator[str]:
+    """`fs create`, `list` are two of one noun; `flatten` of each is of every kind of volume."""
+    noun = ""
+    for some in names.split(";"):
+        for name in re.findall(r"`([a-z][a-z -]*?)(?: -.*?)?`", some):
+            if "of each" in some:
+                yield from (f"{kind} {name}" for kind in VOLUMES)
+                continue
+            noun = name.rpartition(" ")[0] if " " in name else noun
+            verb = name.rpartition(" ")[2]
+            yield f"{noun} {verb}".strip()
+            if noun == "snapshot" and verb not in ("clone", "diff", "rollback"):
+                yield from (f"{kind} snapshot {verb}" for kind in VOLUMES)
+
+
+def documented() -> dict[str, set[str]]:
+    """The words of the table's row, for each command that it names."""
+    page = (ROOT / "docs" / "reference" / "cli.md").read_text().partition("## JSON fields")[2]
+    rows = [row.strip("| ").partition(" | ") for row in page.splitlines() if row.startswith("| `")]
+    told = defaultdict[str, str](str)  # some have several rows
+    for names, _, text in rows:
+        for name in commands_in(names):
+            told[name] += text
+    found: dict[str, set[str]] = {}
+    for name, text in list(told.items()):
+        text += "".join(told[other] for other in re.findall(r"as `([a-z ]+)`", text))
+        found[name] = set(re.findall(r"[a-z_]+", " ".join(re.findall(r"`[^`]*`", text))))
+    return found
+
+
+def test_every_field_is_in_the_row_of_its_command() -> None:
+    rows = documented()
+    for line, fields in LINES:
+        command = max((name for name in rows if f"{line} ".startswith(f"{name} ")), key=len, default="")
+        assert command, f"{line}: no row has it"
+        assert fields <= rows[command], f"{command}: {fields - rows[command]} are missing in its row"
+
+
+def test_every_row_is_of_commands_that_there_are() -> None:
+    with click.Context(main.root) as context:
+        for name in documented():
+            found: click.Command | None = main.root
+            for word in name.split():
+                assert isinstance(found, click.Group), name
+                found = found.get_command(context, word)
+                assert found is not None, f"docs/reference/cli.md tells of `{name}`, which is no command"
+
+
+@pytest.mark.parametrize("place", ["before", "behind", "between"])
+def test_options_for_every_command_may_stand_anywhere(command: Command, tmp_path: Path, place: str) -> None:
+    with blockstore.open(tmp_path / "other") as opened:
+        opened.create_bucket("elsewhere")
+        options, line = ["--json", "--store", str(tmp_path / "other")], ["bucket", "list"]
+        typed = {
+            "before": options + line,
+            "behind": line + options,
+            "between": [line[0], *options, line[1]],
+        }[place]
+        assert [one["name"] for one in command(*typed).json()["buckets"]] == ["elsewhere"]

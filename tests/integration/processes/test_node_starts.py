@@ -1,0 +1,142 @@
+"""A node on a real machine: root makes it, addresses and disks come late, nobody repeats options."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from blockstore.daemon.local_cluster import free_ports
+from blockstore.daemon.setup import setup
+from blockstore.daemon.setup.metrics_address import read_metrics
+from blockstore.daemon.setup.node_directory import NodeDirectory
+from blockstore.daemon.setup.start_checks import check_address, check_mounted
+from blockstore.errors import BlockStoreError, Unavailable
+from tests.integration.processes.test_making_clusters import init, refused
+
+NOBODY = 65_534
+START = [sys.executable, "-m", "blockstore_cli.main", "--json", "node", "start"]
+
+as_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as another user")
+
+
+@contextmanager
+def started(directory: Path, *more: str) -> Iterator[dict]:
+    """Yields what the daemon says when it serves."""
+    with subprocess.Popen([*START, str(directory), *more], stdout=subprocess.PIPE, text=True) as process:
+        try:
+            yield json.loads(process.stdout.readline())
+        finally:
+            process.kill()
+
+
+def not_started(code: int, directory: Path, *more: str) -> str:
+    done = subprocess.run([*START, str(directory), *more], capture_output=True, text=True, check=False)
+    assert done.returncode == code, done.stderr
+    return done.stdout + done.stderr
+
+
+@pytest.fixture
+def machine() -> Iterator[Path]:
+    """Root's folder that everybody may look into, with `node` of another user and root's empty `mount`."""
+    with tempfile.TemporaryDirectory(dir="/tmp") as name:
+        path = Path(name)
+        path.chmod(0o755)
+        (path / "mount").mkdir()
+        (path / "node").mkdir()
+        os.chown(path / "node", NOBODY, NOBODY)
+        yield path
+
+
+def test_an_address_that_is_not_there_yet_is_worth_another_try(tmp_path: Path) -> None:
+    setup.init_cluster(tmp_path / "n", name="lab", listen="192.0.2.1:7440")  # RFC 5737: no machine has it
+    told = not_started(75, tmp_path / "n")
+    assert "192.0.2.1:7440" in told
+    assert "--listen" in told
+
+
+def test_a_name_that_is_not_known_yet_is_worth_another_try(monkeypatch: pytest.MonkeyPatch) -> None:
+    def unknown(*_: object, **__: object) -> None:
+        raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
+
+    monkeypatch.setattr(socket, "getaddrinfo", unknown)
+    with pytest.raises(Unavailable, match="no address is known"):
+        check_address("node-3", 7440, "--listen")
+
+
+def test_nothing_is_left_where_a_disk_is_not_mounted(tmp_path: Path) -> None:
+    disk = tmp_path / "mount"
+    setup.init_cluster(tmp_path / "n", name="lab", listen=f"127.0.0.1:{free_ports(2)}", disks=[disk])
+    disk.rename(tmp_path / "away")
+    disk.mkdir()
+    assert "Is its file system mounted?" in not_started(66, tmp_path / "n")
+    assert not list(disk.iterdir())
+
+
+@as_root
+@pytest.mark.parametrize("mode", [0o755, 0o700])
+def test_roots_folder_in_place_of_a_disk_is_taken_for_unmounted(machine: Path, mode: int) -> None:
+    setup.init_cluster(machine / "node", name="lab", disks=[machine / "mount"])
+    facts = NodeDirectory(machine / "node").read()
+    (machine / "mount").rename(machine / "away")
+    (machine / "mount").mkdir(mode)
+    os.seteuid(NOBODY)
+    try:
+        with pytest.raises(BlockStoreError) as raised:
+            check_mounted(facts)
+    finally:
+        os.seteuid(0)
+    assert "mounted?" in f"{raised.value} {raised.value.next_step}"
+
+
+@as_root
+def test_what_root_makes_belongs_to_the_owner_of_the_directory(machine: Path) -> None:
+    disks = [machine / "mount", machine / "made" / "disk"]
+    key = machine / "admin.pem"
+    setup.init_cluster(machine / "node", name="lab", disks=disks, credentials_out=key, metrics="[::1]:7442")
+    assert [path for path in machine.rglob("*") if path.stat().st_uid != NOBODY] == [key]
+    assert machine.stat().st_uid == 0
+
+
+@pytest.mark.long
+def test_where_metrics_are_served_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    port, directory = free_ports(2), tmp_path / "n"
+    first, second = f"127.0.0.1:{port + 2}", f"127.0.0.1:{port + 3}"
+    init(capsys, directory, "--listen", f"127.0.0.1:{port}", "--metrics", first)
+    written = (directory / "node.json").read_text()
+    assert "metrics" not in json.loads(written)  # older releases would refuse it
+    with started(directory) as ready:
+        assert ready["metrics"] == first
+    with started(directory, "--metrics", second) as ready:
+        assert ready["metrics"] == second
+    assert "--metrics" in not_started(75, directory, "--metrics", "192.0.2.1:7442")
+    assert read_metrics(NodeDirectory(directory)) == ("127.0.0.1", port + 3)
+    with started(directory, "--metrics", "default"):
+        assert read_metrics(NodeDirectory(directory)) == ("127.0.0.1", 0)
+
+
+@pytest.mark.parametrize("address", ["nowhere", "127.0.0.1:7441", "0.0.0.0:7440"])
+def test_an_impossible_address_for_metrics_makes_no_node(
+    address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    refused(capsys, 64, "cluster", "init", tmp_path / "n", "--metrics", address)
+    assert not (tmp_path / "n").exists()
+
+
+def test_the_first_node_stands_in_no_zone_unless_told_like_those_that_join(tmp_path: Path) -> None:
+    setup.init_cluster(tmp_path / "n", name="lab")
+    assert NodeDirectory(tmp_path / "n").read().zone == ()
+
+
+def test_the_address_for_metrics_is_kept_outside_node_json(tmp_path: Path) -> None:
+    setup.init_cluster(tmp_path / "n", name="lab", metrics="*:7442")
+    assert read_metrics(NodeDirectory(tmp_path / "n")) == ("0.0.0.0", 7442)
+    assert "metrics" not in json.loads((tmp_path / "n" / "node.json").read_text())

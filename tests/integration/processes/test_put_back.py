@@ -1,0 +1,101 @@
+"""A machine is restored from a backup, or copied while it runs: a daemon has a directory that is older than
+what the node has told, or that another daemon uses as well."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode, free_ports
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.waiting import LIMIT_SECONDS, wait_until
+from tests.support.sparse_copies import copy_store
+
+VALUES = {f"{number}": b"%d" % number * 100_000 for number in range(20)}
+
+
+def copy_of(node: LocalNode, to: Path) -> Path:
+    """As a snapshot of its machine would have it."""
+    is_running = node.running
+    if is_running:
+        node.freeze()
+    copy_store(node.directory, to, "*.sock", "lock")
+    if is_running:
+        node.thaw()
+    return to
+
+
+def command(*words: str) -> subprocess.CompletedProcess[str]:
+    line = [sys.executable, "-m", "blockstore_cli.main", *words]
+    return subprocess.run(line, capture_output=True, text=True, check=False)
+
+
+def test_a_directory_put_back_from_an_older_copy_becomes_whole(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", 3, security="plain") as cluster:
+        wait_until_settled(cluster)
+        node = cluster.nodes[2]
+        with blockstore.connect(cluster.location) as store:
+            bucket = store.create_bucket("photos")
+            node.stop()
+            copy = copy_of(node, tmp_path / "copy")
+            node.start()
+            wait_until_settled(cluster)
+            for name, value in VALUES.items():
+                bucket.put(name, value)
+            node.stop()
+            shutil.rmtree(node.directory)
+            copy.rename(node.directory)
+            node.start()
+            wait_until(lambda: "node_ready" in node.log.read_text().partition("node_put_back")[2])
+            wait_until(lambda: not store.status().severity)
+            cluster.nodes[0].kill()
+            assert {name: bucket.get(name) for name in VALUES} == VALUES
+            bucket.put("new", b"2")
+
+
+def test_a_daemon_ends_when_a_copy_of_it_is_started_elsewhere(tmp_path: Path) -> None:
+    """Also the one that leads control, which could keep the other out."""
+    with LocalCluster.create(tmp_path / "c", 3) as cluster:
+        wait_until_settled(cluster)
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            bucket = store.create_bucket("photos")
+            bucket.put("name", b"value")
+            leader = store.status().leader
+            node = next(one for one in cluster.nodes if one.node == leader)
+            address = f"127.0.0.1:{free_ports(1)}"
+            copy = LocalNode(node.node, copy_of(node, tmp_path / "copy"), address)
+            line = [sys.executable, "-m", "blockstore_cli.main", "node", "start", str(copy.directory)]
+            with open(copy.log, "wb") as log:
+                copy.process = subprocess.Popen(
+                    [*line, "--listen", address, "--until-stdin-ends", "--ready-json"],
+                    stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log,
+                )  # fmt: skip
+            try:
+                node.wait_stopped(LIMIT_SECONDS)
+                assert f"runs at {address}" in node.log_tail()
+                copy.wait_ready()
+                wait_until(lambda: "node_ready" in copy.log.read_text())
+                wait_until(lambda: not store.status().severity)
+                assert bucket.get("name") == b"value"
+                node.log.write_text("")
+                node.spawn()  # as whoever watches over daemons does; else they take turns for ever
+                node.wait_stopped(LIMIT_SECONDS)
+                assert f"runs at {address}" in node.log_tail()
+            finally:
+                copy.kill()
+
+
+def test_the_only_voter_is_no_copy_of_anything(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", 1, security="plain") as cluster:
+        [node] = cluster.nodes
+        node.stop()
+        directory = str(node.directory)
+        for words in (("node", "rejoin", directory), ("node", "start", directory, "--from-copy")):
+            refused = command(*words)
+            assert refused.returncode == 64
+            assert "nobody knows more than its directory" in refused.stderr
+        node.start()
+        wait_until_settled(cluster)

@@ -1,0 +1,232 @@
+"""What destroys asks first: without an answer, or with a no, everything stays as it was. With `--read-only`
+no command changes anything."""
+
+from __future__ import annotations
+
+import io
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import blockstore
+from blockstore.ids import KiB
+from blockstore_cli import main
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+from tests.support.written import written
+
+__all__ = ["command", "directory", "store"]
+
+ASKING = {
+    "rm -r b:d": "Delete 2 objects below 'b:d'?",
+    "rm -r b:": "Delete 4 objects below 'b:'?",
+    "bucket delete b": "Delete bucket 'b' with all its objects and snapshots?",
+    "snapshot delete b one": "Delete snapshot b@one, and what only it holds (up to 2 B)?",
+    "snapshot delete b one two": "Delete snapshots b@one, b@two, and what only they hold (up to 2 B)?",
+    "snapshot rollback b@one": "As of @one: 1 would be added, 1 changed, 1 removed. Roll bucket b back?",
+    "restore -r b: --at one": "As of @one: 1 would be added, 1 changed, 1 removed. Do it?",
+    "restore b:changed --at one": "As of @one: 0 would be added, 1 changed, 0 removed. Do it?",
+    "restore b:gone --at one --to d/": "As of @one: 1 would be added, 0 changed, 0 removed. Do it?",
+    "cp -r --delete {files} b:": "Delete 'changed', 'd/1', 'd/2', which the source does not have?",
+    "cp -r --delete b:d {files}": "Delete '{files}/new', which the source does not have?",
+    "cp -r --delete b:d c:": "Delete 'x', which the source does not have?",
+    "block delete v": "Delete block device 'v' with all its snapshots?",
+    "block discard v --offset 1K --length 2K": "Discard 2.0 KiB of 'v' at offset 1,024?",
+    "block resize v 4K": "Cut block device 'v' from 8.0 KiB to 4.0 KiB, "
+    "and take it over from whoever writes to it?",
+    "block snapshot delete v one": "Delete snapshot v@one, and what only it holds?",
+}
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Path:
+    folder = tmp_path / "files"
+    folder.mkdir()
+    (folder / "new").write_bytes(b"new")
+    return folder
+
+
+@pytest.fixture(autouse=True)
+def filled(store: blockstore.Store) -> None:
+    """Two buckets and a device, the same for each test."""
+    for view in store.buckets():
+        store.delete_bucket(view.name, even_held=True)
+    for view in store.block_devices():
+        store.delete_block_device(view.name)
+    bucket = store.create_bucket("b")
+    for name in ("changed", "gone", "d/1", "d/2"):
+        bucket.put(name, b"1")
+    bucket.snapshot("one")
+    bucket.put("changed", b"22")
+    bucket.delete("gone")
+    bucket.put("new", b"333")
+    bucket.snapshot("two")
+    store.create_bucket("c").put("x", b"x")
+    device = store.create_block_device("v", 8 * KiB)
+    device.write(0, b"v" * 8 * KiB)
+    device.snapshot("one")
+
+
+def everything(store: blockstore.Store, files: Path) -> dict[str, Any]:
+    """What a user would miss."""
+    found: dict[str, Any] = {}
+    for view in store.buckets():
+        bucket = store.bucket(view.name)
+        found[view.name] = {info.name: bucket.get(info.name) for info in bucket.list()}
+        found[f"{view.name}@"] = [(one.name, one.held) for one in bucket.snapshots()]
+    for view in store.block_devices():
+        device = store.block_device(view.name)
+        found[view.name] = device.read(0, device.size)
+        found[f"{view.name}@"] = [one.name for one in device.snapshots()]
+    return found | {path.name: path.read_bytes() for path in files.iterdir()}
+
+
+class Terminal(io.StringIO):
+    """Where somebody types an answer."""
+
+    def isatty(self) -> bool:
+        return True
+
+
+@pytest.mark.parametrize("line", ASKING)
+def test_nothing_is_destroyed_unless_somebody_says_yes(
+    command: Command, store: blockstore.Store, files: Path, monkeypatch: pytest.MonkeyPatch, line: str
+) -> None:
+    before = everything(store, files)
+    arguments = line.format(files=files).split()
+    question = ASKING[line].format(files=files)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("y\n"))  # a pipe is nobody
+    refused = command(*arguments, code=64)
+    assert refused.err.startswith(f"{question} Nothing was changed: say --yes if you mean it.")
+    for answer in ("n\n", "\n"):
+        monkeypatch.setattr(sys, "stdin", Terminal(answer))
+        refused = command(*arguments, code=1)
+        assert (refused.out.strip(), refused.err.split(" [y/N]")[0]) == ("", question)
+        assert refused.err.endswith("Nothing was changed.\n")
+    assert everything(store, files) == before
+    monkeypatch.setattr(sys, "stdin", Terminal("y\n"))
+    assert command(*arguments).out
+    assert everything(store, files) != before
+
+
+def test_yes_does_not_let_go_of_what_is_held(command: Command, store: blockstore.Store, files: Path) -> None:
+    command("snapshot", "hold", "b", "one")
+    before = everything(store, files)
+    command("bucket", "delete", "b", "--yes", code=65)
+    command("snapshot", "delete", "b", "two", "one", "--yes", code=65)
+    assert everything(store, files) == before
+    command("bucket", "delete", "b", "--yes", "--even-held")
+    assert [view.name for view in store.buckets()] == ["c"]
+
+
+def test_there_is_no_question_where_nothing_would_be_changed(command: Command) -> None:
+    same = "All is as it was at @two. Nothing was changed.\n"
+    assert command("restore", "-r", "b:", "--at", "two").out == same
+    assert command("restore", "b:changed", "--at", "two", "--json").json() == {
+        "snapshot": "two", "added": 0, "changed": 0, "removed": 0, "safety": "",
+    }  # fmt: skip
+    assert command("snapshot", "rollback", "b@two").out == same
+    assert [one["name"] for one in command("snapshot", "list", "b", "--json").json()["snapshots"]] == [
+        "one",
+        "two",
+    ]
+
+
+def test_a_plan_names_what_would_be_done_and_does_nothing(
+    command: Command, store: blockstore.Store, files: Path
+) -> None:
+    before = everything(store, files)
+    *changes, last = command("restore", "-r", "b:", "--at", "one", "--dry-run", "--yes").out.splitlines()
+    assert changes == ["~ changed  2 B → 1 B", "+ gone  1 B", "- new  3 B"]
+    assert last == "As of @one: 1 would be added, 1 changed, 1 removed. Nothing was changed."
+    *changes, facts = command("restore", "-r", "b:", "--at", "one", "--dry-run", "--json").lines()
+    assert [(one["change"], one["name"]) for one in changes] == [
+        ("changed", "changed"),
+        ("added", "gone"),
+        ("removed", "new"),
+    ]
+    assert [one["old"] and one["old"]["size"] for one in changes] == [2, None, 3]
+    assert [one["new"] and one["new"]["size"] for one in changes] == [1, 1, None]
+    assert facts == {"snapshot": "one", "added": 1, "changed": 1, "removed": 1, "safety": ""}
+    assert command("cp", "-r", files, "b:", "--delete", "--dry-run", "--yes").out.splitlines() == [
+        "~ new  3 B", "- changed  2 B", "- d/1  1 B", "- d/2  1 B",
+        "Would copy 1 objects; would delete 3. Nothing was changed.",
+    ]  # fmt: skip
+    *changes, facts = command("cp", "-r", files, "b:x", "--dry-run", "--json").lines()
+    assert changes == [{"change": "added", "name": "x/new", "size": 3}]
+    assert {**facts, "seconds": 0} == {
+        "objects": 1,
+        "bytes": 3,
+        "seconds": 0,
+        "equal": 0,
+        "deleted": 0,
+        "left_out": [],
+    }
+    assert everything(store, files) == before
+
+
+CHANGING = """
+put {files}/new b:x
+cp {files}/new b:x
+cp b:changed b:x
+cp -r {files} b:x
+cp -r b:d b:x
+cp -r b:d c:
+mv b:changed b:x
+mv -r b:d b:x
+mv b:changed c:
+rm b:changed
+rm -r b:d --yes
+restore b:changed --at one --yes
+restore -r b: --at one --yes
+snapshot create b three
+snapshot delete b one --yes
+snapshot hold b one
+snapshot rollback b@one --yes
+snapshot clone b@one n
+bucket create n
+bucket delete b --yes
+block create n 1M
+block write v {files}/new
+block discard v --offset 0 --length 1K --yes
+block resize v 16K
+block delete v --yes
+block snapshot create v two
+block snapshot delete v one --yes
+""".strip().splitlines()
+
+
+@pytest.mark.parametrize("line", CHANGING)
+def test_what_is_only_to_be_read_is_not_changed(
+    command: Command, store: blockstore.Store, files: Path, line: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    before = everything(store, files)
+    code = main.run([*line.format(files=files).split(), "--read-only"])
+    said = capfd.readouterr().err
+    assert "Traceback" not in said
+    assert code == 77, said
+    assert everything(store, files) == before
+
+
+def test_reading_changes_no_byte_of_the_store(command: Command, tmp_path: Path, files: Path) -> None:
+    with blockstore.open(tmp_path / "store") as opened:
+        bucket = opened.create_bucket("b")
+        bucket.put("d/new", b"1")
+        bucket.snapshot("one")
+
+    def on_disk() -> dict[str, tuple[int, dict[int, bytes]]]:
+        found = [path for path in (tmp_path / "store").rglob("*") if path.is_file()]
+        return {str(path): (path.stat().st_mtime_ns, written(path)) for path in found}
+
+    before = on_disk()
+    for line in (
+        "cp -r b:d {files}",
+        "cp b:d/new {files}/other",
+        "ls -r b@one",
+        "cp -r b: {files} --dry-run",
+    ):
+        command(*line.format(files=files).split(), "--read-only", "--store", tmp_path / "store")
+    assert {path.name: path.read_bytes() for path in files.iterdir()} == {"new": b"1", "other": b"1"}
+    assert on_disk() == before

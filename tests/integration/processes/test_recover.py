@@ -1,0 +1,152 @@
+"""Every voter's control directory is removed while clients write. `cluster recover` makes control again, and
+nothing that was acknowledged is missing."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode, free_ports
+from blockstore.daemon.setup import setup
+from blockstore.errors import AlreadyExists, BlockStoreError
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.waiting import wait_until
+
+BLOCK = 4096
+
+
+class Writers:
+    """One to a bucket, one to a device, until the cluster is gone. Keeps what was acknowledged."""
+
+    def __init__(self, store: blockstore.Store) -> None:
+        self._bucket = store.bucket("photos")
+        self._device = store.block_device("vm", writable=True)
+        self.objects: dict[str, bytes] = {}
+        self.blocks: dict[int, bytes] = {}
+        self.enough = threading.Barrier(3)
+        self._threads = [threading.Thread(target=self._put), threading.Thread(target=self._write)]
+
+    def __enter__(self) -> Writers:
+        for thread in self._threads:
+            thread.start()
+        self.enough.wait(120)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for thread in self._threads:
+            thread.join()
+
+    def _put(self) -> None:
+        n = 0
+        while True:
+            name, value = f"{n % 200}", b"%d " % n * (1 if n % 20 else 50_000)
+            try:
+                self._bucket.put(name, value, timeout=1.0 if n >= 300 else 30.0)
+            except BlockStoreError:
+                self.objects.pop(name, None)  # either of two values
+                return
+            self.objects[name] = value
+            n += 1
+            if n == 300:
+                self.enough.wait(120)
+
+    def _write(self) -> None:
+        n = 0
+        while True:
+            place, value = n % 100, b"%8d" % n * (BLOCK // 8)
+            try:
+                self._device.write(place * BLOCK, value, timeout=1.0 if n >= 100 else 30.0)
+            except BlockStoreError:
+                self.blocks.pop(place, None)
+                return
+            self.blocks[place] = value
+            n += 1
+            if n == 100:
+                self.enough.wait(120)
+
+
+def recover(*directories: Path) -> dict[str, Any]:
+    line = [sys.executable, "-m", "blockstore_cli.main", "cluster", "recover", *map(str, directories)]
+    done = subprocess.run([*line, "--yes", "--json"], capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    told: dict[str, Any] = json.loads(done.stdout)
+    return told
+
+
+def test_all_voters_lose_control_under_load_and_nothing_else_is_lost(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", 3) as cluster:
+        wait_until_settled(cluster)
+        directories = [node.directory for node in cluster.nodes]
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            bucket = store.create_bucket("photos")
+            bucket.put("old", b"1")
+            bucket.snapshot("before")
+            bucket.put("old", b"2")
+            store.create_block_device("vm", 1 << 30)
+            with Writers(store) as written:
+                for node in cluster.nodes:
+                    node.kill()
+        for directory in directories:
+            shutil.rmtree(directory / "control")
+        told = recover(*directories)
+        assert told["done"]
+        assert any("Bucket 'photos'" in one["text"] for one in told["statements"])
+        cluster.start()
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            bucket, device = store.bucket("photos"), store.block_device("vm")
+            assert bucket.get("old") == b"2"
+            assert bucket.at("before").get("old") == b"1"
+            names = list(written.objects)
+            assert len(names) > 100
+            assert [bytes(one) for one in bucket.read_many(names)] == list(written.objects.values())
+            for place, value in written.blocks.items():
+                assert device.read(place * BLOCK, BLOCK) == value
+            bucket.put("new", b"3")
+            wait_until(lambda: sum(node.voter for node in store.status().nodes) == 3)
+            cluster.nodes[0].kill()  # the first voter: the others have control by now
+            assert bucket.get("new") == b"3"
+            store.create_bucket("another")
+    assert len(written.blocks) > 50
+
+
+def test_a_node_that_lost_its_control_is_only_started_and_a_wiped_one_joins_anew(tmp_path: Path) -> None:
+    with LocalCluster.create(tmp_path / "c", 2, security="plain") as cluster:
+        first, second = cluster.nodes
+        with blockstore.connect(cluster.location) as store:
+            store.create_bucket("photos", policy="replicated(1)").put("name", b"value")
+            until = time.monotonic() + 120
+            while not (second.directory / "disk-1" / "control-copy").exists():
+                assert time.monotonic() < until
+                time.sleep(0.05)  # a second after its first start
+            second.kill()
+            shutil.rmtree(second.directory / "control")
+            second.start()
+            wait_until_settled(cluster)
+            with blockstore.connect(f"tcp://{second.address}") as other:
+                assert other.bucket("photos").put("other", b"value")
+            second.kill()
+            shutil.rmtree(second.directory)
+            with pytest.raises(AlreadyExists, match="node 2"):  # at that address, as long as it is listed
+                setup.join_cluster(
+                    second.directory, store=first.address, credentials=None, listen=second.address
+                )
+            address = f"127.0.0.1:{free_ports(1)}"
+            number = setup.join_cluster(
+                second.directory, store=first.address, credentials=None, listen=address
+            )
+            assert number == 3
+            cluster.nodes[1] = LocalNode(number, second.directory, address)
+            cluster.nodes[1].start()
+            wait_until_settled(cluster)
+            until = time.monotonic() + 60
+            while [node.node for node in store.status().nodes if node.live] != [1, 3]:
+                assert time.monotonic() < until  # node 2 is missed within a second

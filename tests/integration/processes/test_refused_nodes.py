@@ -1,0 +1,81 @@
+"""A daemon with a certificate that is not its own: who refuses it, why, and what to do."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore import connect
+from blockstore.codec.credential import create_authority, issue, write_bundle
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.daemon.setup.node_directory import NodeDirectory
+from tests.support.processes.waiting import wait_until
+
+WRONG = {
+    "of another cluster": "a certificate that this cluster does not know",
+    "of another node": "the certificate of node 2",
+    "of the administrator": "the certificate of the client 'admin'",
+}
+
+
+@pytest.fixture(scope="module")
+def folder(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Credentials, by whose they are."""
+    made = tmp_path_factory.mktemp("credentials")
+    write_bundle(str(made / "of another cluster"), issue(create_authority("another"), "node", "3"))
+    assert cluster.credentials is not None
+    (made / "of the administrator").write_bytes(cluster.credentials.read_bytes())
+    (made / "of another node").write_bytes(_key_of(cluster.nodes[1]).read_bytes())
+    return made
+
+
+def _key_of(node: LocalNode) -> Path:
+    return NodeDirectory(node.directory).bundle
+
+
+def _log_since(node: LocalNode, start: int) -> str:
+    return node.log.read_text()[start:]
+
+
+@pytest.mark.parametrize("whose", WRONG)
+def test_a_node_with_a_certificate(configured: LocalCluster, folder: Path, whose: str) -> None:
+    node = configured.nodes[2]
+    own = _key_of(node).read_bytes()
+    node.kill()
+    _key_of(node).write_bytes((folder / whose).read_bytes())
+    start = len(node.log.read_text())
+    try:
+        node.spawn()
+        wait_until(lambda: "node_refused" in _log_since(node, start))
+        told = _log_since(node, start)
+        assert f"node.pem holds {WRONG[whose]}" in told
+        assert "put back the node.pem that node 3 was made with" in told
+        assert ("by=1,2" in told) == (whose != "of another node"), "others take it for node 2"
+        with connect(configured.location, credentials=configured.credentials) as store:
+            wait_until(lambda: not store.status().nodes[2].live)
+        command = [sys.executable, "-m", "blockstore_cli.main", "node", "show", "3"]
+        shown = subprocess.run(command, capture_output=True, text=True, check=True).stdout
+        assert f"Every node refuses what answers at {node.address}." in shown
+        assert "put back the node.pem" in shown
+        assert "node_ready" not in _log_since(node, start)
+    finally:
+        node.kill()
+        _key_of(node).write_bytes(own)
+    node.start()
+    wait_until(lambda: "node_ready" in _log_since(node, start))
+
+
+def test_whoever_starts_nodes_one_after_the_other_need_not_wait_for_a_majority(cluster: LocalCluster) -> None:
+    for node in cluster.nodes:
+        node.kill()
+    starts = [len(node.log.read_text()) for node in cluster.nodes]
+    first, *others = cluster.nodes
+    first.start()
+    assert "node_ready" not in _log_since(first, starts[0])
+    for node in others:
+        node.start()
+    for node, start in zip(cluster.nodes, starts, strict=True):
+        wait_until(lambda node=node, start=start: "node_ready" in _log_since(node, start))

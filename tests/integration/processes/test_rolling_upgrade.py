@@ -1,0 +1,140 @@
+"""A cluster of release 7dafc12 becomes one of today's, node by node, under clients of both.
+
+What today's release writes before all nodes understand it makes a node or client of 7dafc12 fail here. No
+client may get an error, and everything that was acknowledged must be read back through both releases.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+import blockstore
+from blockstore.api.advice.upgrade_plan import UpgradePlan, plan_upgrade
+from blockstore.codec.files.control_record import decode_snapshot
+from blockstore.codec.level import LEVEL
+from blockstore.control.replica_shell import MEMBERS_FILES
+from blockstore.control.state.state import ControlState
+from blockstore.control.state.views import Views
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.version import RELEASE
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.release import TODAY, released
+from tests.support.processes.waiting import wait_until
+
+PROGRAM = Path(__file__).with_name("rolling_client.py")
+MAKE = """
+import pathlib, sys
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+with LocalCluster.create(pathlib.Path(sys.argv[1]), 4) as cluster:
+    wait_until_settled(cluster)
+"""
+"""A node of 7dafc12 that stops before it has heard of another refuses it later, should it lead control."""
+
+WRITES = 15
+"""That each client must get acknowledged after each change of the cluster."""
+
+
+def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_path: Path) -> None:
+    before, told = released(), tmp_path / "told"
+    told.mkdir()
+    subprocess.run([*before, sys.executable, "-c", MAKE, tmp_path / "lab"], check=True)
+    cluster = LocalCluster.open(tmp_path / "lab")
+    first, second, third, last = cluster.nodes
+    steps = [(first, TODAY), (second, TODAY), (second, before), (second, TODAY), (third, TODAY)]
+    for node in cluster.nodes:
+        node.wrapper = before
+    with cluster:
+        cluster.start()
+        wait_until_settled(cluster)
+        with (
+            client(cluster, before, told / "older") as older,
+            client(cluster, TODAY, told / "newer") as newer,
+        ):
+            for node, release in steps:
+                plan = upgrade_plan(cluster)
+                assert plan.next in plan.old, plan
+                replace(cluster, node, release)
+                older.go_on()
+                newer.go_on()
+            assert views(first).common_level() == 0
+            assert upgrade_plan(cluster).old == (last.node,)
+            with blockstore.connect(f"tcp://{first.address}", credentials=cluster.credentials) as store:
+                [differ] = [fact for fact in store.status().facts if fact.code == "releases-differ"]
+            assert f"0.1.0 on node {last.node};" in differ.what
+            assert "Nodes name their level" in differ.doing  # that waits for the last old node
+            with blockstore.connect(f"tcp://{last.address}", credentials=cluster.credentials) as store:
+                store.move_node(first.node, ["elsewhere"])  # the older node drops the level of the newer one
+            replace(cluster, last, TODAY)
+            wait_until(lambda: views(first).common_level() == LEVEL)
+            wait_until(lambda: upgrade_plan(cluster) == UpgradePlan(RELEASE, (), 0, ()))
+            older.go_on()
+            newer.go_on()
+        cluster.stop()
+        cluster.start()
+        for release in (before, TODAY):
+            subprocess.run(command(cluster, release, "check", told), check=True)
+    for node in cluster.nodes:
+        assert "put_back" not in node.log.read_text(), "nobody is taken for an older copy of itself"
+
+
+def replace(cluster: LocalCluster, node: LocalNode, release: tuple[str, ...]) -> None:
+    """As an operator does it: stop the daemon, start the other release's in its place, see that all is
+    well."""
+    node.stop()
+    node.wrapper = release
+    node.start()
+    wait_until_settled(cluster)
+
+
+def upgrade_plan(cluster: LocalCluster) -> UpgradePlan:
+    """What `cluster upgrade-check` goes by."""
+    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+        vitals = [node.told for node in store.vitals()]
+        releases = {node.node: node.release for node in vitals}
+        return plan_upgrade(store.status(), releases, RELEASE, {node.node: node.level for node in vitals})
+
+
+def views(node: LocalNode) -> Views:
+    """The members, as this node's disk has them."""
+    state = ControlState()
+    state.restore(decode_snapshot((node.directory / "control" / MEMBERS_FILES[0]).read_bytes()))
+    return Views(state)
+
+
+def command(cluster: LocalCluster, release: tuple[str, ...], what: str, told: Path) -> list[str]:
+    words = (*release, sys.executable, PROGRAM, what, cluster.location, cluster.credentials, told)
+    return [str(word) for word in words]
+
+
+@dataclass(frozen=True)
+class Client:
+    process: subprocess.Popen[bytes]
+    told: Path
+
+    def go_on(self) -> None:
+        """Return when it was told of that many more writes."""
+        wanted = self._n_told() + WRITES
+        wait_until(lambda: self.process.poll() is not None or self._n_told() >= wanted)
+        assert self.process.poll() is None, f"the {self.told.name} client got an error; see what it printed"
+
+    def _n_told(self) -> int:
+        return self.told.read_bytes().count(b"\n") if self.told.exists() else 0
+
+
+@contextmanager
+def client(cluster: LocalCluster, release: tuple[str, ...], told: Path) -> Generator[Client]:
+    """It writes and reads until the end of the block, and must get no error."""
+    process = subprocess.Popen(command(cluster, release, "use", told), stdin=subprocess.PIPE)
+    running = Client(process, told)
+    try:
+        running.go_on()
+        yield running
+    finally:
+        process.communicate()  # it ends when its standard input does
+    assert process.returncode == 0, f"the {told.name} client got an error; see what it printed"

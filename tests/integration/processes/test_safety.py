@@ -1,0 +1,110 @@
+"""What status says of the data's safety is believed: following it loses nothing, and it raises no false
+alarm."""
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from blockstore.daemon.setup import setup
+from blockstore.errors import BlockStoreError, LastCopy
+from blockstore_cli import main
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.waiting import wait_until
+
+VALUE = bytes(range(256)) * 4096
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    with LocalCluster.create(tmp_path / "cluster", 4, security="plain") as made:
+        wait_until_settled(made)
+        yield made
+
+
+def keep_once(store):
+    """An object whose bucket promises three copies, while a clone keeps it where it is: once. Return its
+    node."""
+    bucket = store.create_bucket("b", policy="replicated(1)")
+    bucket.put("a", VALUE)
+    bucket.snapshot("s")
+    bucket.clone("s", "kid")
+    for name in ("b", "kid"):
+        store.change_policy(name, "replicated(3)")
+    [chunk] = store.explain("b:a")
+    [fragment] = chunk.fragments
+    [node] = (one.node for one in store.status().nodes if fragment.disk in (disk for disk, *_ in one.disks))
+    return node
+
+
+def is_needed(store, node):
+    """Whether status says that something is on that node alone."""
+    return any(one.node == node and not one.may_stop and one.last_copies for one in store.status().nodes)
+
+
+def is_map_anew(cluster):
+    """Whether the bucket's map, which was kept once as well, is written under its new policy, and named."""
+    told = "".join((cluster.directory / f"node-{node.node}.log").read_text() for node in cluster.nodes)
+    return "checkpoint volume=1 " in told.partition("merged volume=1 ")[2]
+
+
+def test_the_last_copy_is_known_and_not_given_up_by_mistake(cluster, capsys):
+    with blockstore.connect(cluster.location) as store:
+        node = keep_once(store)
+        wait_until(lambda: is_needed(store, node))
+        assert "losing any one node more may lose data" in store.status().sentence
+        whom = ("--store", cluster.location)
+        assert main.run(["node", "may-stop", str(node), *whom]) == 1
+        assert "could not be read without it" in capsys.readouterr().out
+
+        cluster.nodes[node - 1].kill()
+        wait_until(lambda: "Some data cannot be read" in store.status().sentence)
+        assert main.run(["node", "remove", str(node), "--plan", *whom]) == 0
+        assert "LOST" in capsys.readouterr().out
+        with pytest.raises(LastCopy, match="is lost: nobody else has it"):
+            store.remove_node(node)
+        assert main.run(["node", "remove", str(node), "--yes", "--wait", *whom]) == 65
+        assert "--accept-loss" in capsys.readouterr().err
+
+        cluster.nodes[node - 1].start()
+        assert store.bucket("b").get("a") == VALUE
+        wait_until(lambda: is_needed(store, node))
+        assert main.run(["node", "remove", str(node), "--yes", "--wait", *whom]) == 0
+        cluster.nodes[node - 1].kill()
+        assert store.bucket("b").get("a") == VALUE, "it was copied before its node was let go"
+
+
+def test_a_loss_that_was_accepted_is_told_and_hurts_nothing_else(cluster, capsys):
+    with blockstore.connect(cluster.location) as store:
+        node = keep_once(store)
+        store.create_bucket("other", policy="replicated(3)").put("x", VALUE)
+        wait_until(lambda: is_needed(store, node))
+        wait_until(lambda: is_map_anew(cluster))
+        cluster.nodes[node - 1].kill()
+        whom = ("--store", cluster.location)
+        assert main.run(["node", "remove", str(node), "--yes", "--wait", "--accept-loss", *whom]) == 0
+        assert "all is made anew but what only it had" in capsys.readouterr().out
+        status = store.status()
+        assert status.sentence.startswith("Some of Bucket 'b' and Bucket 'kid' is lost")
+        assert {fact.subject for fact in status.facts if fact.code == "data-lost"} == {"b", "kid"}
+        assert store.bucket("other").get("x") == VALUE
+        with pytest.raises(BlockStoreError):
+            store.bucket("b").get("a", timeout=3)
+        store.bucket("b").put("a", VALUE)
+        assert store.bucket("b").get("a") == VALUE
+
+
+def test_nodes_that_joined_and_never_ran_raise_no_alarm(cluster, tmp_path):
+    with blockstore.connect(cluster.location) as store:
+        store.create_bucket("b", policy="replicated(3)").put("a", VALUE)
+        first = free_ports(2)
+        for number in (0, 1):
+            setup.join_cluster(
+                tmp_path / f"late-{number}", store=cluster.location, credentials=None,
+                listen=f"127.0.0.1:{first + 2 * number}",
+            )  # fmt: skip
+        wait_until(lambda: len(store.status().nodes) == 6)
+        store.bucket("b").put("b", VALUE)
+        status = store.status()
+        assert status.sentence.startswith("All data is complete, though nodes 5 and 6 never ran; any 2 more")
+        assert status.severity == 1
+        assert all(node.may_stop for node in status.nodes if node.live)

@@ -1,0 +1,535 @@
+"""One directory, many processes: who opens a store that another has open is its client, and its heir."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import pickle
+import signal
+import subprocess
+import sys
+import time
+import warnings
+from collections.abc import Callable, Generator
+from concurrent.futures import ProcessPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+import trio
+
+import blockstore
+from blockstore import aio
+from blockstore.api import bridge
+from blockstore.api.shared_directory import WRITERS_FIRST_SECONDS, SharedDirectory
+from blockstore.errors import (
+    InvalidRequest,
+    NotAStore,
+    PermissionDenied,
+    StoreLocked,
+    Unavailable,
+)
+from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder
+from tests.support.processes import sharing
+from tests.support.processes.release import released
+from tests.support.sparse_copies import copy_store
+from tests.support.written import written
+
+HOLDER = """
+import sys, blockstore
+with blockstore.open(sys.argv[1], **eval(sys.argv[2])) as store:
+    print("open", flush=True)
+    sys.stdin.readline()
+"""
+METHODS = multiprocessing.get_all_start_methods()
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("b").put("x", b"1")
+    return tmp_path / "store"
+
+
+@contextmanager
+def held(directory: Path, *before: str, **options: object) -> Generator[subprocess.Popen[str]]:
+    """Another process has it open, until a line comes or it is killed."""
+    command = [*before, sys.executable, "-c", HOLDER, str(directory), repr(options)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout is not None
+        try:
+            assert process.stdout.readline() == "open\n"
+            yield process
+        finally:
+            process.kill()
+
+
+def forked(work: Callable[[], object]) -> int:
+    """The child's id. It ends with 0 if `work` does not fail."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of threads, which know of it
+        child = os.fork()
+    if child:
+        return child
+    code = 1
+    try:
+        work()
+        code = 0
+    except BaseException as error:
+        print(repr(error), file=sys.stderr, flush=True)
+    finally:
+        os._exit(code)
+
+
+def succeeds(child: int) -> bool:
+    return os.waitpid(child, 0)[1] == 0
+
+
+# --- an opening that fails
+
+
+def test_an_opening_that_fails_at_its_end_lets_the_directory_go(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(directory: SharedDirectory) -> None:
+        with pytest.raises(StoreLocked):
+            DirectoryLock.take(tmp_path / "control")
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patched:
+        patched.setattr(SharedDirectory, "identify", fail)
+        with pytest.raises(KeyboardInterrupt):
+            blockstore.open(tmp_path)
+    DirectoryLock.take(tmp_path / "control").release()
+
+
+def test_a_client_that_is_interrupted_while_it_connects_hangs_up(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with held(directory):
+        n_open = len(os.listdir("/proc/self/fd"))
+        with monkeypatch.context() as patched:
+            patched.setattr(bridge, "reach", fail)
+            with pytest.raises(KeyboardInterrupt):
+                blockstore.open(directory)
+        assert len(os.listdir("/proc/self/fd")) == n_open
+
+
+# --- to be a client
+
+
+def test_a_second_process_works_with_what_the_first_does(directory: Path) -> None:
+    with held(directory) as other, blockstore.open(directory) as store:
+        assert find_holder(directory / "control") == other.pid
+        bucket = store.bucket("b")
+        assert bucket.get("x") == b"1"
+        bucket.put("large", bytes(3_000_000))
+        assert bucket.get("large") == bytes(3_000_000)
+        with blockstore.open(directory) as again:
+            assert again.bucket("b").read_many(["x", "large"]) == [b"1", bytes(3_000_000)]
+
+
+def test_a_client_does_not_import_the_daemon(directory: Path) -> None:
+    code = f"""
+import sys, blockstore
+with blockstore.open({str(directory)!r}) as store:
+    assert store.bucket("b").get("x") == b"1"
+    assert "blockstore.daemon.embedded" not in sys.modules
+"""
+    with held(directory):
+        subprocess.run([sys.executable, "-c", code], check=True, timeout=60)
+
+
+def test_commands_work_beside_a_running_program(directory: Path) -> None:
+    command = [sys.executable, "-m", "blockstore_cli.main", "--store", str(directory)]
+    with blockstore.open(directory) as store:
+        done = subprocess.run([*command, "ls", "b"], capture_output=True, text=True, check=True, timeout=60)
+        assert done.stdout.split() == ["x"]
+        subprocess.run([*command, "put", __file__, "b:y"], check=True, timeout=60)
+        assert store.bucket("b").get("y") == Path(__file__).read_bytes()
+
+
+async def test_programs_under_trio_share_as_well(directory: Path) -> None:
+    """Two in one loop, and a blocking one: the first serves, and the others take over in turn."""
+    async with aio.open(directory) as second_to_come:
+        bucket = await second_to_come.bucket("b")
+        await bucket.put("y", b"2")
+    with held(directory) as other:
+        async with aio.open(directory) as first, aio.open(directory) as second:
+            one, two = await first.bucket("b"), await second.bucket("b")
+            assert await one.get("y") == await two.get("y") == b"2"
+            other.kill()
+            await one.put("z", b"3")
+            assert await two.get("z") == b"3"
+            assert find_holder(directory / "control") == os.getpid()
+            store = await trio.to_thread.run_sync(blockstore.open, directory)
+            found = await trio.to_thread.run_sync(lambda: store.bucket("b").get("z"))
+            assert found == b"3"
+        await trio.to_thread.run_sync(lambda: store.bucket("b").put("z", b"4"))
+        await trio.to_thread.run_sync(store.close)
+
+
+def test_a_deep_directory_and_several_disks(tmp_path: Path) -> None:
+    """Its name is longer than a Unix socket's may be."""
+    deep = tmp_path.joinpath(*["a-rather-long-name"] * 8)
+    places = [deep / "one", deep / "two"]
+    with blockstore.open(places) as store, blockstore.open(places) as other:
+        store.create_bucket("b").put("x", b"1")
+        assert other.bucket("b").get("x") == b"1"
+
+
+def test_the_socket_is_for_this_user_alone(directory: Path) -> None:
+    with blockstore.open(directory):
+        assert (directory / "lanes.sock").stat().st_mode & 0o777 == 0o600
+    assert not (directory / "lanes.sock").exists()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
+def test_another_user_is_refused_also_if_the_socket_lets_him(directory: Path) -> None:
+    copy_store(directory, theirs := directory.with_name("theirs"))
+    for place in (theirs, *theirs.rglob("*"), *theirs.parents[:-2]):
+        place.chmod(0o777)
+    with blockstore.open(theirs):
+        (theirs / "lanes.sock").chmod(0o777)
+
+        def as_nobody() -> None:
+            os.setuid(65_534)
+            with pytest.raises(StoreLocked):
+                blockstore.open(theirs, timeout=0.3)
+
+        assert succeeds(forked(as_nobody))
+
+
+def test_many_that_find_nothing_make_one_store(tmp_path: Path) -> None:
+    code = """
+import sys, blockstore
+sys.stdin.readline()
+with blockstore.open(sys.argv[1]) as store:
+    store.create_bucket("b", exist_ok=True).put(sys.argv[2], b"1", if_absent=True)
+"""
+    command = [sys.executable, "-c", code, str(tmp_path / "store")]
+    begun = [subprocess.Popen([*command, str(number)], stdin=subprocess.PIPE) for number in range(4)]
+    for process in begun:
+        process.communicate(b"\n", timeout=60)
+    assert [process.returncode for process in begun] == [0] * 4
+    with blockstore.open(tmp_path / "store") as store:
+        assert [entry.name for entry in store.bucket("b").list()] == ["0", "1", "2", "3"]
+
+
+@pytest.mark.parametrize("ending", ["", "store.close()"])
+def test_programs_that_end_together_end_quietly(directory: Path, ending: str) -> None:
+    code = f"""
+import sys, blockstore
+store = blockstore.open({str(directory)!r})
+print(store.bucket("b").get("x"), flush=True)
+sys.stdin.readline()
+{ending}
+"""
+    for _ in range(2):
+        begun = [
+            subprocess.Popen(
+                [sys.executable, "-X", "dev", "-c", code],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+            )
+            for _ in range(4)
+        ]
+        for process in begun:
+            assert process.stdout is not None
+            assert process.stderr is not None
+            if process.stdout.readline() != b"b'1'\n":
+                pytest.fail(process.stderr.read().decode())
+        for process in begun:
+            assert process.stdin is not None
+            process.stdin.close()
+            process.stdin = None
+        for process in begun:
+            assert process.communicate(timeout=60)[1] == b""
+            assert process.returncode == 0
+
+
+# --- when nobody answers
+
+
+def stop(process: subprocess.Popen[str]) -> None:
+    """All of its threads: one that runs on the other processor goes on for a moment, and answers."""
+    process.send_signal(signal.SIGSTOP)
+    os.waitid(os.P_PID, process.pid, os.WSTOPPED | os.WNOWAIT)
+
+
+def test_a_stopped_process_keeps_the_store_and_is_named(directory: Path) -> None:
+    with held(directory) as other, blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+        stop(other)
+        began = time.monotonic()
+        with pytest.raises(StoreLocked, match=f"in use by process {other.pid}"):
+            blockstore.open(directory, timeout=0.5)
+        assert time.monotonic() - began < 5
+        with pytest.raises(Unavailable, match=f"process {other.pid} has .* open"):
+            bucket.put("x", b"2", timeout=1)
+        other.send_signal(signal.SIGCONT)
+        assert bucket.get("x") in (b"1", b"2")
+        with blockstore.open(directory) as again:
+            assert again.bucket("b").get("x") in (b"1", b"2")
+
+
+def test_a_program_of_the_first_release_keeps_others_out(directory: Path) -> None:
+    with held(directory, *released()) as other:
+        with pytest.raises(StoreLocked) as refused:
+            blockstore.open(directory, timeout=0.5)
+        assert refused.value.fields[1] == other.pid
+        assert other.stdin is not None
+        other.stdin.write("\n")
+        other.stdin.flush()
+        with blockstore.open(directory) as store:
+            assert store.bucket("b").get("x") == b"1"
+            command = [*released(), sys.executable, "-c", HOLDER, str(directory), "{}"]
+            late = subprocess.run(command, input="", capture_output=True, text=True, timeout=60, check=False)
+            assert f"StoreLocked: {directory}" in late.stderr
+            assert f"in use by process {os.getpid()}" in late.stderr
+            assert store.bucket("b").get("x") == b"1"
+    with held(directory, *released()):
+        pass
+
+
+def test_a_directory_that_is_gone_is_said(directory: Path) -> None:
+    with held(directory) as other, blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+        directory.rename(directory.with_name("elsewhere"))
+        other.kill()
+        other.wait()
+        with pytest.raises((Unavailable, NotAStore)):
+            bucket.get("x", timeout=1)
+        assert not directory.exists(), "nobody makes an empty store in its place"
+        with blockstore.open(directory) as another:
+            another.create_bucket("b").put("x", b"another")
+            with pytest.raises(NotAStore, match="another store"):
+                bucket.get("x", timeout=1)
+
+
+# --- children, and what is sent to others
+
+
+def read_and_write(bucket: blockstore.Bucket, name: str) -> tuple[int, bytes]:
+    bucket.put(name, name.encode())
+    return os.getpid(), bucket.get("x")
+
+
+@pytest.mark.parametrize("method", METHODS)
+def test_pools_of_workers_use_what_they_are_sent(directory: Path, method: str) -> None:
+    names = [f"{method}-{number}" for number in range(20)]
+    with blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+        with ProcessPoolExecutor(2, multiprocessing.get_context(method)) as pool:
+            answers = list(pool.map(read_and_write, [bucket] * 20, names))
+        assert {value for _, value in answers} == {b"1"}
+        assert os.getpid() not in {pid for pid, _ in answers}
+        assert bucket.read_many(names) == [name.encode() for name in names]
+
+
+def test_snapshots_samples_and_stores_are_sent_too(directory: Path) -> None:
+    with blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+        snapshot = bucket.snapshot("one")
+        sent = pickle.dumps((store, bucket, snapshot, snapshot.samples(seed=1)))
+        bucket.put("x", b"2")
+        code = """
+import pickle, sys
+store, bucket, snapshot, samples = pickle.load(sys.stdin.buffer)
+assert (bucket.get("x"), snapshot.get("x")) == (b"2", b"1")
+assert [volume.name for volume in store.buckets()] == ["b"]
+assert len(samples) == 1
+"""
+        subprocess.run([sys.executable, "-c", code], input=sent, check=True, timeout=60, cwd="/")
+
+
+def test_children_use_the_parents_store_and_leave_it_alone(directory: Path) -> None:
+    with blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+
+        def child(number: int) -> None:
+            for turn in range(20):
+                bucket.put(f"{number}", b"%d" % turn)
+                assert bucket.get(f"{number}") == b"%d" % turn
+            assert succeeds(forked(lambda: bucket.put(f"grandchild {number}", b"")))
+            store.close()  # must not stop the parent's
+            with pytest.raises(InvalidRequest, match="closed"):
+                bucket.get("x")
+
+        children = [forked(lambda number=number: child(number)) for number in range(3)]  # type: ignore[misc]
+        assert [succeeds(child) for child in children] == [True] * 3
+        assert bucket.read_many(["0", "1", "2", "grandchild 2"]) == [b"19", b"19", b"19", b""]
+
+
+def test_a_child_does_not_keep_what_its_parent_had(directory: Path) -> None:
+    """Neither the lock, nor the socket, nor the connections of others: who is a client of the parent learns
+    at once that it is gone, and takes over."""
+    code = f"""
+import os, sys, time, blockstore
+store = blockstore.open({str(directory)!r})
+print("open", flush=True)
+sys.stdin.readline()
+if child := os.fork():
+    print(child, flush=True)
+time.sleep(600)
+"""
+    command = [sys.executable, "-W", "ignore", "-c", code]
+    parent = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+    assert parent.stdin is not None
+    assert parent.stdout is not None
+    assert parent.stdout.readline() == "open\n"
+    with blockstore.open(directory) as store:
+        parent.stdin.write("\n")
+        parent.stdin.flush()
+        child = int(parent.stdout.readline())
+        try:
+            parent.kill()
+            parent.wait()
+            store.bucket("b").put("x", b"2", timeout=60)
+            assert find_holder(directory / "control") == os.getpid()
+        finally:
+            os.kill(child, signal.SIGKILL)
+            parent.stdin.close()
+            parent.stdout.close()
+
+
+def test_a_device_opened_for_writing_goes_on_when_its_server_dies(directory: Path) -> None:
+    with held(directory) as other, blockstore.open(directory) as store:
+        device = store.create_block_device("d", 1 << 20)
+        device.write(0, b"1" * 4096)
+        other.kill()
+        device.write(4096, b"2" * 4096)
+        assert device.read(0, 8192) == b"1" * 4096 + b"2" * 4096
+
+
+# --- to read only
+
+
+def state_of(directory: Path) -> dict[str, tuple[object, ...]]:
+    """All that a change of ours shows in. Blocks do not count: the file system frees some by itself."""
+    found: dict[str, tuple[object, ...]] = {}
+    for path in sorted(directory.rglob("*")):
+        facts = path.stat()
+        content = written(path) if path.is_file() else 0
+        found[str(path)] = (facts.st_size, facts.st_mtime_ns, facts.st_ctime_ns, content)
+    return found
+
+
+def check_reader(store: blockstore.Store) -> None:
+    bucket = store.bucket("b")
+    assert bucket.get("x") == b"1"
+    assert [entry.name for entry in bucket.list()] == ["x"]
+    for change in (
+        lambda: bucket.put("x", b"2"),
+        lambda: bucket.put("x", bytes(1_000_000)),
+        lambda: bucket.delete("x"),
+        lambda: bucket.snapshot("s"),
+        lambda: store.create_bucket("c"),
+    ):
+        with pytest.raises(PermissionDenied, match="opened read-only"):
+            change()
+
+
+def test_any_number_may_read_and_change_nothing(directory: Path) -> None:
+    before = state_of(directory)
+    with held(directory, read_only=True), blockstore.open(directory, read_only=True) as store:
+        check_reader(store)
+        assert succeeds(forked(lambda: check_reader(store)))
+        with pytest.raises(StoreLocked):
+            blockstore.open(directory, timeout=0.3)
+    assert state_of(directory) == before
+    with pytest.raises(NotAStore):
+        blockstore.open(directory.with_name("none"), read_only=True)
+    with pytest.raises(InvalidRequest, match="role read"):
+        blockstore.open("tcp://127.0.0.1:1", read_only=True)
+
+
+async def test_reading_only_under_trio(directory: Path) -> None:
+    before = await trio.to_thread.run_sync(state_of, directory)
+    async with aio.open(directory, read_only=True) as store, aio.open(directory, read_only=True) as other:
+        bucket = await store.bucket("b")
+        assert await bucket.get("x") == await (await other.bucket("b")).get("x") == b"1"
+        with pytest.raises(PermissionDenied, match="opened read-only"):
+            await bucket.put("x", b"2")
+    assert await trio.to_thread.run_sync(state_of, directory) == before
+
+
+def test_what_a_killed_process_left_is_read_as_it_is(directory: Path) -> None:
+    """Recovery, too, happens in memory alone. Its heirs may be about to take over, so that takes longer."""
+    with held(directory) as other, blockstore.open(directory) as store:
+        store.bucket("b").put("y", b"2")
+        stop(other)  # so that this process is not its heir
+        copied = directory.with_name("copied")
+        copy_store(directory, copied, "*.sock")
+        other.send_signal(signal.SIGCONT)
+    before = state_of(copied)
+    with blockstore.open(copied, read_only=True) as reader:
+        assert reader.bucket("b").read_many(["x", "y"]) == [b"1", b"2"]
+    assert state_of(copied) == before
+
+
+def test_who_reads_while_another_writes_is_its_client(directory: Path) -> None:
+    store = blockstore.open(directory)
+    with held(directory) as heir, blockstore.open(directory, read_only=True) as reader:
+        check_reader(reader)
+        store.bucket("b").put("y", b"2")
+        assert reader.bucket("b").get("y") == b"2"
+        store.close()
+        assert reader.bucket("b").get("y") == b"2"
+        assert find_holder(directory / "control") == heir.pid, "who may write goes first"
+        heir.kill()
+        assert reader.bucket("b").get("y", timeout=WRITERS_FIRST_SECONDS + 20) == b"2"
+        with pytest.raises(StoreLocked):
+            DirectoryLock.take(directory / "control")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
+def test_a_mount_that_cannot_be_written_to(directory: Path, tmp_path: Path) -> None:
+    """Several readers of it; and with a writer elsewhere, they see what it writes."""
+    place = tmp_path / "mounted"
+    place.mkdir()
+    code = """
+import subprocess, sys, blockstore
+store, place = sys.argv[1:]
+subprocess.run(["mount", "--bind", store, place], check=True)
+subprocess.run(["mount", "-o", "remount,ro,bind", place], check=True)
+with blockstore.open(place, read_only=True) as one, blockstore.open(place, read_only=True) as two:
+    assert one.bucket("b").get("x") == two.bucket("b").get("x") == b"1"
+try:
+    blockstore.open(place)
+except blockstore.errors.NoAccess as error:
+    assert "Read-only" in str(error), error
+else:
+    raise AssertionError("it was written to")
+"""
+    command = ["unshare", "--mount", sys.executable, "-c", code, str(directory), str(place)]
+    before = state_of(directory)
+    subprocess.run(command, check=True, timeout=60)
+    assert state_of(directory) == before
+    with blockstore.open(directory):
+        subprocess.run([*command[:4], code.partition("try:")[0], *command[5:]], check=True, timeout=60)
+
+
+# --- to take over
+
+
+def test_the_one_that_serves_is_killed_again_and_again(tmp_path: Path) -> None:
+    """No error reaches the others, no acknowledged write is lost, each is applied once."""
+    sharing.run(tmp_path, n_kills=6, seed=1)
+
+
+@pytest.mark.parametrize("is_pickled", [False, True])
+def test_a_worker_waits_for_the_store_as_long_as_calls_do(directory: Path, is_pickled: bool) -> None:
+    """Collecting a DataLoader's iterator stops the thread that serves for longer than opening may take."""
+    with held(directory) as other, blockstore.open(directory, timeout=1) as store:
+        bucket = store.bucket("b")
+        sent = pickle.dumps(bucket)
+        other.send_signal(signal.SIGSTOP)
+        child = forked(lambda: (pickle.loads(sent) if is_pickled else bucket).get("x"))
+        time.sleep(2)  # how long it stands still
+        other.send_signal(signal.SIGCONT)
+        assert os.waitpid(child, 0)[1] == 0

@@ -1,0 +1,52 @@
+"""A disk that takes a second for each access: status names it, its node owns nothing, and all that ends."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.support.delayed_disk import set_delays, wrapper
+from tests.support.processes.waiting import wait_until
+
+N_BUCKETS = 3
+
+
+def slow_disks(store: blockstore.Store) -> set[str]:
+    return {fact.subject for fact in store.status().facts if fact.code == "disk-slow"}
+
+
+def owners(store: blockstore.Store) -> set[int]:
+    return {volume.owner for volume in store.status().volumes}
+
+
+def test_a_slow_disk_is_named_and_left_alone_until_it_is_quick(tmp_path: Path) -> None:
+    delays = tmp_path / "delays"
+    set_delays(delays, {})
+    with LocalCluster.create(tmp_path / "c", 3, security="plain") as cluster:
+        node = cluster.nodes[1]
+        node.stop()
+        node.wrapper = wrapper(delays)
+        node.start()
+        wait_until_settled(cluster)
+        with blockstore.connect(cluster.location) as store:
+            buckets = [store.create_bucket(f"b{number}") for number in range(N_BUCKETS)]
+            for bucket in buckets:
+                bucket.put("before", b"1")
+            assert owners(store) == {1, 2, 3}
+            set_delays(delays, {node.directory: 1.0})
+
+            def is_named() -> bool:
+                for bucket in buckets:
+                    bucket.put("meanwhile", b"2")
+                return slow_disks(store) == {"2"}
+
+            wait_until(is_named)
+            wait_until(lambda: owners(store) == {1, 3})
+            assert store.status().leader != 2
+            for bucket in buckets:
+                bucket.put("after", b"3")
+                assert [bucket.get(name) for name in ("before", "meanwhile", "after")] == [b"1", b"2", b"3"]
+            set_delays(delays, {})
+            wait_until(lambda: not slow_disks(store))

@@ -1,0 +1,81 @@
+"""A template with clones is deleted: nothing is copied, and nobody who writes to a clone is refused. Real
+files, as in `test_full_store.py`."""
+
+from __future__ import annotations
+
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.ids import MiB
+from tests.integration.processes.test_full_store import limit, used_bytes
+
+IMAGE = os.urandom(30 * MiB)
+N_CLONES = 6
+
+
+def make_template(store: blockstore.Store) -> list[blockstore.BlockDevice]:
+    device = store.create_block_device("template", len(IMAGE))
+    device.write(0, IMAGE)
+    device.snapshot("s")
+    clones = [device.clone("s", f"clone-{number}") for number in range(N_CLONES)]
+    write_all(clones, 0)
+    return clones
+
+
+def write_all(clones: list[blockstore.BlockDevice], offset: int) -> None:
+    for clone in clones:
+        clone.write(offset, clone.name.encode())
+
+
+def check(clones: list[blockstore.BlockDevice], *offsets: int) -> None:
+    for clone in clones:
+        name, image = clone.name.encode(), bytearray(IMAGE)
+        for offset in offsets:
+            image[offset : offset + len(name)] = name
+        assert clone.read(0, len(IMAGE)) == image
+
+
+def test_deleting_a_template_copies_nothing(tmp_path: Path) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        clones = make_template(store)
+        sharing = store.block_device("template").sharing()
+        assert sharing.clones == tuple(clone.name for clone in clones)
+        assert len(IMAGE) <= sharing.shared_bytes < 1.2 * len(IMAGE)
+        assert sharing.copy_bytes == N_CLONES * sharing.shared_bytes
+        before = used_bytes(tmp_path)
+        store.delete_block_device("template")
+        write_all(clones, MiB)
+        views = store.block_devices()
+        assert [(view.clone_of, view.is_flattening) for view in views] == [("template@s", False)] * N_CLONES
+        check(clones, 0, MiB)
+        assert used_bytes(tmp_path) <= before + 128 * MiB  # spare files for the next chunks
+    with blockstore.open(tmp_path / "store") as store:
+        check([store.block_device(f"clone-{number}") for number in range(N_CLONES)], 0, MiB)
+
+
+def test_on_a_store_that_is_nearly_full_clones_go_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        names = [clone.name for clone in make_template(store)]
+    limit(monkeypatch, tmp_path, used_bytes(tmp_path) + 150 * MiB)
+    with blockstore.open(tmp_path / "store") as store:
+        clones = [store.block_device(name, writable=True) for name in names]
+        store.delete_block_device("template")
+        for clone in clones:
+            clone.flatten()
+        offset = 0
+        while {clone.facts()["flatten_waits_for"] for clone in clones} != {"room"}:
+            offset = (offset + MiB) % (10 * MiB)
+            write_all(clones, offset)  # NoSpace would end this
+            time.sleep(0.01)
+        assert all(clone.facts()["flattened_bytes"] == 0 for clone in clones)
+        for clone in clones[1:]:
+            store.delete_block_device(clone.name)
+        limit(monkeypatch, tmp_path, 1 << 50)
+        while len(store.status().volumes) > 1:  # it is independent, and nothing is left of the template
+            clones[0].write(2 * MiB, b"meanwhile")
+            time.sleep(0.01)
+        assert clones[0].read(len(IMAGE) - MiB, MiB) == IMAGE[-MiB:]

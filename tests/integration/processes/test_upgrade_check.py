@@ -1,0 +1,46 @@
+"""`upgrade-check`, `doctor` and status follow an upgrade from the builds that call themselves 0.2.0."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+from blockstore.codec.level import LEVEL
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli import main
+from blockstore_cli.dev import wait_until_settled
+from tests.integration.processes.test_rolling_upgrade import MAKE, replace
+from tests.support.processes.release import TODAY, released
+from tests.support.processes.waiting import wait_until
+
+
+def test_old_nodes_are_reported_until_the_last_one_is_upgraded(tmp_path, capsys):
+    level_3, level_4 = released("199d93c"), released("5685fc84")
+    subprocess.run([*level_3, sys.executable, "-c", MAKE, tmp_path / "lab"], check=True)
+    cluster = LocalCluster.open(tmp_path / "lab")
+    for node, release in zip(cluster.nodes, (level_3, level_3, level_4, level_4), strict=True):
+        node.wrapper = release
+
+    def ask(*words):
+        capsys.readouterr()
+        main.run([*words, "--json", "--store", cluster.location, "--credentials", str(cluster.credentials)])
+        return json.loads(capsys.readouterr().out)
+
+    def doctors_verdict():
+        return {finding["check"]: finding["verdict"] for finding in ask("doctor")["findings"]}[
+            "feature-level"
+        ]
+
+    with cluster:
+        cluster.start()
+        wait_until_settled(cluster)
+        assert ask("cluster", "upgrade-check")["old"] == [1, 2, 3, 4]
+        status = ask("cluster", "status")
+        assert (status["level"], status["severity"], doctors_verdict()) == (3, 0, "advice")
+        for _ in cluster.nodes:
+            wait_until(lambda: ask("cluster", "upgrade-check")["next"])
+            replace(cluster, cluster.nodes[ask("cluster", "upgrade-check")["next"] - 1], TODAY)
+        wait_until(lambda: not ask("cluster", "upgrade-check")["obstacles"])
+        assert ask("cluster", "upgrade-check")["old"] == []
+        assert (ask("cluster", "status")["level"], doctors_verdict()) == (LEVEL, "ok")

@@ -1,0 +1,135 @@
+"""Nodes of release 199d93c refuse uploads in parts, and its programs see nothing of one."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.api.objects.streaming import put_pieces
+from blockstore.api.objects.uploads import Uploads
+from blockstore.codec.checksum import crc32c
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.errors import InvalidRequest, PreconditionFailed
+from blockstore.ids import MiB
+from blockstore.kinds.bucket import encode_meta
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.release import TODAY, released
+
+LARGE = bytes(range(256)) * 4_096
+assert len(LARGE) == MiB
+
+MAKE = """
+import pathlib, sys
+from blockstore.daemon.local_cluster import LocalCluster
+with LocalCluster.create(pathlib.Path(sys.argv[1]), 1):
+    pass
+"""
+
+COMMANDS = """
+import contextlib, io, json, sys
+from blockstore_cli.main import run
+printed = []
+for line in json.loads(sys.argv[1]):
+    out = io.TextIOWrapper(io.BytesIO())
+    with contextlib.redirect_stdout(out):
+        assert not run(["--json", *line]), line
+    out.flush()
+    printed.append([json.loads(one) for one in out.buffer.getvalue().splitlines()])
+print(json.dumps(printed))
+"""
+"""Runs many commands in one process, which starts but once."""
+
+
+class Listed:
+    def __init__(self, *pieces: bytes) -> None:
+        self._pieces = iter(pieces)
+
+    async def next(self) -> bytes:
+        return next(self._pieces, b"")
+
+
+def older(cluster: LocalCluster, *lines: str) -> list[list[dict]]:
+    environment = os.environ | {
+        "BLOCKSTORE": cluster.location,
+        "BLOCKSTORE_CREDENTIALS": str(cluster.credentials),
+        "BLOCKSTORE_BACKUP_PASSPHRASE": "for this test alone",
+    }
+    command = [*released("199d93c"), sys.executable, "-c", COMMANDS, json.dumps([x.split() for x in lines])]
+    done = subprocess.run(
+        command, env=environment, cwd=cluster.directory.parent, stdout=subprocess.PIPE, check=True
+    )
+    return json.loads(done.stdout)
+
+
+async def with_an_older_node(cluster: LocalCluster) -> None:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
+        bucket = await store.create_bucket("b")
+        session, meta = store.session("b"), lambda _: encode_meta({}, 1.0)
+        await put_pieces(session, b"small", Listed(b"1"), meta)
+        await put_pieces(session, b"large", Listed(LARGE, b"end"), meta, conditions=[(b"other", 0)])
+        with pytest.raises(PreconditionFailed):
+            await put_pieces(session, b"large", Listed(LARGE), meta, expected=0)
+        await session.give_sign(None)
+        assert await bucket.read_many(["small", "large"]) == [b"1", LARGE + b"end"]
+        uploads = Uploads(session, time.time)
+        with pytest.raises(InvalidRequest, match=r"earlier release.*upgrade all nodes"):
+            await uploads.begin("new", {})
+        assert (await uploads.list(), await uploads.clear(0)) == ([], 0)
+        await bucket.snapshot("before")
+
+
+async def during_an_upload(cluster: LocalCluster, here: Path) -> None:
+    async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
+        bucket = await store.bucket("b")
+        session = store.session("b")
+        with trio.fail_after(120):
+            while not await session.cluster.understands(4, None):  # noqa: ASYNC110 - the node tells its level
+                await trio.sleep(0.05)
+        uploads = Uploads(session, time.time)
+        upload = await uploads.begin("new", {})
+        parts = [
+            await uploads.put_part(upload.id, number, Listed(value), lambda _: {})
+            for number, value in enumerate((LARGE, b"end"), 1)
+        ]
+        await bucket.snapshot("during")
+        listed, listed_then, *differing, copied, _, backed_up, _ = await trio.to_thread.run_sync(
+            older, cluster, "ls -r b", "ls -r b@during", "snapshot diff b@before",
+            "snapshot diff b@before b@during", "cp -r b: ./copy", "backup init ./repository",
+            "backup run ./repository", "backup restore ./repository b: ./restored",
+        )  # fmt: skip
+        assert [one["name"] for one in listed] == [one["name"] for one in listed_then] == ["large", "small"]
+        assert differing == [[{"added": 0, "changed": 0, "removed": 0}]] * 2
+        assert (copied[-1]["objects"], copied[-1]["left_out"], backed_up[-1]["objects"]) == (2, [], 2)
+        for folder in ("copy", "restored"):
+            assert sorted(os.listdir(here / folder)) == ["large", "small"]
+
+        assert (await uploads.complete(upload, parts, lambda _: {})).crc == crc32c(LARGE + b"end")
+        await trio.to_thread.run_sync(older, cluster, "cp b:new ./new")
+
+
+@pytest.mark.long
+def test_an_older_node_refuses_uploads_and_older_programs_see_only_the_finished_object(
+    tmp_path: Path,
+) -> None:
+    before = released("199d93c")
+    subprocess.run([*before, sys.executable, "-c", MAKE, tmp_path / "lab"], check=True)
+    with LocalCluster.open(tmp_path / "lab") as cluster:
+        (node,) = cluster.nodes
+        node.wrapper = before
+        cluster.start()
+        wait_until_settled(cluster)
+        trio.run(with_an_older_node, cluster)
+        node.stop()
+        node.wrapper = TODAY
+        node.start()
+        wait_until_settled(cluster)
+        trio.run(during_an_upload, cluster, tmp_path)
+    assert (tmp_path / "new").read_bytes() == LARGE + b"end"

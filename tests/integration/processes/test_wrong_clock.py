@@ -1,0 +1,37 @@
+"""A node whose machine's clock is two days ahead takes part, and status names it."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.waiting import wait_until
+
+AHEAD = """
+import time
+right = time.time
+time.time = lambda: right() + 2 * 86_400
+"""
+"""For the processes that begin with it, as Python's own start does."""
+
+
+def test_it_is_called_a_wrong_clock(tmp_path: Path) -> None:
+    (tmp_path / "ahead").mkdir()
+    (tmp_path / "ahead" / "sitecustomize.py").write_text(AHEAD)
+    path = os.pathsep.join([str(tmp_path / "ahead"), *filter(None, [os.environ.get("PYTHONPATH")])])
+    with LocalCluster.create(tmp_path / "lab", 3) as cluster:
+        third = cluster.nodes[2]
+        third.stop()
+        third.wrapper = ("env", f"PYTHONPATH={path}")
+        third.start()
+        wait_until_settled(cluster)
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            store.create_bucket("b").put("x", b"1")
+            # The node was stopped a moment ago: status says so until it is heard of again.
+            wait_until(lambda: [fact.code for fact in store.status().facts] == ["clock-wrong"])
+            status = store.status()
+    assert status.sentence.endswith("; the clock of node 3 is wrong; set it.")
+    assert "2 days ahead" in status.facts[0].what

@@ -1,0 +1,42 @@
+"""What a cluster lets somebody do to it who accepts no loss."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from blockstore import aio
+from blockstore.codec.control_messages import NodeStatus
+from blockstore.errors import LastCopy
+from tests.support.simulation.case import SETTLED_SECONDS, Case, run
+
+
+async def wait_for_one_with_last_copies(store: aio.Store) -> NodeStatus:
+    while True:
+        for node in (await store.status(timeout=20.0)).nodes:
+            if node.live and node.last_copies and not node.may_stop:
+                return node
+        assert trio.current_time() < SETTLED_SECONDS
+        await trio.sleep(0.1)
+
+
+def test_a_dead_node_that_clones_need_is_not_removed_though_the_policy_promises_more() -> None:
+    """Chunks that a clone keeps stay as the former policy had them."""
+
+    async def script(case: Case) -> None:
+        await case.bucket.snapshot("s", timeout=20.0)
+        clone = await case.bucket.clone("s", "kid", timeout=20.0)
+        for name in ("x", "kid"):
+            await case.store.change_policy(name, "replicated(3)", timeout=20.0)
+        await case.settled()
+        needed = await wait_for_one_with_last_copies(case.store)
+        one = case.cluster.node(needed.node)
+        case.cluster.kill(one, power=False)
+        await trio.sleep(3.0)
+        with pytest.raises(LastCopy):
+            await case.store.remove_node(one.number, timeout=20.0)
+        case.cluster.start(one)
+        await case.settled()
+        assert await case.is_all_there(clone)
+
+    run("replicated(1)", 4, script)

@@ -1,0 +1,62 @@
+"""Whole clusters from seeds, some in two processes: nothing is wrong in any, and enough happened."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from tests.support.simulation.kept_seeds import KEPT
+from tests.support.simulation.plan import ALL_KINDS
+from tests.support.simulation.report import Total, show
+from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, Outcome
+from tests.support.simulation.shares import in_turns, run_shares
+
+SEEDS = (748, 1642, 3138, 3787, 4498)
+"""Among them are all kinds of faults. Each state of the source has two of them."""
+OTHERS = sorted({*range(1, 9), *KEPT} - {*SEEDS})
+"""And one of these; `python -m tests.search.simulation --seed` tries any."""
+
+N_CHECKED_MIN = 200
+"""In each seed."""
+ALWAYS_SEEN = ("terms", "epochs", "sealed fragments", "records applied", "answers of how safe data is")
+
+pytestmark = pytest.mark.timeout(3600)
+
+
+@pytest.fixture(scope="module")
+def outcomes() -> list[Outcome]:
+    """The first seed runs in both processes, whose hashes differ, and once after other seeds."""
+    seeds = [*SEEDS[:2], OTHERS[0]]
+    return list(run_shares([seeds[0::2], [*seeds[1::2], seeds[0]]]))
+
+
+def test_nothing_is_wrong_in_any_seed(outcomes: list[Outcome]) -> None:
+    failed = [show(outcome) for outcome in outcomes if outcome.violations]
+    assert not failed, "\n".join(failed)
+
+
+def test_enough_was_asked_and_enough_went_wrong(outcomes: list[Outcome]) -> None:
+    for outcome in outcomes:
+        assert outcome.n_faults == N_FAULTS, show(outcome)
+        assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
+        assert outcome.n_checked >= N_CHECKED_MIN, show(outcome)
+        assert all(outcome.seen[what] for what in ALWAYS_SEEN), outcome.seen
+
+
+@pytest.mark.long
+def test_all_kinds_of_faults_happen_and_all_is_looked_at() -> None:
+    total = Total()
+    for outcome in run_shares(in_turns(SEEDS)):
+        assert not outcome.violations, show(outcome)
+        total.add(outcome)
+    print(total.summary())
+    assert all(total.mishaps.values()), f"some never happened: {total.mishaps}"
+    assert all(total.seen.values()), f"some were never looked at: {total.seen}"
+    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
+
+
+def test_a_seed_takes_the_same_course_in_every_process(outcomes: list[Outcome]) -> None:
+    [(seed, _)] = Counter(one.seed for one in outcomes).most_common(1)
+    first, second = [(one.trace_sum, one.n_events) for one in outcomes if one.seed == seed]
+    assert first == second, f"seed {seed}"

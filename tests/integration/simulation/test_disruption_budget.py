@@ -1,0 +1,79 @@
+"""With the readiness probe of the Kubernetes manifest, no pod is evictable while its node must not stop."""
+
+from __future__ import annotations
+
+import re
+
+import trio
+
+from blockstore.daemon.scraping_shell import Scraped
+from tests.support.paths import ROOT
+from tests.support.simulation.case import Case, run
+
+
+async def fetch_passing(case: Case, path: str) -> set[int]:
+    """Return the nodes that answer 200."""
+    passing = set[int]()
+    for node in case.cluster.running:
+        server = Scraped(node.control, node.disks, node.host, (), tuple)
+        if (await server.respond(f"GET {path} HTTP/1.1\r\n\r\n".encode())).split()[1] == b"200":
+            passing.add(node.facts.node)
+    return passing
+
+
+async def fetch_evictable(case: Case) -> set[int]:
+    """Apply the rule of Kubernetes: a pod may be evicted if the other ready pods fill the budget."""
+    manifest = (ROOT / "packaging" / "kubernetes" / "blockstore.yaml").read_text()
+    [path] = re.findall(r"readinessProbe:\s+httpGet: \{ path: (\S+),", manifest)
+    [max_unavailable] = map(int, re.findall(r"maxUnavailable: (\d+)", manifest))
+    pods, ready = {node.number for node in case.cluster.nodes}, await fetch_passing(case, path)
+    return {pod for pod in pods if len(ready - {pod}) >= len(pods) - max_unavailable}
+
+
+async def store_single_copy(case: Case) -> set[int]:
+    """Make exactly one node indispensable, and return the others."""
+    bucket = await case.store.create_bucket("once", policy="replicated(1)")
+    await bucket.put("key", b"value")
+    await case.settled()
+    may_stop = {node.node for node in (await case.store.status()).nodes if node.may_stop}
+    assert len(may_stop) == 2
+    return may_stop
+
+
+def test_node_with_the_only_copy_cannot_be_evicted() -> None:
+    async def script(case: Case) -> None:
+        await store_single_copy(case)
+        assert await fetch_evictable(case) == set()
+
+    run("replicated(3)", 3, script)
+
+
+def test_may_stop_answers_for_one_node_and_all_may_stop_for_the_cluster() -> None:
+    async def script(case: Case) -> None:
+        may_stop = await store_single_copy(case)
+        assert await fetch_passing(case, "/may-stop") == may_stop
+        assert await fetch_passing(case, "/all-may-stop") == set()
+
+    run("replicated(3)", 3, script)
+
+
+def test_any_pod_of_a_healthy_cluster_can_be_evicted() -> None:
+    async def script(case: Case) -> None:
+        await case.settled()
+        assert await fetch_evictable(case) == {1, 2, 3}
+
+    run("replicated(3)", 3, script)
+
+
+def test_no_second_pod_can_be_evicted_until_the_first_is_back() -> None:
+    async def script(case: Case) -> None:
+        node = case.cluster.node(3)
+        case.cluster.kill(node, power=False)
+        await trio.sleep(3)
+        assert await fetch_evictable(case) <= {3}
+        case.cluster.start(node)
+        await trio.sleep(3)
+        await case.settled()
+        assert await fetch_evictable(case) == {1, 2, 3}
+
+    run("replicated(3)", 3, script)

@@ -1,0 +1,115 @@
+from __future__ import annotations
+
+import errno
+
+import pytest
+
+from blockstore.gateway.fuse.known.access import Access
+from blockstore.gateway.fuse.locks_shell import UNLOCK, WRITE
+from blockstore.gateway.fuse.protocol import Op
+from tests.support.seeds import seeds
+from tests.support.simulation.mounts import fill, try_dead_mount, try_seed, with_mount
+
+SLEEP_SECONDS = 60.0
+
+
+@pytest.mark.parametrize("seed", [112, 634425433, *seeds(2)])
+def test_a_name_is_made_by_one_at_a_time(seed: int) -> None:
+    assert try_seed(seed) > 10
+
+
+def test_a_mount_that_died_keeps_nothing_for_long() -> None:
+    assert 20 < try_dead_mount() < 45
+
+
+def test_a_mount_that_slept_goes_on() -> None:
+    """Others have written to a directory that it kept, and have ended its lock for that."""
+
+    async def work(kernel, tree, machine, _) -> None:
+        await kernel.make_directory(1, "d")
+        directory = await kernel.look_up(1, "d")
+        machine.freeze()
+        await tree.write("/d/theirs", b"1", timeout=SLEEP_SECONDS)
+        machine.thaw()
+        await kernel.make_directory(directory, "mine")
+        handle = await kernel.create(directory, "f")
+        await kernel.write(handle, b"2")
+        await kernel.close(handle)
+        assert {one.name for one in await tree.scandir("/d")} == {"f", "mine", "theirs"}
+        assert await tree.read("/d/f") == b"2"
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("who_notices", ["the close", "another call"])
+def test_what_was_made_before_the_mount_slept_is_not_made_again(who_notices, monkeypatch) -> None:
+    """As a lock file that somebody else has had, and removed, meanwhile."""
+    spot = Access.spot
+
+    async def while_the_lock_is_taken_anew(access, *arguments, **options):
+        await access.check_guards()
+        return await spot(access, *arguments, **options)
+
+    async def work(kernel, tree, machine, _) -> None:
+        await kernel.make_directory(1, "d")
+        handle = await kernel.create(await kernel.look_up(1, "d"), "lock")
+        machine.freeze()
+        await tree.write("/d/lock", b"theirs", exclusive=True, timeout=SLEEP_SECONDS)
+        await tree.unlink("/d/lock")
+        if who_notices == "another call":
+            monkeypatch.setattr(Access, "spot", while_the_lock_is_taken_anew)
+        machine.thaw()
+        with pytest.raises(OSError, match="Input/output error"):
+            await kernel.close(handle)
+        assert not await tree.exists("/d/lock")
+
+    with_mount(work)
+
+
+def test_a_lock_that_was_lost_is_free_again_once_it_is_unlocked() -> None:
+    async def work(kernel, tree, machine, _) -> None:
+        await tree.write("/f", b"1")
+        handle = await kernel.open(await kernel.look_up(1, "f"))
+        await kernel.lock(handle, WRITE)
+        machine.freeze()
+        async with tree.locked("/f", wait=SLEEP_SECONDS):
+            await tree.write("/f", b"2")
+        machine.thaw()
+        await kernel.write(handle, b"3")
+        with pytest.raises(OSError, match="Input/output error"):
+            await kernel.sync(handle)
+        with pytest.raises(OSError) as caught:  # noqa: PT011
+            await kernel.lock(handle, UNLOCK)
+        assert caught.value.errno in (errno.ENOLCK, errno.EIO)
+        await kernel.lock(handle, WRITE)
+        assert await tree.read("/f") == b"2"
+
+    with_mount(work)
+
+
+def test_a_file_that_finds_no_space_is_nobody_elses_business() -> None:
+    async def work(kernel, tree, _, cluster) -> None:
+        await kernel.make_directory(1, "d")
+        directory = await kernel.look_up(1, "d")
+        handle = await kernel.create(directory, "there")
+        await kernel.write(handle, b"1" * 100_000)
+        await kernel.close(handle)
+        fill(cluster)
+        handles = [await kernel.create(directory, name) for name in ("new", "removed")]
+        for handle in handles:
+            await kernel.write(handle, b"2" * 500_000)
+            with pytest.raises(OSError, match="No space"):
+                await kernel.sync(handle)
+        assert await kernel.list(directory) == {"new", "removed", "there"}
+        await kernel.unlink(directory, "there")
+        await kernel.unlink(directory, "removed")
+        assert await kernel.list(directory) == {"new"}
+        await kernel.make_directory(directory, "other")
+        await kernel.unlink(directory, "other", Op.RMDIR)
+        await kernel.close(handles[1])
+        with pytest.raises(OSError, match="No space"):
+            await kernel.close(handles[0])
+        assert await kernel.list(directory) == set()
+        await kernel.unlink(1, "d", Op.RMDIR)
+
+    with_mount(work)

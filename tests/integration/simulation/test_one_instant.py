@@ -1,0 +1,64 @@
+"""Snapshots of several buckets show one instant, whatever their owners go through."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+import trio
+
+from blockstore.errors import BlockStoreError
+from tests.support.simulation.case import Case, run
+
+N = 6
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_no_snapshot_has_a_later_change_without_the_earlier(seed: int) -> None:
+    rng = random.Random(seed)
+
+    async def script(case: Case) -> None:
+        await case.settled()
+        cluster, store = case.cluster, case.store
+        buckets = [await store.create_bucket(f"b{number}", timeout=20.0) for number in range(N)]
+        names = [bucket.name for bucket in buckets]
+        n_written = [0]
+
+        async def write() -> None:
+            """One number after the other, each into the next bucket."""
+            while True:
+                number = n_written[0]
+                try:
+                    await buckets[number % N].put("n", b"%d" % number, timeout=60.0)
+                except BlockStoreError:
+                    continue
+                n_written[0] += 1
+
+        async def hurt() -> None:
+            while True:
+                await trio.sleep(rng.random() * 8)
+                one = rng.choice(cluster.nodes)
+                cluster.kill(one, power=False)
+                cluster.start(one)
+                await trio.sleep(4)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(write)
+            nursery.start_soon(hurt)
+            n_taken = 0
+            for attempt in range(10):
+                await trio.sleep(0.2)
+                before = n_written[0]
+                try:
+                    taken = await store.snapshot_buckets(names, f"s{attempt}", timeout=20.0)
+                except BlockStoreError:
+                    continue
+                n_taken += 1
+                seen = sorted([int(await one.get("n", timeout=60.0)) for one in taken] if before > N else [])
+                if seen:
+                    assert seen == list(range(seen[0], seen[0] + N)), "as many in a row"
+                    assert seen[-1] >= before - 1, "what was acknowledged before is in them"
+            assert n_taken > 3
+            nursery.cancel_scope.cancel()
+
+    run("replicated(3)", 3, script)

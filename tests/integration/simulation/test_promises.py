@@ -1,0 +1,142 @@
+"""While an owner has promised that nothing changes, clients read without asking it; and still nobody reads
+what was replaced before the read began."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from blockstore.codec.messages import Lookup
+from blockstore.errors import NotFound
+from blockstore.ids import KiB
+from blockstore.kinds.bucket import sequence_of_etag
+from blockstore.runtime.interfaces import IncomingCall
+from blockstore.volume.serving.read_shell import ReadShell
+from tests.support.simulation.case import SETTLED_SECONDS, VALUES, Case, run
+
+PROMISE_SECONDS = 0.3
+STILL_SECONDS = 0.05
+N_WRITES = 30
+
+
+def version(number: int) -> bytes:
+    return bytes([number]) * 20 * KiB
+
+
+def test_who_reads_without_asking_reads_nothing_that_was_replaced_before() -> None:
+    written = 0  # the last version of which the writer knows that it is there
+    waited: list[float] = []
+
+    async def script(case: Case) -> None:
+        readers = case.bucket
+
+        async def read() -> None:
+            seen = 0
+            while seen < N_WRITES:
+                before = written
+                found = (await readers.get("0", timeout=20.0))[0]
+                assert found >= max(seen, before), f"{found} after {max(seen, before)}"
+                seen = found
+
+        async def write() -> None:
+            nonlocal written
+            async with case.cluster.open_store(writer_machine) as store:
+                bucket = await store.bucket("x")
+                for number in range(1, N_WRITES + 1):
+                    await trio.sleep(3 * STILL_SECONDS)
+                    began = trio.current_time()
+                    await bucket.put("0", version(number), timeout=20.0)
+                    waited.append(trio.current_time() - began)
+                    written = number
+
+        writer_machine = case.cluster.new_client_machine()
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(read)
+            await writer_machine.live(write)
+
+    run("replicated(3)", 3, script, {"PROMISE_SECONDS": PROMISE_SECONDS, "STILL_SECONDS": STILL_SECONDS})
+    assert max(waited) > PROMISE_SECONDS / 2, "a change has waited for the end of a promise"
+
+
+def test_of_a_bucket_made_anew_nothing_is_read_where_the_former_one_had_it() -> None:
+    async def script(case: Case) -> None:
+        anew: dict[str, bytes] = {}
+        is_known, is_anew = trio.Event(), trio.Event()
+        other_machine = case.cluster.new_client_machine()
+
+        async def read() -> None:
+            async with case.cluster.open_store(other_machine) as store:
+                bucket = await store.bucket("x")
+                assert await case.is_all_there(bucket)
+                is_known.set()
+                await is_anew.wait()
+                with pytest.raises(NotFound, match="another has the name now"):
+                    await bucket.get(next(iter(anew)), timeout=20.0)
+                bucket = await store.bucket("x")
+                assert {name: await bucket.get(name, timeout=20.0) for name in anew} == anew
+
+        async def replace() -> None:
+            await is_known.wait()
+            former = {sequence_of_etag((await case.bucket.stat(name)).etag): name for name in VALUES}
+            await case.bucket.snapshot("s", timeout=20.0)
+            await case.bucket.clone("s", "copy", timeout=20.0)  # so that what the bucket had stays there
+            await case.store.delete_bucket("x", timeout=20.0)
+            bucket = await case.store.create_bucket("x", policy="replicated(3)", timeout=20.0)
+            sequence = 0
+            for number in range(100, 200):
+                name = former.get(sequence + 1, "other")
+                info = await bucket.put(name, version(number), timeout=20.0)
+                sequence = sequence_of_etag(info.etag)
+                if former.get(sequence) == name:  # it looks like the version that the former bucket had
+                    anew[name] = version(number)
+            assert len(anew) > 1
+            is_anew.set()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(other_machine.live, read)
+            await replace()
+
+    run("replicated(3)", 3, script)
+
+
+def test_what_has_moved_is_looked_up_once_and_known_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    kept = [name for name in VALUES if int(name) % 4 == 0]
+    asked: list[Lookup] = []
+    look_up = ReadShell.lookup
+
+    def note(shell: ReadShell, call: IncomingCall, op: Lookup) -> None:
+        asked.append(op)
+        look_up(shell, call, op)
+
+    monkeypatch.setattr(ReadShell, "lookup", note)
+
+    async def script(case: Case) -> None:
+        bucket = case.bucket
+
+        async def look_ups() -> int:
+            """How many reading them takes."""
+            for _ in range(2):  # the second time it is known where, and promised that nothing changes
+                assert await bucket.get("stays", timeout=20.0) == version(1)
+            asked.clear()
+            for name in kept:
+                assert await bucket.get(name, timeout=20.0) == VALUES[name]
+            return len(asked)
+
+        for name in ("stays", "beside", "and", "so on"):  # they fill a chunk
+            await bucket.put(name, version(1), timeout=20.0)
+        for name in VALUES.keys() - set(kept):
+            await bucket.delete(name, timeout=20.0)
+        await trio.sleep(2 * STILL_SECONDS)
+        await look_ups()
+        assert await look_ups() == 0
+        while not (await bucket.facts(timeout=20.0))["packed_bytes"]:  # their chunks are mostly dead
+            assert trio.current_time() < SETTLED_SECONDS
+            await trio.sleep(0.5)
+        await case.settled()
+        await trio.sleep(5.0)  # until these chunks are deleted
+        assert await look_ups() == len(kept), "it is known where they were"
+        assert await look_ups() == 0
+
+    more = {"PROMISE_SECONDS": 2.0, "STILL_SECONDS": STILL_SECONDS, "GAIN_BYTES_MIN": 1}
+    run("replicated(3)", 4, script, more)

@@ -1,0 +1,156 @@
+"""The judge of what nodes say of safety accuses when it should, shown answers that cannot be."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+
+import pytest
+import trio
+
+from blockstore.control.health.safety import Safety
+from tests.support.simulation.case import Case, run
+from tests.support.simulation.safety_truth import (
+    CALM_SECONDS,
+    DEATH_SECONDS,
+    UNKNOWN_SECONDS_MAX,
+    Answer,
+    Chunk,
+    Moment,
+    SafetyJudge,
+    survives,
+)
+
+NODES = frozenset({1, 2, 3, 4})
+STEP_SECONDS = 0.5
+
+
+def copies(*nodes: int) -> Chunk:
+    return 1, frozenset((node, shard) for shard, node in enumerate(nodes))
+
+
+def test_how_many_nodes_may_fail_is_found_by_trying() -> None:
+    assert [survives(copies(*nodes)) for nodes in ((), (1,), (1, 2), (1, 1), (1, 2, 3))] == [-1, 0, 1, 0, 2]
+    shards = frozenset({(1, 0), (2, 1), (3, 2), (4, 3)})
+    assert survives((2, shards)) == 2
+    assert survives((2, frozenset({(1, 0), (2, 0), (3, 1)}))) == 0, "two have the same shard"
+
+
+@dataclass
+class Court:
+    """A cluster of four nodes with one chunk, and node 1 that says something of it."""
+
+    accused: list[str] = field(default_factory=list[str])
+    now: float = 0.0
+    unacknowledged: frozenset[str] = frozenset()
+
+    def __post_init__(self) -> None:
+        self.judge = SafetyJudge(self.accused.append)
+        self.answer = Answer("node 1", 1, False, NODES, NODES, False, voters=NODES - {4})
+
+    def hear(
+        self, seconds: float, chunk: Chunk, running: frozenset[int] = NODES, **said: object
+    ) -> list[str]:
+        """What it is accused of when it says the same for so long."""
+        self.accused.clear()
+        there = 1, frozenset(piece for piece in chunk[1] if piece[0] in running)
+        until = self.now + seconds
+        while self.now < until:
+            self.now += STEP_SECONDS
+            moment = Moment(
+                self.now,
+                running,
+                {"c": there},
+                {"c": there},
+                {"c": chunk},
+                course=running,
+                heard=running,
+                is_calm=True,
+                unacknowledged=self.unacknowledged,
+            )
+            self.judge.see(moment)
+            self.judge.hear(replace(self.answer, **said))
+        return self.accused
+
+
+@pytest.fixture
+def court() -> Court:
+    court = Court()
+    assert not court.hear(10.0, copies(1, 2)), "the truth"
+    return court
+
+
+def test_news_of_one_nodes_return_may_come_before_that_of_anothers_death(court: Court) -> None:
+    """One of them was always down, which nobody can have known at once."""
+    three = copies(1, 2, 3)
+    court.hear(10.0, three, NODES - {3})
+    assert not court.hear(
+        DEATH_SECONDS - 2 * STEP_SECONDS, three, NODES - {2}, margin=2, may_stop=frozenset()
+    )
+    assert court.hear(2 * DEATH_SECONDS, three, NODES - {2}, margin=2, may_stop=frozenset())
+
+
+def test_a_promise_may_be_as_old_as_the_news_of_a_death(court: Court) -> None:
+    assert not court.hear(DEATH_SECONDS, copies(1, 2), NODES - {2})
+    assert "any 1 more nodes may fail, and c is lost then" in court.hear(1.0, copies(1, 2), NODES - {2})[0]
+
+
+def test_a_new_chunk_may_not_be_known_yet(court: Court) -> None:
+    court.judge.see(Moment(court.now, NODES, {}, {}, {}))
+    assert not court.hear(DEATH_SECONDS, copies(1))
+    assert court.hear(1.0, copies(1))
+
+
+def test_who_is_needed_may_neither_stop_nor_go(court: Court) -> None:
+    found = court.hear(2 * DEATH_SECONDS, copies(3), margin=0)
+    assert "node 1 says that node 3 may stop, and c is read from it only" in found
+    assert "node 1 says that node 3 may go, and nobody else has c" in found
+
+
+def test_a_promise_need_not_hold_for_what_nobody_was_told_is_safe(court: Court) -> None:
+    assert court.hear(2 * DEATH_SECONDS, copies(3))
+    court.unacknowledged = frozenset({"c"})
+    court.hear(2 * DEATH_SECONDS, copies(3))
+    assert not court.hear(1.0, copies(3))
+
+
+def test_a_silent_node_may_have_a_copy_for_one_that_goes_but_not_for_one_that_stops(court: Court) -> None:
+    found = court.hear(2 * DEATH_SECONDS, copies(3, 4), NODES - {4}, margin=0)
+    assert set(found) == {"node 1 says that node 3 may stop, and c is read from it only"}
+
+
+def test_control_keeps_its_majority(court: Court) -> None:
+    found = court.hear(2 * DEATH_SECONDS, copies(1, 4), NODES - {2}, may_stop=frozenset({3, 4}))
+    assert set(found) == {"node 1 says that node 3 may stop, and control needs it"}
+
+
+def test_an_alarm_needs_a_cause(court: Court) -> None:
+    assert "only 0 more nodes may fail; 1 may" in court.hear(1.0, copies(1, 2), margin=0)[0]
+    assert (
+        "node 4 may not stop, and nothing needs it" in court.hear(1.0, copies(1, 2), may_stop=NODES - {4})[0]
+    )
+    assert "something is lost, and it is there" in court.hear(1.0, copies(1, 2), is_lost=True)[0]
+    assert not court.hear(CALM_SECONDS, copies(1, 2), NODES - {4}, margin=0), "somebody has just died"
+
+
+def test_it_may_be_unknown_for_a_moment_only(court: Court) -> None:
+    unknown = {"margin": None, "is_unknown": True, "may_stop": frozenset[int]()}
+    assert not court.hear(UNKNOWN_SECONDS_MAX, copies(1, 2), **unknown)
+    assert "does not know how safe the data is" in court.hear(1.0, copies(1, 2), **unknown)[0]
+
+
+def test_nodes_that_call_all_of_it_safe(monkeypatch: pytest.MonkeyPatch) -> None:
+    found: list[str] = []
+
+    async def script(case: Case) -> None:
+        for _ in range(20):
+            await trio.sleep(DEATH_SECONDS / 10)
+            case.watch.look_at_safety()
+        found.extend(case.watch.violations)
+
+    run("replicated(1)", 3, script)
+    assert not found
+    monkeypatch.setattr(Safety, "needing", lambda *_: ())
+    monkeypatch.setattr(Safety, "only_on", lambda *_: ())
+    run("replicated(1)", 3, script)
+    assert any("is read from it only" in words for words in found)
+    assert any("nobody else has" in words for words in found)

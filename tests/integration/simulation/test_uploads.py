@@ -1,0 +1,315 @@
+"""Values that come in pieces, and objects that come in parts, on simulated clusters in virtual time."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import pytest
+import trio
+
+from blockstore.api.objects import uploads as uploads_module
+from blockstore.api.objects.streaming import put_pieces
+from blockstore.api.objects.uploads import Part, Upload, Uploads
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.messages import ABSENT, ListKeys, Put, Restore, SnapshotList, VolumeInfo, Watch
+from blockstore.control.state.views import Views
+from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, Unavailable
+from blockstore.ids import KiB
+from blockstore.kinds.bucket import encode_meta
+from blockstore.volume.chunks.chunk_table import ChunkTable
+from tests.support.simulation.case import VALUES, Case, run
+
+PIECE = 40 * KiB
+IMPATIENT = {"SESSION_IDLE_SECONDS": 12.0, "SIGN_SECONDS": 2.0, "SPOILED_SECONDS": 1.0}
+
+
+class HungUp(Exception):
+    pass
+
+
+class Sender:
+    """Gives its bytes in one buffer, which it overwrites for each piece."""
+
+    def __init__(self, data: bytes, at_end: Callable[[], object] = lambda: None, pause: float = 0.0) -> None:
+        self._data, self._at_end, self._pause = data, at_end, pause
+        self._buffer = memoryview(bytearray(PIECE))
+        self.n_asked = 0
+
+    async def next(self) -> memoryview:
+        self._buffer[:] = bytes(PIECE)
+        await trio.sleep(self._pause if self.n_asked else 0)
+        self.n_asked += 1
+        piece, self._data = self._data[:PIECE], self._data[PIECE:]
+        if not piece:
+            self._at_end()
+        self._buffer[: len(piece)] = piece
+        return self._buffer[: len(piece)]
+
+
+def hang_up() -> None:
+    raise HungUp
+
+
+def meta(crc: int) -> bytes:
+    return encode_meta(with_crc(crc), 1.0)
+
+
+def with_crc(crc: int) -> dict[str, str]:
+    return {"crc": str(crc)}
+
+
+def some(n_bytes: int) -> bytes:
+    return random.Random(n_bytes).randbytes(n_bytes)
+
+
+def uploads_of(case: Case, name: str = "x") -> Uploads:
+    return Uploads(case.store.session(name, "bucket"), trio.current_time)
+
+
+async def upload_of(uploads: Uploads, name: str, *values: bytes) -> tuple[Upload, list[Part]]:
+    upload = await uploads.begin(name, {"a": "b"})
+    numbered = enumerate(values, 1)
+    return upload, [await uploads.put_part(upload.id, n, Sender(value), with_crc) for n, value in numbered]
+
+
+async def fact(case: Case, name: str, bucket: str = "x") -> int:
+    return int((await case.store.session(bucket, "bucket").ask(VolumeInfo(), 20.0)).facts[name])
+
+
+async def hidden_keys(case: Case, bucket: str = "x") -> list[bytes]:
+    page = await case.store.session(bucket, "bucket").fetch_page(ListKeys(b"\0"), 20.0)
+    return [entry.key for entry in page.entries]
+
+
+async def restart_owner(case: Case) -> None:
+    one = case.cluster.node(await fact(case, "owner"))
+    case.cluster.kill(one, power=True)
+    case.cluster.start(one)
+
+
+# --- one value in pieces
+
+
+def test_the_metadata_is_made_after_the_last_byte_and_a_failure_commits_nothing() -> None:
+    async def script(case: Case) -> None:
+        session = case.store.session("x", "bucket")
+        for size in (0, 1, 256, 257, PIECE, 3 * PIECE + 1):
+            data, name = some(size), f"of {size}"
+            with pytest.raises(HungUp):
+                await put_pieces(session, name.encode(), Sender(data, hang_up), meta)
+            with pytest.raises(PreconditionFailed):
+                await put_pieces(session, name.encode(), Sender(data), meta, conditions=[(b"1", ABSENT)])
+            entry = await put_pieces(session, name.encode(), Sender(data), meta, expected=ABSENT)
+            info = await case.bucket.stat(name)
+            assert (info.sequence, info.size, info.metadata) == (entry.sequence, size, with_crc(crc32c(data)))
+            assert await case.bucket.get(name) == data
+
+    run("replicated(1)", 1, script)
+
+
+def test_interrupted_puts_give_their_space_back_while_the_session_goes_on() -> None:
+    async def script(case: Case) -> None:
+        session = case.store.session("x", "bucket")
+        with pytest.raises(HungUp):
+            await put_pieces(session, b"k", Sender(some(30 * PIECE), hang_up), meta)
+        with trio.move_on_after(2.5):
+            await put_pieces(session, b"k", Sender(some(60 * PIECE), pause=0.1), meta)
+        taken = await fact(case, "stored_bytes")
+        assert taken > 50 * PIECE
+        for _ in range(20):
+            await put_pieces(session, b"large", Sender(some(300)), meta)
+            await put_pieces(session, b"small", Sender(b"1"), meta)
+            await trio.sleep(1)
+        assert await fact(case, "stored_bytes") < taken - 45 * PIECE
+        assert await case.bucket.get("large") == some(300)
+
+    run("replicated(1)", 1, script, IMPATIENT)
+
+
+def test_a_sender_may_pause_for_longer_than_a_session_may_be_silent() -> None:
+    async def script(case: Case) -> None:
+        session = case.store.session("x", "bucket")
+        await put_pieces(session, b"slow", Sender(some(PIECE), pause=20), meta)
+        await trio.sleep(20)  # the owner ends the chunks that the session has open
+        await put_pieces(session, b"later", Sender(some(2 * PIECE)), meta)
+        assert await case.bucket.read_many(["slow", "later"]) == [some(PIECE), some(2 * PIECE)]
+
+    run("replicated(1)", 1, script, IMPATIENT)
+
+
+def test_refused_bytes_are_written_anew_only_if_they_were_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
+    may_refer, refusals = ChunkTable.may_refer, list[bool]()
+    monkeypatch.setattr(ChunkTable, "may_refer", lambda *all: refusals.pop() if refusals else may_refer(*all))
+
+    async def script(case: Case) -> None:
+        session = case.store.session("x", "bucket")
+        await put_pieces(session, b"one", Sender(some(PIECE), lambda: refusals.append(False)), meta)
+        assert await case.bucket.get("one") == some(PIECE)
+        with pytest.raises(Unavailable, match="no longer at hand"):
+            await put_pieces(session, b"two", Sender(some(2 * PIECE), lambda: refusals.append(False)), meta)
+        assert not await case.bucket.exists("two")
+
+    run("replicated(1)", 1, script)
+
+
+# --- uploads in parts
+
+
+def test_nothing_shows_an_upload_before_it_is_complete() -> None:
+    async def script(case: Case) -> None:
+        bucket, session, uploads = case.bucket, case.store.session("x", "bucket"), uploads_of(case)
+        await bucket.snapshot("before")
+        since = (await session.ask(Watch(0), 20.0)).sequence
+        upload, parts = await upload_of(uploads, "new", some(PIECE), b"end")
+        during = await bucket.snapshot("during")
+        await bucket.put("0", b"changed")
+        assert [key for key, _ in (await session.ask(Watch(since), 20.0)).keys] == [b"0"]
+        for op in (ListKeys(), ListKeys(after=b"\0"), ListKeys(start=b"\0p"), ListKeys(delimiter=b"/")):
+            page = await session.fetch_page(op, 20.0)
+            assert [entry.key.decode() for entry in page.entries] == sorted(VALUES)
+        assert [change.name async for change in bucket.diff("before")] == ["0"]
+        snapshots = (await session.ask(SnapshotList(), 20.0)).snapshots
+        assert {one.keys for one in snapshots} == {await fact(case, "keys")} == {len(VALUES)}
+        with pytest.raises(InvalidRequest, match="not restored"):
+            await session.ask(Restore(tuple(await hidden_keys(case)), during.sequence), 20.0)
+        await bucket.rollback("before")
+        assert await uploads.parts(upload.id) == parts
+        await uploads.complete(upload, parts, with_crc)
+        await bucket.rollback("during")
+        assert await hidden_keys(case) == []
+        assert await fact(case, "keys") == len(VALUES)
+
+    run("replicated(1)", 1, script)
+
+
+def test_parts_become_an_object_though_owners_die_and_only_the_small_one_is_ever_copied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(uploads_module, "SLICE_PARTS", 2)
+    values = [some(3 * PIECE), b"", some(2 * PIECE + 1), some(PIECE), b"the end"]
+    whole = b"".join(values)
+
+    async def script(case: Case) -> None:
+        uploads = uploads_of(case)
+        upload, parts = await upload_of(uploads, "new", *values)
+        await restart_owner(case)
+        assert (await uploads.list(), await uploads.parts(upload.id)) == ([upload], parts)
+        entry = await uploads.complete(await uploads.find(upload.id), parts, with_crc, expected=ABSENT)
+        assert (entry.size, entry.crc) == (len(whole), crc32c(whole))
+        assert await hidden_keys(case) == []
+        await restart_owner(case)
+        session = case.store.session("x", "bucket")
+        before = (await session.look_up_places([b"new"], 0, 20.0))[0].entry.extents
+        with trio.fail_after(120):
+            while (now := (await session.look_up_places([b"new"], 0, 20.0))[0].entry.extents) == before:
+                await case.bucket.put("more", bytes(200))
+                await trio.sleep(1)
+        assert now[:-1] == before[:-1]
+        case.cluster.kill(case.cluster.node(await fact(case, "owner")), power=True)
+        assert await case.bucket.get("new") == whole
+        assert (await case.bucket.stat("new")).metadata == with_crc(crc32c(whole))
+        assert await fact(case, "live_bytes") - len(whole) - sum(map(len, VALUES.values())) in (0, 200)
+
+    more = {"CHECKPOINT_JOURNAL_RECORDS": 10, "CHECKPOINT_JOURNAL_CHUNKS": 1, "LEFT_BEHIND_BYTES_MIN": 1}
+    run("ec(4,2)", 6, script, more)
+
+
+def test_an_upload_that_is_refused_goes_on_and_one_that_has_ended_takes_nothing() -> None:
+    async def script(case: Case) -> None:
+        uploads = uploads_of(case)
+        upload, (first,) = await upload_of(uploads, "1", b"first")
+        with pytest.raises(PreconditionFailed):
+            await uploads.complete(upload, [first], with_crc, expected=ABSENT)
+        second = await uploads.put_part(upload.id, 1, Sender(b"other"), with_crc)
+        for parts in ([first], [], [second, second]):
+            with pytest.raises(InvalidRequest):
+                await uploads.complete(upload, parts, with_crc)
+        for number in (0, 10_001):
+            with pytest.raises(InvalidRequest):
+                await uploads.put_part(upload.id, number, Sender(b""), with_crc)
+        await uploads.complete(upload, [second], with_crc)
+        assert await case.bucket.get("1") == b"other"
+
+        aborted, _ = await upload_of(uploads, "2", some(PIECE))
+        async with trio.open_nursery() as nursery:
+            late = Sender(some(PIECE), lambda: None, pause=5)
+
+            async def abort() -> None:
+                await trio.sleep(2)
+                await uploads_of(case).abort(aborted.id)
+
+            nursery.start_soon(abort)
+            with pytest.raises(NotFound, match="no upload"):
+                await uploads.put_part(aborted.id, 2, late, with_crc)
+        assert await hidden_keys(case) == []
+
+        living = await uploads.begin("3", {})
+        unread = Sender(b"1")
+        for gone in (upload.id, aborted.id, living.id + "0", living.id + "\n", "", "\udc80", "f" * 99):
+            for call in (
+                uploads.find, uploads.parts, uploads.abort,
+                lambda one: uploads.put_part(one, 1, unread, with_crc),
+                lambda one: uploads.complete(Upload(one, "1", {}, 0.0), [second], with_crc),
+            ):  # fmt: skip
+                with pytest.raises(NotFound) as raised:
+                    await call(gone)
+                assert raised.value.kind == "upload"
+        assert (unread.n_asked, await uploads.list()) == (0, [living])
+
+    run("replicated(1)", 1, script)
+
+
+def test_clearing_takes_what_is_old_inherited_or_left_and_nothing_else() -> None:
+    async def script(case: Case) -> None:
+        uploads, session = uploads_of(case), case.store.session("x", "bucket")
+        await upload_of(uploads, "old", b"1", some(PIECE))
+        await trio.sleep(10)
+        young, parts = await upload_of(uploads, "young", b"2")
+        await session.ask(Put(b"\0p" + b"0" * 32 + b"/n00001", b"", 0, 0), 20.0)
+        await case.bucket.snapshot("s")
+        await case.bucket.clone("s", "y")
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(uploads_of(case).clear, 8.0)
+        assert (await uploads.list(), await uploads.parts(young.id)) == ([young], parts)
+        assert (len(await hidden_keys(case)), await uploads.clear(8.0)) == (2, 0)
+
+        of_clone = uploads_of(case, "y")
+        assert (await of_clone.list(), await fact(case, "keys", "y")) == ([], len(VALUES))
+        with pytest.raises(NotFound):
+            await of_clone.find(young.id)
+        assert await of_clone.clear(1e9) == 3
+        assert (await hidden_keys(case, "y"), await fact(case, "keys", "y")) == ([], len(VALUES))
+
+    run("replicated(1)", 1, script)
+
+
+def test_an_owner_takes_no_hidden_key_while_a_node_is_older(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(case: Case) -> None:
+        uploads = uploads_of(case)
+        upload, parts = await upload_of(uploads, "new", b"1")
+        monkeypatch.setattr(Views, "common_level", lambda _: 3)
+        with pytest.raises(InvalidRequest, match="earlier release"):
+            await uploads.begin("other", {})
+        with pytest.raises(InvalidRequest, match="earlier release"):
+            await uploads.complete(upload, parts, with_crc)
+
+    run("replicated(1)", 1, script)
+
+
+@pytest.mark.long
+def test_ten_thousand_parts_become_one_object() -> None:
+    values = [some(1 + number % 400) for number in range(10_000)]
+
+    async def script(case: Case) -> None:
+        uploads = uploads_of(case)
+        upload, parts = await upload_of(uploads, "new", *values)
+        await restart_owner(case)
+        assert await uploads.parts(upload.id) == parts
+        await uploads.complete(upload, parts, with_crc)
+        await restart_owner(case)
+        assert await case.bucket.get("new") == b"".join(values)
+        assert await hidden_keys(case) == []
+
+    run("replicated(1)", 1, script)

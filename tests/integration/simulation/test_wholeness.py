@@ -1,0 +1,89 @@
+"""Each checker of where fragments are accuses when it should."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from blockstore.codec.messages import FragmentState, Placement
+from blockstore.ids import ChunkId, DiskId, SessionId, VolumeId
+from blockstore.volume.chunks.chunk_table import DATA, OPEN, ChunkEntry
+from tests.support.simulation import seed
+from tests.support.simulation.seed import run_seed
+from tests.support.simulation.wholeness import Held, Tables, holes, in_short, lacking, strays
+
+VOLUME = VolumeId(1)
+CHUNK = ChunkId(VOLUME, 1, 1)
+ONE, TWO, THREE = DiskId(1), DiskId(2), DiskId(3)
+
+
+def tables(length: int = 10, disks: tuple[int, ...] = (1, 2)) -> Tables:
+    entry = ChunkEntry(Placement(1, 1, tuple(map(DiskId, disks))), 100, DATA, SessionId(1), length=length)
+    return {VOLUME: {CHUNK: entry}}
+
+
+def state(disk: DiskId, shard: int) -> FragmentState:
+    return FragmentState(disk, CHUNK, 10, True, False, False, shard)
+
+
+WHOLE: dict[DiskId, dict[ChunkId, FragmentState]] = {
+    ONE: {CHUNK: state(ONE, 0)}, TWO: {CHUNK: state(TWO, 1)}, THREE: {},
+}  # fmt: skip
+
+
+def changed(**changes: object) -> Held:
+    return {**WHOLE, TWO: {CHUNK: msgspec.structs.replace(state(TWO, 1), **changes)}}
+
+
+def test_what_is_whole_is_not_accused() -> None:
+    assert not [*lacking(tables(), WHOLE), *holes(tables()), *strays(tables(), WHOLE, ())]
+
+
+@pytest.mark.parametrize(
+    "held",
+    [
+        {**WHOLE, TWO: {}},
+        {ONE: WHOLE[ONE]},
+        changed(length=9),
+        changed(sealed=False),
+        changed(damaged=True),
+        changed(shard_index=0),
+    ],
+)
+def test_a_fragment_that_is_missing_or_not_whole(held: Held) -> None:
+    assert len(list(lacking(tables(), held))) == 1
+
+
+def test_a_fragment_that_never_was() -> None:
+    assert list(lacking(tables(disks=(1, 0)), WHOLE)) == ["shard 1 of 1.1.1 is nowhere"]
+
+
+def test_an_open_chunk_of_which_a_member_has_nothing_or_there_is_none() -> None:
+    assert not list(lacking(tables(OPEN), WHOLE))
+    assert len(list(lacking(tables(OPEN), {**WHOLE, TWO: {}}))) == 1
+    assert len(list(lacking(tables(OPEN), {ONE: WHOLE[ONE]}))) == 1
+    assert not list(holes(tables(OPEN)))
+    assert len(list(holes(tables(OPEN, (1, 0))))) == 1
+
+
+def test_a_fragment_that_nobody_knows_of() -> None:
+    held = {**WHOLE, THREE: {CHUNK: state(THREE, 1)}}
+    assert len(list(strays(tables(), held, ()))) == 1
+    assert len(list(strays({}, WHOLE, ()))) == 2
+    assert not list(strays({}, WHOLE, {VOLUME})), "a clone needs it"
+
+
+def test_many_problems_are_told_in_short() -> None:
+    assert in_short(map(str, range(9)), 2) == "0; 1; and 7 more"
+
+
+def test_a_cluster_that_repairs_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some fragments of every seed are to be sealed, moved or made."""
+
+    async def run(_: object) -> None:
+        return
+
+    monkeypatch.setattr("blockstore.volume.upkeep.repair_shell.RepairShell.run", run)
+    monkeypatch.setattr(seed, "WHOLE_SECONDS", 5.0)
+    outcomes = (run_seed(number, n_faults=8, n_operations=60) for number in range(1, 20))
+    assert any("after everything answered" in words for one in outcomes for words in one.violations)

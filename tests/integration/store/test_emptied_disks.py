@@ -1,0 +1,218 @@
+"""An embedded store over three directories loses one of them: what was there is on the others."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.daemon import more_disks_shell
+from blockstore.daemon.setup.node_directory import NodeFile
+from blockstore.daemon.setup.setup_places import SetupPlaces
+from blockstore.errors import Corrupt, NotAStore
+from tests.support.sparse_copies import copy_store
+
+VALUES = {"small": b"1", "large": os.urandom(2_000_000)}
+
+
+@pytest.fixture
+def places(tmp_path: Path) -> list[Path]:
+    """Of a store with VALUES in a bucket."""
+    made = [tmp_path / name for name in "abc"]
+    with blockstore.open(made) as store:
+        bucket = store.create_bucket("b")
+        for name, value in VALUES.items():
+            bucket.put(name, value)
+    return made
+
+
+def check(store: blockstore.Store) -> None:
+    assert dict(zip(VALUES, store.bucket("b").read_many(VALUES), strict=True)) == VALUES
+
+
+def test_an_emptied_disk_is_replaced_when_somebody_says_that_it_is_new(places: list[Path]) -> None:
+    shutil.rmtree(places[1] / "disk")
+    (places[1] / "disk").mkdir()
+    with pytest.raises(NotAStore, match=r"Is its file system mounted.*accept_empty_disks=True"):
+        blockstore.open(places)
+    for options in ({"accept_empty_disks": True}, {}):  # the second opening finds nothing empty any more
+        with blockstore.open(places, **options) as store:
+            check(store)
+
+
+@pytest.mark.parametrize("number", [0, 1, 2])
+def test_a_new_disk_takes_the_place_of_any(places: list[Path], number: int) -> None:
+    """As it is mounted: with nothing in it but what a new file system has."""
+    shutil.rmtree(places[number])
+    (places[number] / "lost+found").mkdir(parents=True)
+    with pytest.raises(NotAStore, match=r"Is its file system mounted.*accept_empty_disks=True"):
+        blockstore.open(places)
+    assert [path.name for path in places[number].iterdir()] == ["lost+found"]
+    for options in ({"accept_empty_disks": True}, {}):
+        with blockstore.open(places, **options) as store:
+            check(store)
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_a_disk_that_goes_while_it_is_used_stops_nothing(places: list[Path], number: int) -> None:
+    with blockstore.open(places) as store:
+        places[number].rename(places[number].with_name("gone"))
+        until = time.monotonic() + 60
+        facts = store.status().facts
+        while not facts:
+            assert time.monotonic() < until
+            facts = store.status().facts
+        store.bucket("b").put("later", VALUES["large"])
+        assert {fact.code for fact in facts} <= {"disk-suspect", "under-protected"}
+        assert "All data is readable" in store.status().sentence
+        check(store)
+    with blockstore.open(places, accept_empty_disks=True) as store:
+        check(store)
+        assert store.bucket("b").get("later") == VALUES["large"]
+
+
+def test_directories_may_be_moved_and_copied(places: list[Path], tmp_path: Path) -> None:
+    """A copy has disks of its own, though the record that was copied names those of the original."""
+    (tmp_path / "copy").mkdir()
+    copies = [copy_store(path, tmp_path / "copy" / path.name) for path in places]
+    for named in (copies[0], copies):
+        with blockstore.open(named) as copy:
+            copy.bucket("b").put("small", b"other")
+            with blockstore.open(places) as store:
+                check(store)
+    moved = [path.rename(path.with_name(f"moved-{path.name}")) for path in places]
+    for read_only in (True, False):
+        with blockstore.open(moved, read_only=read_only) as store:
+            check(store)
+    (tmp_path / "all").mkdir()
+    moved = [path.rename(tmp_path / "all" / path.name) for path in moved]
+    with blockstore.open(moved[0]) as store:
+        check(store)
+
+
+def test_more_directories_are_more_disks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also if the process dies after an id was given out, or before node.json names the disk."""
+    first, second, third = (tmp_path / name for name in "abc")
+    with blockstore.open(first) as store:
+        store.create_bucket("alone").put("x", b"1")
+
+    def end(*_: object) -> None:
+        raise Corrupt("This process", "it ends here")
+
+    for what in ("format_disk", "DiskPlace"):
+        with monkeypatch.context() as patched:
+            patched.setattr(more_disks_shell, what, end)
+            with pytest.raises(Corrupt):
+                blockstore.open([first, second])
+    for _ in range(2):
+        with blockstore.open([first, second, third]) as store:
+            assert store.bucket("alone").get("x") == b"1"
+            assert store.create_bucket("b", exist_ok=True).policy == "replicated(3,domain=disk)"
+            assert [disk for disk, *_ in store.status().nodes[0].disks] == [1, 2, 3]
+            for name, value in VALUES.items():
+                store.bucket("b").put(name, value)
+    shutil.rmtree(second)
+    with blockstore.open([first, third], read_only=True) as store:
+        for _ in range(20):
+            check(store)
+
+
+def test_disks_of_another_store_are_left_alone(places: list[Path], tmp_path: Path) -> None:
+    """Somebody has opened the new first directory by itself: there is a store in it now, and it is empty."""
+    shutil.rmtree(places[0])
+    blockstore.open(places[0]).close()
+    with pytest.raises(NotAStore, match="a disk of another store than the first directory"):
+        blockstore.open(places)
+    shutil.rmtree(places[0])
+    with blockstore.open(places, accept_empty_disks=True) as store:
+        check(store)
+
+
+def test_a_new_disk_may_be_elsewhere(places: list[Path], tmp_path: Path) -> None:
+    shutil.rmtree(places[2])
+    named = [*places[:2], tmp_path / "new"]
+    with pytest.raises(NotAStore, match="accept_empty_disks=True"):
+        blockstore.open(named)
+    for options in ({"accept_empty_disks": True}, {}):
+        with blockstore.open(named, **options) as store:
+            check(store)
+    assert (tmp_path / "new" / "disk" / "superblock").exists()
+    assert not places[2].exists()
+
+
+def test_several_programs_meet_a_new_first_disk_at_once(places: list[Path]) -> None:
+    """As workers do that are started together: one replaces it, and none fails."""
+    shutil.rmtree(places[0])
+    program = (
+        "import blockstore, os, sys\n"
+        "with blockstore.open(sys.argv[1:], accept_empty_disks=True, timeout=60) as store:\n"
+        "    store.bucket('b').put(str(os.getpid()), b'1')"
+    )
+    workers = [subprocess.Popen([sys.executable, "-c", program, *map(str, places)]) for _ in range(4)]
+    assert [worker.wait() for worker in workers] == [0, 0, 0, 0]
+    with blockstore.open(places) as store:
+        check(store)
+        assert {str(worker.pid) for worker in workers} <= {one.name for one in store.bucket("b").list()}
+
+
+def test_the_first_directory_is_the_first_in_any_order(places: list[Path]) -> None:
+    with blockstore.open(places[::-1]) as store:
+        check(store)
+    places[0].rename(places[0].with_name("elsewhere"))
+    with pytest.raises(NotAStore, match=r"one disk of a store\. Name all directories"):
+        blockstore.open(places[1:])
+    with pytest.raises(NotAStore, match="the store had 3 directories, and 2 are named"):
+        blockstore.open(places[:2], accept_empty_disks=True)
+    assert not places[0].exists()
+    with blockstore.open([places[1], places[0], places[2]], accept_empty_disks=True) as store:
+        check(store)
+    assert (places[0] / "node.json").exists()
+
+
+def test_a_first_directory_that_was_only_away_does_not_take_over(places: list[Path]) -> None:
+    """Its file system was not mounted when somebody said that it was a new disk."""
+    away = places[0].with_name("away")
+    places[0].rename(away)
+    with blockstore.open(places, accept_empty_disks=True) as store:
+        store.bucket("b").put("later", b"2")
+    new = places[0].rename(places[0].with_name("new"))
+    away.rename(places[0])
+    with pytest.raises(NotAStore, match="it was away when the store was opened without it"):
+        blockstore.open(places)
+    with blockstore.open([new, *places[1:]]) as store:
+        check(store)
+        assert store.bucket("b").get("later") == b"2"
+
+
+def test_a_power_failure_while_the_first_directory_is_made_again(
+    places: list[Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.rmtree(places[0])
+    part = places[0].with_name("part")
+
+    def fail(self: SetupPlaces, facts: NodeFile) -> None:
+        copy_store(places[0], part)
+        raise ZeroDivisionError
+
+    with monkeypatch.context() as patched:
+        patched.setattr(SetupPlaces, "finish", fail)
+        with pytest.raises(ZeroDivisionError):
+            blockstore.open(places, accept_empty_disks=True)
+    assert not places[0].exists()
+    part.rename(places[0])
+    with blockstore.open(places) as store:
+        check(store)
+
+
+@pytest.mark.parametrize("number", [0, 1, 2])
+def test_a_disk_whose_data_alone_was_deleted_takes_nothing_with_it(places: list[Path], number: int) -> None:
+    for path in (places[number] / "disk" / "fragments").iterdir():
+        path.unlink()
+    with blockstore.open(places) as store:
+        check(store)

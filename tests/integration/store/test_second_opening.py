@@ -1,0 +1,215 @@
+"""One directory, opened several times in one process: the first opening serves, the others are its clients
+and take over when it is closed. Other processes do the same
+(`tests/integration/processes/test_sharing.py`)."""
+
+import os
+import pickle
+import shutil
+import threading
+import time
+import warnings
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import trio
+
+import blockstore
+from blockstore import aio
+from blockstore.errors import InvalidRequest, NotAStore, StoreLocked
+from blockstore.ids import MiB
+from blockstore.runtime.disk.directory_lock import DirectoryLock
+from tests.support.store.ways import Way
+
+LARGE = bytes(range(256)) * 4096
+
+
+@pytest.fixture
+def directory(tmp_path):
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_bucket("b").put("x", b"1")
+    return tmp_path / "store"
+
+
+@pytest.mark.parametrize("second", ["aio", "blocking", "asyncio"])
+async def test_the_second_works_with_the_first_and_goes_on_without_it(directory, second):
+    first = await trio.to_thread.run_sync(blockstore.open, directory)
+    bucket = await trio.to_thread.run_sync(first.bucket, "b")
+    async with Way(second, {"location": directory}).open() as store:
+        other = await store.bucket("b")
+        file = await other.open("x")
+        await other.put("large", LARGE)
+        assert await trio.to_thread.run_sync(bucket.get, "large") == LARGE
+        await trio.to_thread.run_sync(bucket.put, "large", b"small now")
+        assert await other.get("large") == b"small now"
+        assert await other.read_many(["large", "x"]) == [b"small now", b"1"]
+        device = await store.create_block_device("d", MiB)
+        await device.write(5, b"device")
+        await trio.to_thread.run_sync(first.close)
+        await other.put("y", b"2", if_absent=True)
+        await device.write(11, b"s")
+        assert await device.read(5, 7) == b"devices"
+        assert await other.read_many(["large", "x", "y"]) == [b"small now", b"1", b"2"]
+        assert await file.read() == b"1"
+        with pytest.raises(StoreLocked):
+            DirectoryLock.take(directory / "control")
+        async with aio.open(directory) as third:
+            assert await (await third.bucket("b")).get("y") == b"2"
+    DirectoryLock.take(directory / "control").release()
+
+
+@pytest.mark.parametrize("reader", ["get", "range", "read_many", "open", "stat", "list"])
+async def test_what_one_changes_the_other_sees_at_once(directory, reader):
+    """Also where it remembers the former version of this and of other objects."""
+    reads = {
+        "get": lambda bucket: bucket.get("large"),
+        "range": lambda bucket: bucket.get("large", start=1, end=9),
+        "read_many": lambda bucket: bucket.read_many(["large", "same"]),
+        "stat": lambda bucket: bucket.stat("large"),
+    }
+
+    async def read(bucket):
+        if reader == "open":
+            return await (await bucket.open("large")).read()
+        if reader == "list":
+            return [entry async for entry in bucket.list()]
+        return await reads[reader](bucket)
+
+    async with aio.open(directory) as store:
+        writing = await store.bucket("b")
+        await writing.put("same", LARGE)
+        async with Way("blocking", {"location": directory}).open() as other:
+            reading = await other.bucket("b")
+            for number in range(6):
+                await writing.put("large", bytes([number]) * len(LARGE))
+                for _ in range(3):
+                    assert await read(reading) == await read(writing)
+                    assert (await reading.get("large"))[:1] == bytes([number])
+                    assert await reading.read_many(["same"]) == [LARGE]
+
+
+def test_a_store_that_was_closed_leaves_nothing_behind(directory):
+    """Neither its thread, nor the lock, nor open files: another process may have the directory at once."""
+    n_threads, n_files = threading.active_count(), len(os.listdir("/proc/self/fd"))
+    for read_only in (False, True, False):
+        store = blockstore.open(directory, read_only=read_only)
+        assert store.bucket("b").get("x") == b"1"
+        store.close()
+        DirectoryLock.take(directory / "control").release()
+        assert threading.active_count() <= n_threads
+        assert len(os.listdir("/proc/self/fd")) <= n_files
+
+
+@pytest.mark.parametrize("twin", ["aio", "blocking", "asyncio"])
+async def test_a_directory_that_is_kept_locked_is_given_up_in_time(directory, twin):
+    lock = DirectoryLock.take(directory / "control")
+    began = time.monotonic()
+    with pytest.raises(StoreLocked, match=f"in use by process {os.getpid()}"):
+        async with Way(twin, {"location": directory, "timeout": 0.3}).open():
+            pass
+    assert time.monotonic() - began > 0.25
+    lock.release()
+    async with Way(twin, {"location": directory, "timeout": 5.0}).open() as store:
+        assert await (await store.bucket("b")).get("x") == b"1"
+
+
+def test_who_waits_for_the_lock_has_the_store_when_it_is_free(directory):
+    lock = DirectoryLock.take(directory / "control")
+    releasing = threading.Timer(0.2, lock.release)
+    releasing.start()
+    with blockstore.open(directory, timeout=20.0) as store:
+        assert store.bucket("b").get("x") == b"1"
+    releasing.join()
+
+
+def test_what_is_sent_to_a_process_is_for_the_store_that_was_meant(directory):
+    """Another has the directory by then."""
+    with blockstore.open(directory) as store:
+        sent = pickle.dumps(store.bucket("b"))
+    shutil.rmtree(directory)
+    with blockstore.open(directory) as store:
+        store.create_bucket("b").put("x", b"another")
+    with pytest.raises(NotAStore, match="another store is there now"):
+        pickle.loads(sent)
+
+
+def test_a_received_store_may_be_closed_and_received_again(directory):
+    with blockstore.open(directory) as store:
+        sent = pickle.dumps(store)
+        for number in range(2):
+            received = pickle.loads(sent)
+            received.bucket("b").put(f"{number}", b"")
+            received.close()
+            with pytest.raises(InvalidRequest, match="closed"):
+                received.buckets()
+        assert [entry.name for entry in store.bucket("b").list()] == ["0", "1", "x"]
+
+
+def test_a_child_made_by_fork_is_a_client_of_its_parent(directory):
+    with blockstore.open(directory) as store:
+        bucket = store.bucket("b")
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)  # Python 3.12 warns of threads
+            child = os.fork()
+        if not child:
+            code = 1
+            try:
+                bucket.put("child", bucket.get("x"))
+                store.close()
+                code = 0
+            finally:
+                os._exit(code)
+        assert os.waitpid(child, 0)[1] == 0
+        assert bucket.get("child") == b"1"
+
+
+def test_several_directories_are_one_store_in_any_working_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with blockstore.open(["one", "two", "three"]) as store:
+        bucket = store.create_bucket("b", policy="ec(2,1)")
+        bucket.put("x", LARGE)
+        sent = pickle.dumps(bucket)
+        (tmp_path / "elsewhere").mkdir()
+        monkeypatch.chdir(tmp_path / "elsewhere")
+        received = pickle.loads(sent)
+        assert received.get("x") == LARGE
+        received._bridge.close()
+    with blockstore.open([tmp_path / name for name in ("one", "two", "three")], create=False) as store:
+        assert store.bucket("b").get("x") == LARGE
+    assert not list((tmp_path / "elsewhere").iterdir())
+
+
+@pytest.mark.parametrize("is_client", [False, True])
+def test_many_threads_share_one_store_and_an_interrupted_one_disturbs_nobody(directory, is_client):
+    class Interrupting:
+        """A file in whose middle Ctrl-C is pressed."""
+
+        n_read = 0
+
+        def read(self, size):
+            self.n_read += 1
+            if self.n_read == 2:
+                raise KeyboardInterrupt
+            return bytes(size)
+
+    with blockstore.open(directory) as serving, blockstore.open(directory) as second:
+        bucket = (second if is_client else serving).bucket("b")
+
+        def work(index):
+            for turn in range(2):
+                if index % 4 == 0:
+                    with pytest.raises(KeyboardInterrupt):
+                        bucket.put(f"{index}", Interrupting())
+                bucket.put(f"{index}", b"%d of %d" % (turn, index))
+                assert bucket.get(f"{index}") == b"%d of %d" % (turn, index)
+                assert bucket.read_many(["x", f"{index}"]) == [b"1", b"%d of %d" % (turn, index)]
+
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(work, range(16)))
+        assert bucket.read_many([f"{index}" for index in range(16)]) == [b"1 of %d" % n for n in range(16)]
+
+
+def test_a_kept_map_is_for_this_user_alone(directory, tmp_path):
+    """It tells the names of objects, and their metadata."""
+    with blockstore.open(directory) as store:
+        store.bucket("b").snapshot("s").cached(tmp_path / "cache" / "maps")
+    assert (tmp_path / "cache" / "maps").stat().st_mode & 0o077 == 0

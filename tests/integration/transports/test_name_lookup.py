@@ -1,0 +1,96 @@
+"""Connecting to a name ends in time, also when its resolver does not. No name server is asked here."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Generator
+from pathlib import Path
+from typing import Any, Literal
+
+import pytest
+import trio
+
+import blockstore
+from blockstore import aio
+from blockstore.codec.messages import Ok, Ping
+from blockstore.errors import ConnectionLost, DeadlineExceeded, Unavailable
+from blockstore.runtime.interfaces import Address, Caller
+from blockstore.runtime.net.name_lookup import look_up
+from tests.integration.transports.test_caller import CALLERS, World, ping_only, soon
+from tests.support.lane_harness import LaneHarness
+
+HANGS, KNOWN, UNKNOWN = "hangs.test", "known.test", "unknown.test"
+
+
+@pytest.fixture(autouse=True)
+def resolver(monkeypatch: pytest.MonkeyPatch) -> Generator[None]:
+    """It knows one name, and hangs for another until the test is over."""
+    is_over = threading.Event()
+    getaddrinfo = socket.getaddrinfo
+
+    def resolve(host: Any, port: Any, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0) -> Any:
+        if host in (HANGS, KNOWN, UNKNOWN) and not flags & socket.AI_NUMERICHOST:
+            if host == HANGS:
+                is_over.wait()
+            if host != KNOWN:
+                raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+            host = "127.0.0.1"
+        return getaddrinfo(host, port, family, type, proto, flags | socket.AI_NUMERICHOST)
+
+    monkeypatch.setattr(socket, "getaddrinfo", resolve)
+    yield
+    is_over.set()
+
+
+@pytest.fixture(params=CALLERS)
+def world(request: pytest.FixtureRequest, tmp_path: Path) -> World:
+    caller: Literal["trio", "blocking"] = request.param
+    return World(caller, LaneHarness("tcp", tmp_path))
+
+
+def test_a_call_ends_in_time_and_others_go_on(world: World) -> None:
+    with world.serve(ping_only) as address:
+
+        async def program(caller: Caller) -> None:
+            with pytest.raises(DeadlineExceeded):
+                await caller.call(Address(HANGS, 1), Ping(), [], soon(caller, 0.2))
+            for host in ("127.0.0.1", KNOWN):
+                answer = await caller.call(Address(host, address.port), Ping(), [], soon(caller))
+                assert answer.message == Ok()
+
+        world.run(program)
+
+
+@pytest.mark.parametrize("host", [UNKNOWN, "a" * 64 + ".test", "a..test"])
+def test_a_name_that_nobody_has_is_said_to_be_unknown(world: World, host: str) -> None:
+    async def program(caller: Caller) -> None:
+        with pytest.raises(ConnectionLost, match=r"not known|no host's name"):
+            await caller.call(Address(host, 1), Ping(), [], soon(caller))
+
+    world.run(program)
+
+
+def test_connecting_ends_within_its_timeout() -> None:
+    began = time.monotonic()
+    with pytest.raises(Unavailable):
+        blockstore.connect(f"tcp://{HANGS}:7000", timeout=0.3).close()
+    assert time.monotonic() - began < 5
+
+
+async def test_connecting_under_trio_ends_within_its_timeout() -> None:
+    with trio.fail_after(20), pytest.raises(Unavailable):
+        async with aio.connect(f"tcp://{HANGS}:7000", timeout=0.3):
+            pass
+
+
+async def test_lookups_that_hang_take_nobody_s_thread() -> None:
+    n_threads = trio.to_thread.current_default_thread_limiter().total_tokens
+    with trio.move_on_after(0.1):
+        async with trio.open_nursery() as nursery:
+            for _ in range(int(n_threads)):
+                nursery.start_soon(look_up, HANGS, 1)
+    with trio.fail_after(20):
+        assert await trio.to_thread.run_sync(os.getpid) == os.getpid()

@@ -1,0 +1,194 @@
+"""Whoever connects finds the node that is meant, or nobody: under trio and without a loop alike."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+from typing import Literal
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
+from blockstore.codec.frame import FrameWire
+from blockstore.codec.messages import Ok, Ping
+from blockstore.errors import BlockStoreError, Unavailable, WrongNode
+from blockstore.runtime.interfaces import Address, Caller, IncomingCall, Message
+from blockstore.runtime.net import blocking_opening, real_net
+from blockstore.runtime.net.tls import fingerprint_of
+from tests.integration.transports.test_caller import CALLERS, World, server, soon
+from tests.support.lane_harness import Kind, LaneHarness
+
+Twin = Literal["trio", "blocking"]
+
+
+class Place:
+    """One network and one path for a Unix socket, where several containers think they are alone."""
+
+    def __init__(self, caller: Twin, kind: Kind, directory: Path) -> None:
+        self.caller: Twin = caller
+        self.kind: Kind = kind
+        self.directory = directory
+        self.path = str(directory / "lanes.sock")
+        self.heard: list[str] = []
+
+    def node(self, cluster: str, node: int = 1, like: World | None = None) -> World:
+        """`like`: a node of the same cluster, whose authority signs for this one too."""
+        directory = self.directory / f"{cluster}-{node}"
+        directory.mkdir()
+        harness = LaneHarness(self.kind, directory, cluster, node)
+        if like is not None:
+            harness.authority = like.harness.authority
+        return World(self.caller, harness)
+
+    @contextmanager
+    def serving(self, world: World, unix: str = "") -> Generator[Address]:
+        """How others know the node."""
+        harness = world.harness
+        cluster, node = harness.cluster, harness.node
+
+        def answer(call: IncomingCall) -> None:
+            self.heard.append(f"{cluster}-{node}")
+            call.answer(Ok())
+
+        with world.serve(answer, Address("127.0.0.1", 0, unix)) as address:
+            known = replace(address, unix=self.path, host_id="here", cluster=cluster, node=node)
+            if harness.authority is not None:
+                [path] = (self.directory / f"{cluster}-1").glob("* server.pem")
+                certificate = x509.load_pem_x509_certificate(path.read_bytes())
+                known = replace(known, fingerprint=fingerprint_of(certificate.public_bytes(Encoding.DER)))
+            yield known
+
+
+@pytest.fixture(params=product(CALLERS, ("tcp", "tls")), ids="-".join)
+def place(request: pytest.FixtureRequest, tmp_path: Path) -> Place:
+    caller, kind = request.param
+    return Place(caller, kind, tmp_path)
+
+
+@pytest.fixture(params=CALLERS)
+def plain_place(request: pytest.FixtureRequest, tmp_path: Path) -> Place:
+    return Place(request.param, "tcp", tmp_path)
+
+
+def ask(world: World, address: Address) -> None:
+    async def program(caller: Caller) -> None:
+        answer = await caller.call(address, Ping(), (), soon(caller))
+        assert answer.message == Ok()
+
+    world.run(program)
+
+
+def test_its_own_unix_socket_is_taken(place: Place) -> None:
+    ours = place.node("ours")
+    with place.serving(ours, place.path) as known:
+        ask(ours, replace(known, port=1))  # nobody listens there
+
+
+def test_a_unix_socket_of_another_cluster_is_passed_over(place: Place) -> None:
+    ours, theirs = place.node("ours"), place.node("theirs")
+    with place.serving(theirs, place.path), place.serving(ours) as known:
+        ask(ours, known)
+    assert place.heard == ["ours-1"]
+
+
+def test_a_unix_socket_of_another_node_of_the_cluster_is_passed_over(place: Place) -> None:
+    ours = place.node("ours")
+    with place.serving(ours) as known, place.serving(place.node("ours", 2, ours), place.path):
+        ask(ours, known)
+    assert place.heard == ["ours-1"]
+
+
+def test_a_unix_socket_where_nobody_speaks_is_passed_over(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (real_net, blocking_opening):
+        monkeypatch.setattr(module, "OPENING_SECONDS_MAX", 0.5)
+    ours = place.node("ours")
+    with socket.socket(socket.AF_UNIX) as silent, place.serving(ours) as known:
+        silent.bind(place.path)
+        silent.listen()
+        ask(ours, known)
+    assert place.heard == ["ours-1"]
+
+
+def test_who_has_taken_the_port_is_asked_for_nothing_and_named(place: Place) -> None:
+    ours, theirs = place.node("ours"), place.node("theirs")
+    with (
+        place.serving(theirs) as there,
+        place.serving(ours) as known,
+        pytest.raises(WrongNode, match="not node 1 of cluster ours") as caught,
+    ):
+        ask(ours, replace(known, port=there.port))
+    assert caught.value.retry
+    if place.kind == "tcp":
+        assert str(caught.value).startswith("This is node 1 of cluster theirs, ")
+    assert place.heard == []
+
+
+def test_whoever_has_taken_the_port_may_use_keys_or_not(place: Place) -> None:
+    ours = place.node("ours")
+    theirs = Place(place.caller, "tls" if place.kind == "tcp" else "tcp", place.directory / "theirs")
+    theirs.directory.mkdir()
+    with (
+        theirs.serving(theirs.node("theirs")) as there,
+        place.serving(ours) as known,
+        pytest.raises(Unavailable),  # so others are asked
+    ):
+        ask(ours, replace(known, port=there.port))
+    assert theirs.heard == []
+
+
+def test_another_node_of_the_cluster_at_the_port_is_named(place: Place) -> None:
+    ours = place.node("ours")
+    with (
+        place.serving(ours) as known,
+        place.serving(place.node("ours", 2, ours)) as there,
+        pytest.raises(WrongNode, match="not node 1 of cluster ours"),
+    ):
+        ask(ours, replace(known, port=there.port))
+    assert place.heard == []
+
+
+def test_who_knows_the_cluster_alone_is_answered_by_any_node_of_it(plain_place: Place) -> None:
+    place = plain_place
+    ours, theirs = place.node("ours", 2), place.node("theirs")
+    with place.serving(theirs) as there, place.serving(ours) as known:
+        ask(ours, Address("127.0.0.1", known.port, cluster="ours"))
+        with pytest.raises(WrongNode, match="not a node of cluster ours"):
+            ask(ours, Address("127.0.0.1", there.port, cluster="ours"))
+    assert place.heard == ["ours-2"]
+
+
+def test_what_is_no_node_at_all_is_no_reason_to_give_up(place: Place) -> None:
+    ours = place.node("ours")
+    with (
+        place.serving(ours) as known,
+        server(lambda sock: sock.sendall(b"HTTP/1.1 400 \r\n" * 9)) as web,
+        pytest.raises(WrongNode, match="This is somebody else"),
+    ):
+        ask(ours, replace(known, port=web.port, unix=""))
+
+
+class FirstWire(FrameWire):
+    """Of the first release: it passes over the fields of a hello that it does not know."""
+
+    def hello_answer(self, hello: Message) -> Message:
+        return Ok()
+
+
+def test_a_node_of_the_first_release_is_believed_at_its_port_alone(plain_place: Place) -> None:
+    place = plain_place
+    ours, theirs = place.node("ours"), place.node("theirs")
+    for world in (ours, theirs):
+        world.harness.wire = FirstWire()
+    with place.serving(theirs, place.path), place.serving(ours) as known:
+        theirs.harness.cluster = "ours"  # it does not look who is meant
+        ask(ours, known)
+        with pytest.raises(BlockStoreError, match="refused"):
+            ask(ours, replace(known, port=1))
+    assert place.heard == ["ours-1"]

@@ -1,5 +1,0 @@
-"""What holds for trees holds for mounts: the same tests, through the kernel."""
-
-from __future__ import annotations
-
-from tests.trees.test_posix import *  # noqa: F403

@@ -1,0 +1,94 @@
+"""Today's code opens the stores of every release in this folder, reads all of it, and goes on in them.
+
+`write.py` says what they are, and adds those of another release.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import tarfile
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from tests.regression.released.contents import DURABLE, Manifest, check, durable
+from tests.support.processes.waiting import wait_until
+
+RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/cluster.json"))
+
+
+@pytest.fixture(params=RELEASES, ids=lambda path: path.name)
+def release(request: pytest.FixtureRequest) -> Path:
+    place: Path = request.param
+    return place
+
+
+def unpack(archive: Path, directory: Path) -> Path:
+    safely: dict[str, Any] = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}  # 3.11.4 has it
+    with tarfile.open(archive) as source:
+        source.extractall(directory, **safely)
+    return directory
+
+
+def read_manifest(path: Path) -> Manifest:
+    manifest: Manifest = json.loads(path.read_text())
+    return manifest
+
+
+def write_more(store: blockstore.Store, times: int) -> None:
+    """And read what was written the times before."""
+    bucket = store.bucket("bucket0")
+    bucket.put(f"written by a later release/{times}", b"%d" % times)
+    for number in range(times + 1):
+        assert bucket.get(f"written by a later release/{number}") == b"%d" % number
+
+
+def test_a_store_of_a_release_is_opened_read_and_written(release: Path, tmp_path: Path) -> None:
+    place = unpack(release / "embedded.tar.xz", tmp_path / "store")
+    for times in range(2):
+        with blockstore.open(place) as store:
+            check(store, read_manifest(release / "embedded.json"))
+            write_more(store, times)
+
+
+def test_what_was_acknowledged_before_a_kill_is_there(release: Path, tmp_path: Path) -> None:
+    place = unpack(release / "killed.tar.xz", tmp_path / "store")
+    for times in range(2):
+        with blockstore.open(place) as store:
+            check(store, read_manifest(release / "embedded.json"))
+            for name, data in map(durable, range(DURABLE)):
+                assert store.bucket("bucket0").get(name) == data
+            write_more(store, times)
+
+
+def test_a_cluster_of_a_release_is_started_read_and_written(release: Path, tmp_path: Path) -> None:
+    cluster = LocalCluster.open(unpack(release / "cluster.tar.xz", tmp_path / "lab"))
+    with its_ports(cluster), cluster:
+        for times in range(2):
+            cluster.start()
+            with blockstore.connect(cluster.location) as store:
+                check(store, read_manifest(release / "cluster.json"))
+                write_more(store, times)
+            cluster.stop()
+
+
+@contextmanager
+def its_ports(cluster: LocalCluster) -> Generator[None]:
+    """Nodes have each other's addresses in their disks, so whoever else runs this test has to wait: the port
+    below them belongs to who may use them."""
+    first = int(cluster.nodes[0].address.rpartition(":")[2])
+    with socket.socket() as turn:
+
+        def is_ours() -> bool:
+            with suppress(OSError):
+                turn.bind(("127.0.0.1", first - 1))
+            return turn.getsockname()[1] == first - 1 and free_ports(len(cluster.nodes), first) == first
+
+        wait_until(is_ours)
+        yield

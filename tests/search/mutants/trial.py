@@ -1,0 +1,152 @@
+"""Tries a planted bug: the checks that are expected to notice it, run against a copy of the source with it.
+
+A check has noticed when it ran and failed. One that could not be run, or did not come to an end, has noticed
+nothing: the bug survived. Before that, each check has to pass on the copy without a bug, for a check that
+always fails would kill everything.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from statistics import median
+from typing import Literal
+
+from tests.search.mutants.copies import Copy
+from tests.search.mutants.patch import Killer, Mutant, Stale, read_source
+
+SECONDS_MAX = 600
+"""For one check, by the wall: a bug may make it wait for ever."""
+LOOK_SECONDS = 0.1
+TESTS_AT_ONCE = 40
+ALL = Killer("tests/", True)
+IN_TEST_MIN = 0.85
+MEDIAN_SECONDS_MAX = 10.0
+FAILED = 1
+"""The exit code of pytest, and of our commands, that says that something was checked and is wrong."""
+
+Outcome = Literal["passed", "failed", "no verdict"]
+
+
+@dataclass(frozen=True, slots=True)
+class Trial:
+    mutant: Mutant
+    killer: Killer | None  # None: it survived
+    seconds: float  # of processor time, for every check that was tried
+    problem: str = ""
+
+
+def run_check(killers: Sequence[Killer], copy: Copy) -> tuple[Outcome, float, str]:
+    """What became of them, run as one; their processor seconds, and the end of what they said."""
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy.folder), str(copy.folder / "cli")))}
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling would take longer than most checks
+    with tempfile.TemporaryFile() as said:
+        process = subprocess.Popen(
+            _command(killers), cwd=copy.folder, env=environment, start_new_session=True,
+            stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT,
+        )  # fmt: skip
+        seconds = _wait(process, copy.given_up)
+        said.seek(0)
+        end = said.read().decode(errors="replace")[-2_000:]
+    if process.returncode in (0, FAILED):
+        return "failed" if process.returncode else "passed", seconds, end
+    if process.returncode == -signal.SIGKILL:
+        end = f"killed, or no end within {SECONDS_MAX} s"
+    return "no verdict", seconds, end
+
+
+def _wait(process: subprocess.Popen[bytes], given_up: threading.Event) -> float:
+    """Its processor seconds, and those of its children; not those of checks that run beside it."""
+    deadline = time.monotonic() + SECONDS_MAX
+    with open(os.pidfd_open(process.pid), "rb") as ended:
+        while not select.select([ended], [], [], LOOK_SECONDS)[0]:
+            if given_up.is_set() or time.monotonic() > deadline:
+                os.killpg(process.pid, signal.SIGKILL)
+                break
+    _, status, used = os.wait4(process.pid, 0)
+    process.returncode = os.waitstatus_to_exitcode(status)
+    return used.ru_utime + used.ru_stime
+
+
+def _command(killers: Sequence[Killer]) -> list[str]:
+    """Hypothesis draws the same examples each time, whatever it found before."""
+    if killers[0].is_pytest:
+        options = ["-x", "-q", "--no-header", "-p", "no:cacheprovider", "--hypothesis-seed=0"]
+        return [sys.executable, "-m", "pytest", *options, *(killer.text for killer in killers)]
+    python, *rest = shlex.split(killers[0].text)
+    assert python == "python", killers[0].text
+    return [sys.executable, *rest]
+
+
+def in_batches(killers: Iterable[Killer]) -> list[list[Killer]]:
+    """Each check once; those of a batch can run as one, and end in time."""
+    distinct = sorted(set(killers), key=lambda killer: killer.text)
+    tests = [killer for killer in distinct if killer.is_pytest]
+    batches = [tests[first : first + TESTS_AT_ONCE] for first in range(0, len(tests), TESTS_AT_ONCE)]
+    return batches + [[killer] for killer in distinct if not killer.is_pytest]
+
+
+def failing_without_a_bug(batch: Sequence[Killer], copy: Copy) -> str:
+    """What they say if they do not pass on the source as it is; "" when they do."""
+    outcome, _, said = run_check(batch, copy)
+    return "" if outcome == "passed" else said or outcome
+
+
+def try_mutant(mutant: Mutant, copy: Copy, *, whole_suite: bool) -> Trial:
+    """Plant it in `copy`, look who notices, and take it out again."""
+    seconds = 0.0
+    problem = ""
+    try:
+        source = read_source(copy.folder, mutant)
+        changed = mutant.apply(source)
+    except Stale as stale:
+        return Trial(mutant, None, seconds, str(stale))
+    _write(copy.folder, changed)
+    try:
+        for killer in (*mutant.killers, *((ALL,) if whole_suite else ())):
+            outcome, spent, said = run_check([killer], copy)
+            seconds += spent
+            if outcome == "failed":
+                return Trial(mutant, killer, seconds)
+            if outcome == "no verdict":
+                problem += f"{killer.text}: {said}\n"
+        return Trial(mutant, None, seconds, problem)
+    finally:
+        _write(copy.folder, source)
+
+
+def _write(copy: Path, contents: Mapping[str, str]) -> None:
+    """Without the bytecode that may be there: it is told from its source by a second and a size."""
+    for path, content in contents.items():
+        (copy / path).write_text(content)
+        for stale in (copy / path).parent.glob(f"__pycache__/{Path(path).stem}.*"):
+            stale.unlink()
+
+
+def survivors(trials: Sequence[Trial]) -> list[str]:
+    return [f"{trial.mutant.name} survived. {trial.problem}".strip() for trial in trials if not trial.killer]
+
+
+def failures(trials: Sequence[Trial]) -> list[str]:
+    """What is not as it should be, of the bugs tried."""
+    wrong = survivors(trials)
+    in_test = sum(trial.killer is not None and trial.killer.in_test for trial in trials)
+    if in_test < IN_TEST_MIN * len(trials):
+        wrong.append(f"`make test` notices {in_test} of {len(trials)}; {IN_TEST_MIN:.0%} are wanted.")
+    if (seconds := median_seconds(trials)) > MEDIAN_SECONDS_MAX:
+        wrong.append(f"Half of them take more than {seconds:.1f} s; {MEDIAN_SECONDS_MAX} s are wanted.")
+    return wrong
+
+
+def median_seconds(trials: Sequence[Trial]) -> float:
+    return median(trial.seconds for trial in trials)

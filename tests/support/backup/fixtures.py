@@ -1,0 +1,75 @@
+"""A store with a bucket, and a repository in a directory."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.backup import ways
+from blockstore.backup.histories import choose
+from blockstore.backup.objects import objects
+from blockstore.backup.reading import read_values
+from blockstore.backup.repository import Repository, create
+from blockstore.backup.run import Done, Run
+from blockstore.backup.volume import Volume
+from blockstore.runtime.object_store import DirectoryStore, ObjectStore
+from tests.support.backup.s3_proxy import proxy
+from tests.support.backup.s3_server import s3
+
+__all__ = ["proxy", "s3"]
+
+SECRET = "correct horse"
+
+
+@pytest.fixture(autouse=True)
+def guesses_are_cheap(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ways, "_COST", 2)
+
+
+class Bench:
+    def __init__(self, store: blockstore.Store, files: ObjectStore, directory: Path) -> None:
+        self.store, self.files, self.directory = store, files, directory
+        self.bucket = store.create_bucket("photos")
+        self.repository, self.recovery = create(files, SECRET)
+
+    def volume(self, name: str = "photos") -> Volume:
+        return Volume(self.store.bridge, next(one for one in self.store.buckets() if one.name == name))
+
+    def back_up(self, **options: object) -> Done:
+        return Run(self.volume(), self.repository, **options).carry_out()  # type: ignore[arg-type]
+
+    def content(self, name: str = "") -> dict[str, bytes]:
+        """What a version has, the newest if none is named."""
+        return content_of(self.repository, name)
+
+    def present(self) -> dict[str, bytes]:
+        return {one.name: self.bucket.get(one.name) for one in self.bucket.list()}
+
+
+def content_of(repository: Repository, name: str = "") -> dict[str, bytes]:
+    from concurrent.futures import ThreadPoolExecutor
+
+    version = choose(repository.versions("photos", {}), "photos", name).version
+    found: dict[str, bytes] = {}
+    with ThreadPoolExecutor(2) as pool:
+        for part in read_values((one.kept for one in objects(repository, version)), repository, pool):
+            if part.error is not None:
+                raise part.error
+            key = part.kept.key.decode()
+            found[key] = found.get(key, b"") + part.data
+    return found
+
+
+@pytest.fixture
+def bench(tmp_path: Path) -> Iterator[Bench]:
+    with blockstore.open(tmp_path / "store") as store:
+        yield Bench(store, DirectoryStore(tmp_path / "repository"), tmp_path / "repository")
+
+
+def damage(path: Path) -> None:
+    """Its last byte is another one."""
+    content = path.read_bytes()
+    path.write_bytes(content[:-1] + bytes([content[-1] ^ 1]))

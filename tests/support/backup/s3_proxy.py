@@ -1,0 +1,152 @@
+"""A proxy on loopback before the real server of S3, which answers some requests as other servers do, or as
+bad lines would."""
+
+from __future__ import annotations
+
+import http.client
+import socket
+import struct
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import NamedTuple
+from urllib.parse import unquote
+
+import pytest
+
+from blockstore.ids import KiB
+from blockstore.runtime.bucket_store import BucketStore
+from blockstore.runtime.patience import Patience
+from blockstore.runtime.s3_connection import S3Connection
+from tests.support.backup.s3_server import Server
+
+HOP = {"connection", "transfer-encoding", "content-length", "keep-alive", "date", "server"}
+"""Headers of an answer that the proxy writes itself."""
+
+STEP_BYTES = 256 * KiB
+
+
+class Request(NamedTuple):
+    method: str
+    path: str  # with its query, decoded
+    headers: http.client.HTTPMessage
+    body: bytes
+
+
+class Answer(NamedTuple):
+    status: int
+    body: bytes = b""
+    headers: tuple[tuple[str, str], ...] = ()
+
+
+RESET = Answer(0)
+"""The connection is reset instead."""
+
+Rule = Callable[[Request], Answer | None]
+"""An answer instead of the server's; None: the server answers."""
+
+
+def refusal(status: int, code: str, message: str = "") -> Answer:
+    text = f'<?xml version="1.0"?>\n<Error><Code>{code}</Code><Message>{message or code}</Message></Error>'
+    return Answer(status, text.encode(), (("Content-Type", "application/xml"),))
+
+
+def listing(keys: Iterable[str], more: str = "", etag: str = "1") -> Answer:
+    """A page of names, each with one byte; `more`: the token of the next."""
+    text = f"<ListBucketResult><IsTruncated>{'true' if more else 'false'}</IsTruncated>"
+    text += f"<NextContinuationToken>{more}</NextContinuationToken>" if more else ""
+    for key in keys:
+        text += f"<Contents><Key>{key}</Key><LastModified>2026-12-22T16:00:00.000Z</LastModified>"
+        text += f'<ETag>"{etag}"</ETag><Size>1</Size></Contents>'
+    return Answer(200, f"{text}</ListBucketResult>".encode(), (("Content-Type", "application/xml"),))
+
+
+class Proxy(ThreadingHTTPServer):
+    daemon_threads = True
+
+    def __init__(self, real: Server) -> None:
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.real, self.rule = real, pass_on
+        self.after: Callable[[Request, Answer], Answer] = lambda request, answer: answer
+        self.requests: list[Request] = []
+        self.bytes_per_second = 0  # of uploads; 0: as fast as they come
+
+    def settings(self) -> dict[str, str]:
+        return self.real.settings(f"http://127.0.0.1:{self.server_address[1]}")
+
+    def place(self, path: str, patience: Patience | None = None) -> BucketStore:
+        return BucketStore(S3Connection(f"s3://backups/{path}", settings=self.settings(), patience=patience))
+
+    def handle_error(self, request: object, client_address: object) -> None:
+        """Clients that hang up are part of the tests."""
+
+
+def pass_on(request: Request) -> None:
+    return None
+
+
+class _Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+    server: Proxy
+
+    def log_message(self, *_: object) -> None:
+        pass
+
+    def _serve(self) -> None:
+        body = b"".join(self._arriving(int(self.headers.get("Content-Length", 0))))
+        request = Request(self.command, unquote(self.path), self.headers, body)
+        self.server.requests.append(request)
+        answer = self.server.rule(request)
+        if answer is None:
+            answer = self.server.after(request, self._ask(request))
+        if answer is RESET:
+            self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            self.close_connection = True
+            self.connection.close()
+            return
+        self.send_response(answer.status)
+        for name, value in answer.headers:
+            self.send_header(name, value)
+        if self.command != "HEAD":
+            self.send_header("Content-Length", str(len(answer.body)))
+        self.end_headers()
+        if self.command != "HEAD":
+            self.wfile.write(answer.body)
+
+    def _arriving(self, n_bytes: int) -> Iterator[bytes]:
+        while n_bytes:
+            part = self.rfile.read(min(n_bytes, STEP_BYTES))
+            n_bytes -= len(part) or n_bytes
+            yield part
+            if speed := self.server.bytes_per_second:
+                time.sleep(len(part) / speed)
+
+    def _ask(self, request: Request) -> Answer:
+        server = http.client.HTTPConnection("127.0.0.1", self.server.real.port, timeout=60)
+        try:
+            server.putrequest(self.command, self.path, skip_host=True, skip_accept_encoding=True)
+            for name, value in request.headers.items():
+                server.putheader(name, value)
+            server.endheaders(request.body)
+            with server.getresponse() as answer:
+                keep = {"content-length"} if self.command == "HEAD" else set[str]()
+                headers = [one for one in answer.getheaders() if one[0].lower() not in HOP - keep]
+                return Answer(answer.status, answer.read(), tuple(headers))
+        finally:
+            server.close()
+
+    do_GET = do_PUT = do_POST = do_DELETE = do_HEAD = _serve
+
+
+@pytest.fixture
+def proxy(s3: Server) -> Iterator[Proxy]:
+    with Proxy(s3) as made:
+        thread = threading.Thread(target=made.serve_forever, args=(0.01,))
+        thread.start()
+        try:
+            yield made
+        finally:
+            made.shutdown()
+            thread.join()

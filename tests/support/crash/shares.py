@@ -1,0 +1,53 @@
+"""All sequences of so many operations, divided among processes."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from tests.support.crash.explore import DEPTH, STAGGERS, Counts, Explorer, Found, sequences
+from tests.support.crash.node import NodeSubject
+from tests.support.crash.raft import RaftSubject
+from tests.support.spread import spread
+
+SUBJECTS: dict[str, Any] = {"node": NodeSubject(), "raft": RaftSubject()}
+
+
+class Outcome(NamedTuple):
+    counts: Counts
+    failures: list[str]
+    cpu_seconds: float
+
+
+PARTS = 24
+"""More than processors, for their lengths differ; and a multiple of six, for `make test` tries a sixth."""
+
+
+def explore(
+    name: str, n_operations: int, depth: int = DEPTH, processes: int | None = None, parts: Sequence[int] = ()
+) -> Outcome:
+    """Of the `PARTS` those alone that are given, if any are."""
+    total = Outcome(Counts(), [], 0.0)
+    tasks = [(name, n_operations, depth, part) for part in parts or range(PARTS)]
+    for outcome in spread(_explore_share, tasks, processes, collects=True):
+        total.counts.add(outcome.counts)
+        total = Outcome(
+            total.counts, total.failures + outcome.failures, total.cpu_seconds + outcome.cpu_seconds
+        )
+    return total
+
+
+def _explore_share(task: tuple[str, int, int, int]) -> Outcome:
+    name, n_operations, depth, part = task
+    began = time.process_time()
+    explorer = Explorer[Any](SUBJECTS[name], depth)
+    failures = list[str]()
+    with explorer.subject.small_files():
+        for number, sequence in enumerate(sequences(explorer.subject, n_operations)):
+            if number // len(STAGGERS) % PARTS == part:
+                try:
+                    explorer.run(*sequence)
+                except Found as found:
+                    failures.append(str(found))
+    return Outcome(explorer.counts, failures, time.process_time() - began)

@@ -1,0 +1,140 @@
+"""Daemons for tests begin as forks of a process that has imported their code: hundreds are started, and
+importing takes each half a second of a processor.
+
+They are processes like others, with a session, signals and files of their own. One that is started through
+another command (a network namespace, another environment) begins as ever."""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import select
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from typing import IO, Any
+
+REQUEST_BYTES_MAX = 1 << 20
+
+
+class Daemon:
+    """What `LocalNode` needs of a `Popen`. Another process is its parent, so nobody learns its exit code."""
+
+    def __init__(self, pid: int, stdin: IO[bytes], stdout: IO[bytes]) -> None:
+        self.pid, self.stdin, self.stdout = pid, stdin, stdout
+        self.returncode: int | None = None
+        self._file: int | None = None
+        with suppress(ProcessLookupError):  # it has ended already
+            self._file = os.pidfd_open(pid)
+        if self._file is None:
+            self.returncode = 0
+
+    def poll(self) -> int | None:
+        with suppress(subprocess.TimeoutExpired):
+            self.wait(0)
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        if self._file is not None:
+            poll = select.poll()
+            poll.register(self._file, select.POLLIN)
+            if not poll.poll(None if timeout is None else timeout * 1000):
+                raise subprocess.TimeoutExpired("node start", timeout or 0.0)
+            os.close(self._file)
+            self._file, self.returncode = None, 0
+        return 0
+
+    def send_signal(self, what: int) -> None:
+        if self.poll() is None and self._file is not None:
+            with suppress(ProcessLookupError):
+                signal.pidfd_send_signal(self._file, what)
+
+    def kill(self) -> None:
+        self.send_signal(signal.SIGKILL)
+
+
+class Forks:
+    """In place of the module `subprocess` for `local_cluster.py`."""
+
+    PIPE, TimeoutExpired = subprocess.PIPE, subprocess.TimeoutExpired
+
+    def __init__(self) -> None:
+        self._asking: socket.socket | None = None
+        self._forking: subprocess.Popen[bytes] | None = None
+        self._mounts = ""  # the namespace in which that process is
+
+    def Popen(
+        self, command: Sequence[str], *, env: Mapping[str, str], stderr: IO[bytes], **others: Any
+    ) -> Any:
+        if list(command[:3]) != [sys.executable, "-m", "blockstore_cli.main"]:
+            return subprocess.Popen(command, env=env, stderr=stderr, **others)
+        mounts = os.readlink("/proc/thread-self/ns/mnt")
+        if self._asking is None or mounts != self._mounts:  # daemons must see what the test has mounted
+            self.close()
+            self._mounts = mounts
+            self._asking, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            with theirs:
+                self._forking = subprocess.Popen(
+                    [sys.executable, "-m", "tests.support.forked_daemons"], stdin=theirs, env=env
+                )
+        their_in, our_in = os.pipe()
+        our_out, their_out = os.pipe()
+        request = json.dumps([list(command[3:]), dict(env), os.getcwd()])
+        try:
+            socket.send_fds(self._asking, [request.encode()], [their_in, their_out, stderr.fileno()])
+        finally:
+            os.close(their_in)
+            os.close(their_out)
+        pid = int(self._asking.recv(64))
+        return Daemon(pid, open(our_in, "wb", 0), open(our_out, "rb", 0))
+
+    def close(self) -> None:
+        if self._asking is not None and self._forking is not None:
+            self._asking.shutdown(socket.SHUT_RDWR)  # a fork that a test left behind has the socket too
+            self._asking.close()
+            self._forking.wait()
+
+
+def main() -> None:
+    """Fork a daemon for each request that comes, until whoever asks has ended."""
+    import blockstore_cli.cluster.node
+    import blockstore_cli.main
+    from blockstore.codec.frame import BusWire, FrameWire
+
+    for wire in (FrameWire, BusWire):
+        wire()  # the first one reads the types of all messages
+    asked = socket.socket(fileno=os.dup(0))
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # nobody waits for them here
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    gc.freeze()
+    while True:
+        request, files, _, _ = socket.recv_fds(asked, REQUEST_BYTES_MAX, 3)
+        if not request:
+            return
+        pid = os.fork()
+        if not pid:
+            break
+        for file in files:
+            os.close(file)
+        asked.send(b"%d" % pid)
+    asked.close()
+    signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    os.setsid()
+    for number, file in enumerate(files):
+        os.dup2(file, number)
+        os.close(file)
+    arguments, environment, directory = json.loads(request)
+    os.chdir(directory)
+    os.environ.clear()
+    os.environ.update(environment)
+    sys.argv = ["blockstore", *arguments]
+    blockstore_cli.main.main()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,77 @@
+"""Decoders of what a backup repository has, behind its encryption: who has the key may still write
+nonsense."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from blockstore.codec.files.backup_file import (
+    Block,
+    Credential,
+    Directory,
+    Former,
+    Heir,
+    Item,
+    ListingRef,
+    Mark,
+    PackRef,
+    Place,
+    Version,
+    VersionSet,
+    decode_digests,
+    decode_directory,
+    decode_end,
+    decode_heir,
+    decode_items,
+    decode_mark,
+    decode_set,
+    decode_version,
+    encode,
+)
+from blockstore.codec.files.backup_prints import Prints, decode_prints
+from blockstore.schedules.retention import parse_rules
+from tests.support.fuzz.decoder import Decoder
+
+DIGEST, SEED = bytes(range(32)), bytes(32)
+FORMERS = (Former("lost", 7, 1.6e9), Former("", 0, float("inf")))
+SET = VersionSet(1.7e9, ("versions/a/b",), (Credential("anna", "admin", "ab" * 32),), follows=FORMERS)
+PACK = PackRef(DIGEST, SEED, 33_000_000)
+ITEMS = [
+    Item(
+        b"2026/a", b"meta", 300_000, 7, (Place(0, 44, 90_000, 0, 262_144), Place(0, 90_044, 9_000, 0, 37_856))
+    ),
+    Item(b"gone"),
+]
+LISTING = ListingRef(DIGEST, 9_000, 2)
+VERSION = Version(
+    "photos", "bucket", "ec(4,2)", "cluster", 3, "snapshot", 900, 1.7e9, (LISTING,), 1, 300_000, b"x", "base",
+    "0.2.0", 8, ("20270101T000000Z-7",), FORMERS,
+)  # fmt: skip
+
+
+def _behind(decode: Callable[[bytes, str], object]) -> Callable[[bytes], object]:
+    return lambda data: decode(data, "It")
+
+
+def _directory(data: bytes) -> object:
+    decode_end(data[-8:].rjust(8, b"\0"))
+    return decode_directory(data, "It")
+
+
+def _rules(data: bytes) -> object:
+    return parse_rules([data.decode(errors="replace")])
+
+
+BACKUP = {
+    "backup-items": Decoder(_behind(decode_items), [encode(ITEMS)]),
+    "backup-directory": Decoder(_directory, [encode(Directory((PACK,), (Block(b"2026/a", 44, 700),), 2))]),
+    "backup-version": Decoder(_behind(decode_version), [encode(VERSION)]),
+    "backup-mark": Decoder(_behind(decode_mark), [encode(Mark(("versions/a/b",), ("packs/c",)))]),
+    "backup-set": Decoder(_behind(decode_set), [encode(SET)]),
+    "backup-heir": Decoder(_behind(decode_heir), [encode(Heir({"photos": FORMERS}))]),
+    "backup-prints": Decoder(_behind(decode_prints), [encode(Prints((PACK,), SEED))]),
+    "backup-packs": Decoder(_behind(decode_digests), [encode([DIGEST, SEED])]),
+    "backup-rules": Decoder(
+        _rules, [b"hourly=24 daily=14, last=3"], tokens=(b"hourly", b"=", b"weekly=8", b",")
+    ),
+}

@@ -1,0 +1,28 @@
+"""Every decoder of bytes or text that somebody else may have written, by name."""
+
+from __future__ import annotations
+
+from tests.support.fuzz.backup import BACKUP
+from tests.support.fuzz.certificates import CERTIFICATES
+from tests.support.fuzz.decoder import Decoder
+from tests.support.fuzz.devices import DEVICES
+from tests.support.fuzz.disk import DISK_FILES
+from tests.support.fuzz.nbd import NBD
+from tests.support.fuzz.raft import RAFT_FILES
+from tests.support.fuzz.s3 import S3
+from tests.support.fuzz.text import TEXTS
+from tests.support.fuzz.volume import VOLUME
+from tests.support.fuzz.wire import WIRE
+
+DECODERS: dict[str, Decoder] = {
+    **WIRE,
+    **DISK_FILES,
+    **RAFT_FILES,
+    **VOLUME,
+    **DEVICES,
+    **CERTIFICATES,
+    **TEXTS,
+    **BACKUP,
+    **S3,
+    **NBD,
+}

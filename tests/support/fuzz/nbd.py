@@ -1,0 +1,24 @@
+"""Decoders of what NBD clients send, and of the door's state."""
+
+from __future__ import annotations
+
+from blockstore.codec.checksum import crc32c
+from blockstore.gateway.nbd.haggling import parse_contexts, parse_go
+from blockstore.gateway.nbd.tokens import decode_tokens
+from tests.support.fuzz.decoder import Decoder
+from tests.support.fuzz.mutator import TEXT
+
+LINE = b"1 0123abcd 7 0011223344556677 8899aabbccddeeff"
+
+
+def _reseal(content: bytearray) -> None:
+    content[-10:] = b" %08x\n" % crc32c(bytes(content[:-10]))
+
+
+NBD = {
+    "nbd-go": Decoder(parse_go, [b"\0\0\0\4vm@a\0\1\0\3"]),
+    "nbd-contexts": Decoder(parse_contexts, [b"\0\0\0\2vm\0\0\0\2\0\0\0\5base:\0\0\0\1q"]),
+    "nbd-tokens": Decoder(
+        lambda data: decode_tokens(data, "it"), [b"%s %08x\n" % (LINE, crc32c(LINE))], _reseal, TEXT
+    ),
+}

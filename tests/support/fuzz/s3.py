@@ -1,0 +1,109 @@
+"""Decoders of what S3 clients send."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from blockstore.client.access_keys import AccessKey
+from blockstore.gateway.http.messages import Request
+from blockstore.gateway.http.parsing import Parser
+from blockstore.gateway.objects.reading import parse_range
+from blockstore.gateway.s3.body import Body
+from blockstore.gateway.s3.call import call_of
+from blockstore.gateway.s3.chunked import Chunks
+from blockstore.gateway.s3.documents import error_document, parse
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.object_headers import metadata_from
+from blockstore.gateway.s3.operations import check_allowed, operation_of
+from blockstore.gateway.s3.signature import claim_of
+from blockstore.gateway.web.places import parse_place, parse_query
+from blockstore.kinds.upload import decode_upload, encode_upload, parse_id
+from tests.support.fuzz.decoder import Decoder
+
+NOW = 1_369_353_600
+SCOPE = b"key/20130524/us-east-1/s3/aws4_request"
+REQUESTS = (
+    b"PUT /b/%C3%BC?partNumber=1&uploadId=2 HTTP/1.1\r\nHost: h\r\nContent-Length: 0\r\n"
+    b"x-amz-date: 20130524T000000Z\r\nx-amz-copy-source: b/%20\r\nx-amz-meta-a: 1\r\nAuthorization: "
+    b"AWS4-HMAC-SHA256 Credential=" + SCOPE + b",Signature=00,"
+    b"SignedHeaders=host;x-amz-copy-source;x-amz-date;x-amz-meta-a\r\n\r\n",
+    b"GET /b/x?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=" + SCOPE + b"&X-Amz-Date=20130524T000000Z"
+    b"&X-Amz-Expires=9&X-Amz-SignedHeaders=host&X-Amz-Signature=00 HTTP/1.1\r\nRange: bytes=1-2\r\n\r\n",
+    b"PUT /x?AWSAccessKeyId=k&Expires=1369353609&Signature=a%3D HTTP/1.1\r\nHost: b.localhost\r\n"
+    b"Content-MD5: AAAAAAAAAAAAAAAAAAAAAA==\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nx\r\n0\r\n\r\n",
+)
+TOKENS = (
+    b"%",
+    b"%00",
+    b"%ff",
+    b"\xff",
+    b"\r\n",
+    b"/",
+    b"=",
+    b"&",
+    b";",
+    b",",
+    b"-",
+    b"9" * 5_000,
+    b"<",
+    b"&#0;",
+)
+
+
+def _request(data: bytes) -> object:
+    parser, call = Parser(), None
+    parser.feed(memoryview(data))
+    for request in parser.events:
+        if isinstance(request, Request):
+            call = call_of(request, ["localhost"])
+            call.key = AccessKey("key", "write", ("b",), "secret")
+            if claim := claim_of(request, call.query, call.bucket if call.is_hosted else ""):
+                with suppress(S3Error):
+                    claim.verify(request, call.key.secret, NOW)
+            check_allowed(operation_of(call), call, ())
+            metadata_from(call.headers), parse_range(call.headers.get("range", ""))
+            if request.method == "PUT":
+                Body(call)
+    return call
+
+
+def _chunks(data: bytes) -> object:
+    chunks = Chunks(None)
+    content = chunks.feed(data)
+    chunks.end()
+    return content
+
+
+def _answered(decode: Callable[[bytes], object]) -> Callable[[bytes], object]:
+    """The protocol's own errors are what it may raise, and each can be told."""
+
+    def decode_or_refuse(data: bytes) -> object:
+        try:
+            return decode(data)
+        except S3Error as error:
+            parse(error_document(error).body, "Error")
+            return None
+
+    return decode_or_refuse
+
+
+def _place(data: bytes) -> object:
+    path, _, query = data.partition(b"?")
+    return parse_place(path, parse_query(query.decode("latin-1")))
+
+
+S3 = {
+    "page-place": Decoder(_place, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS),
+    "upload": Decoder(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
+    "upload-id": Decoder(
+        lambda data: parse_id(1, data.decode("latin-1")), [b"0123456789abcdef1f"], tokens=TOKENS
+    ),
+    "s3-request": Decoder(_answered(_request), REQUESTS, tokens=TOKENS),
+    "s3-chunks": Decoder(_answered(_chunks), [b"2\r\nab\r\n0\r\na:b\r\n\r\n"], tokens=TOKENS),
+    "s3-document": Decoder(
+        _answered(lambda data: parse(data, "Delete")),
+        [b'<?xml version="1.0"?><Delete xmlns="a"><Object><Key>&lt;</Key></Object></Delete>'],
+        tokens=TOKENS,
+    ),
+}

@@ -1,0 +1,284 @@
+"""Decoders of text that people and small files hold."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, cast
+from unittest.mock import patch
+
+from blockstore.api import location
+from blockstore.api.advice.node_plan import parse_digest
+from blockstore.api.objects.selection import parse_rule
+from blockstore.client.history import choose_snapshot
+from blockstore.codec.exposition import parse_request
+from blockstore.daemon import local_cluster
+from blockstore.daemon.setup.moving import parse_node_address, read_moved
+from blockstore.daemon.setup.node_directory import NodeDirectory, parse_listen
+from blockstore.errors import BlockStoreError
+from blockstore.kinds import bucket, tree
+from blockstore.kinds.tree_blocks import decode_bits, encode_bits
+from blockstore.placement.policy import Policy
+from blockstore.placement.target import parse_target
+from blockstore.schedules.slots import parse_schedule, parse_time
+from blockstore_cli.address import is_place, parse_head, parse_place
+from blockstore_cli.files.comparing import MTIME, parse_mtime
+from blockstore_cli.moment import parse_moment
+from blockstore_cli.trees.tree_place import parse_tree_place
+from blockstore_cli.volumes.kinds import parse_source
+from tests.support.fuzz.decoder import Decoder
+from tests.support.fuzz.mutator import TEXT
+
+if TYPE_CHECKING:
+    import blockstore
+
+
+class _FakeFile:
+    """Stands where a path does, and is always the same text."""
+
+    def __init__(self, content: bytes) -> None:
+        self._content = content
+
+    def __truediv__(self, _: str) -> _FakeFile:
+        return self
+
+    def resolve(self) -> _FakeFile:
+        return self
+
+    def __str__(self) -> str:
+        return "here"
+
+    def exists(self) -> bool:
+        return True
+
+    def read_text(self) -> str:
+        return self._content.decode()
+
+    def read_bytes(self) -> bytes:
+        return self._content
+
+
+def _node_file() -> Decoder:
+    facts = {
+        "version": 1,
+        "cluster": "c1",
+        "name": "n1",
+        "node": 3,
+        "security": "tls",
+        "host": "10.0.0.1",
+        "port": 7440,
+        "bus_port": 7441,
+        "zone": ["a", "r1"],
+        "disks": [{"disk": 4, "directory": "disk-1"}],
+    }
+    elsewhere = facts | {"listens": {"host": "0.0.0.0", "port": 7440, "bus_port": 7441}}
+    directory = NodeDirectory("here")
+
+    def decode(data: bytes) -> object:
+        directory.path = _FakeFile(data)  # type: ignore[assignment]  # what `read` asks of a path
+        return directory.read()
+
+    corpus = [json.dumps(facts, indent=2).encode(), json.dumps(elsewhere).encode()]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+def _moved_file() -> Decoder:
+    node = {"incarnation": 3, "host": "10.1.0.1", "port": 7440, "bus_port": 7441}
+    directory = NodeDirectory("here")
+
+    def decode(data: bytes) -> object:
+        directory.path = _FakeFile(data)  # type: ignore[assignment]  # what `read_moved` asks of a path
+        return read_moved(directory)
+
+    told = json.dumps({"version": 1, "nodes": {"1": node, "2": node}})
+    return Decoder(decode, [told.encode()], tokens=TEXT)
+
+
+def _cluster_file() -> Decoder:
+    facts = {
+        "security": "tls",
+        "nodes": [{"id": n, "dir": f"node-{n}", "address": f"127.0.0.1:744{n}"} for n in (1, 2)],
+    }
+
+    def decode(data: bytes) -> object:
+        return local_cluster.LocalCluster.open(_FakeFile(data))  # type: ignore[arg-type]  # what it asks of a path
+
+    return Decoder(decode, [json.dumps(facts, indent=2).encode(), json.dumps(facts).encode()], tokens=TEXT)
+
+
+def _text(data: bytes) -> str:
+    return data.decode("utf-8", "surrogateescape")
+
+
+def _bucket_meta() -> Decoder:
+    corpus = [
+        bucket.encode_meta(metadata, 1_700_000_000.5)
+        for metadata in ({}, {"a": "b"}, {"content-type": "image/jpeg", "größe": "1" * 300})
+    ]
+    return Decoder(lambda data: bucket.info_of(b"name", 5, data, 9, 7), corpus)
+
+
+def _names() -> Decoder:
+    """Of objects, buckets and snapshots, and etags."""
+
+    def decode(data: bytes) -> object:
+        text = _text(data)
+        for take in (
+            bucket.check_bucket_name,
+            bucket.check_snapshot_name,
+            bucket.sequence_of_etag,
+            bucket.prefix_key,
+        ):
+            _refused(take, text)
+        _refused(bucket.name_of, data)
+        return bucket.key_of(text)
+
+    return Decoder(decode, [b"photos/2026/a.jpg", "größe".encode(), b"1f-0badcafe", b"x" * 128], tokens=TEXT)
+
+
+def _tree() -> Decoder:
+    inode = tree.Inode(5, 0o100644, size=7, xattrs={"user.a": b"1"})
+    return Decoder(lambda data: tree.decode_inode(data, "here"), [tree.encode_inode(inode)])
+
+
+def _tree_bits() -> Decoder:
+    return Decoder(lambda data: decode_bits(data, "here"), [encode_bits(5), b""])
+
+
+def _schedule() -> Decoder:
+    def decode(data: bytes) -> object:
+        keep, _, zone = _text(data).partition(" in ")
+        _refused(parse_time, zone)
+        schedule = parse_schedule(keep, zone)
+        return schedule.slot(1.7e9), schedule.next_slot(1.7e9)
+
+    return Decoder(decode, [b"hourly=24 daily=14 in Europe/Berlin", b"weekly=3, last=2 in UTC"], tokens=TEXT)
+
+
+def _refused(take: Callable[[Any], object], argument: Any) -> None:
+    try:
+        take(argument)
+    except BlockStoreError as error:
+        str(error)
+
+
+def _location() -> Decoder:
+    environment: Mapping[str, str] = {"HOME": "/home/nobody"}
+
+    def decode(data: bytes) -> object:
+        text = _text(data)
+        _refused(parse_listen, text)
+        _refused(parse_node_address, text)
+        return location.resolve(text, "credential.pem", environment)
+
+    corpus = [
+        b"tcp://10.0.0.1:7440",
+        b"tcp://a,b:7440,[::1]:1",
+        b"/var/lib/store",
+        b"~/store",
+        b"127.0.0.1:7440",
+        b"[::1]:80",
+    ]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+def _config() -> Decoder:
+    def decode(data: bytes) -> object:
+        def path(_: Mapping[str, str]) -> _FakeFile:
+            return _FakeFile(data)
+
+        with patch.object(location, "config_path", path):
+            return location.read_config({})
+
+    return Decoder(
+        decode, [b'store = "tcp://a:1"\ncredentials = "~/c.pem"\n', b'store = "/x"\n'], tokens=TEXT
+    )
+
+
+def _place() -> Decoder:
+    def decode(data: bytes) -> object:
+        text = _text(data)
+        _refused(parse_head, text)
+        _refused(lambda _: parse_source("BUCKET", text), "")
+        is_place(text)
+        return parse_place(text, name_needed=text.endswith("g"))
+
+    corpus = [b"photos:2026/a.jpg", b"photos@before:2026/a.jpg", b"photos", b"photos@before"]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+class _NoSnapshots:
+    name = "photos"
+
+    def snapshots(self) -> list[object]:
+        return []
+
+
+def _moment() -> Decoder:
+    bucket = cast("blockstore.Bucket", _NoSnapshots())
+
+    def decode(data: bytes) -> object:
+        moment = parse_moment(bucket, _text(data))
+        _refused(lambda _: choose_snapshot("photos", [], moment), "")
+        return moment
+
+    corpus = [b"2026-11-23 18:30", b"2026-11-23T18:30:00.5+01:00", b"0001-01-01", b"9999-12-31T23:59-12:00"]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+def _policy() -> Decoder:
+    """Or what stands in its place: a target in nines."""
+
+    def decode(data: bytes) -> object:
+        text = _text(data)
+        return parse_target(text) if "nine" in text else Policy.parse(text)
+
+    corpus = [b"replicated(3)", b"ec(4,2)", b"ec(4,2,domain=zone)", b" EC( 2 , 1 )", b"9 nines"]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+def _plan() -> Decoder:
+    corpus = [b"drain-3-0-1f2e3d4c", b"replace-3-7-0badcafe"]
+    return Decoder(lambda data: parse_digest(_text(data)), corpus, tokens=TEXT)
+
+
+def _http_request() -> Decoder:
+    corpus = [b"GET /metrics HTTP/1.1\r\nHost: 127.0.0.1:7442\r\n\r\n", b"GET /healthz?x=1 HTTP/1.0\n\n"]
+    return Decoder(parse_request, corpus, tokens=TEXT)
+
+
+def _rule() -> Decoder:
+    """What to copy. It is held against names, which must not take long whatever it says."""
+
+    def decode(data: bytes) -> object:
+        rule = parse_rule(_text(data))
+        return rule, rule.decides("2026/a/" + 40 * "a" + ".jpg", is_folder=False)
+
+    return Decoder(decode, [b"- *.tmp", b"+ /a/**/[!b-d]?\\*", b"- **/cache/", b"- a***"], tokens=TEXT)
+
+
+def _mtime() -> Decoder:
+    corpus = [b"1445438282.123456789", b"-7", b"0.5"]
+    return Decoder(lambda data: parse_mtime({MTIME: _text(data)}), corpus, tokens=TEXT)
+
+
+TEXTS = {
+    "rule": _rule(),
+    "mtime": _mtime(),
+    "plan": _plan(),
+    "node-file": _node_file(),
+    "cluster-file": _cluster_file(),
+    "moved-file": _moved_file(),
+    "bucket-meta": _bucket_meta(),
+    "names": _names(),
+    "location": _location(),
+    "config": _config(),
+    "place": _place(),
+    "moment": _moment(),
+    "schedule": _schedule(),
+    "tree": _tree(),
+    "tree-bits": _tree_bits(),
+    "tree-place": Decoder(lambda data: parse_tree_place(_text(data)), [b"home@monday:/a/b"], tokens=TEXT),
+    "policy": _policy(),
+    "http-request": _http_request(),
+}

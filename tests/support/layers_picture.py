@@ -1,0 +1,68 @@
+"""`python -m tests.support.layers_picture`: draws docs/design/layers.svg from the order that `test_layers.py`
+checks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.paths import ROOT
+from tests.unit.repository.test_layers import LAYERS
+
+PICTURE = ROOT / "docs" / "design" / "layers.svg"
+ROW, GAP, LEFT, WIDTH = 34, 8, 150, 760
+
+WORDS = {
+    "gateway": "doors for programs that know nothing of us",
+    "backup": "versions of volumes in repositories outside",
+    "api": "what programs name",
+    "client": "finding owners and nodes, retrying",
+    "daemon": "a whole node in one process",
+    "kinds": "what keys and values mean",
+    "volume": "map, journal, upkeep of one volume",
+    "chunk": "one chunk over its members",
+    "node": "fragments on disks",
+    "control": "replicated state, health",
+    "consensus": "Raft",
+    "placement": "where chunks go",
+    "codec": "bytes on disk and wire",
+    "runtime": "network, disks, clocks; simulated twins",
+    "schedules": "when versions are made, and how long they stay",
+}
+
+
+def draw() -> str:
+    """Highest layer first; each imports only from those below it, and inner folders from those to their
+    left."""
+    rows = [("cli, chaos", list[str](), "the command, and what hurts clusters")]
+    for layer, words in WORDS.items():
+        inner = [one.partition(".")[2] for one in LAYERS if one.startswith(f"{layer}.")]
+        rows.append((layer, inner, words))
+    height = len(rows) * (ROW + GAP) + GAP
+    parts = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" '
+        'font-size="13">',
+        f'<rect width="{WIDTH}" height="{height}" fill="#ffffff"/>',
+    ]
+    for number, (layer, inner, words) in enumerate(rows):
+        top = GAP + number * (ROW + GAP)
+        middle = top + ROW // 2 + 5
+        parts += [
+            f'<rect x="{GAP}" y="{top}" width="{WIDTH - 2 * GAP}" height="{ROW}" rx="5" fill="#eef3f8" '
+            'stroke="#7a93ac"/>',
+            f'<text x="{2 * GAP}" y="{middle}" font-weight="bold">{layer}</text>',
+        ]
+        x = LEFT
+        for name in inner:
+            width = 8 * len(name) + 14
+            parts += [
+                f'<rect x="{x}" y="{top + 6}" width="{width}" height="{ROW - 12}" rx="4" fill="#ffffff" '
+                'stroke="#7a93ac"/>',
+                f'<text x="{x + 7}" y="{middle}">{name}</text>',
+            ]
+            x += width + 6
+        parts.append(f'<text x="{WIDTH - 2 * GAP}" y="{middle}" text-anchor="end" fill="#445">{words}</text>')
+    return "\n".join([*parts, "</svg>", ""])
+
+
+if __name__ == "__main__":
+    Path(PICTURE).write_text(draw())

@@ -1,0 +1,110 @@
+"""A tree that is mounted, in a mount namespace of this process: nothing is left on the machine, whatever
+fails."""
+
+from __future__ import annotations
+
+import ctypes
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.support.trees.twins import RealTree
+
+CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="session")
+def namespace() -> None:
+    """Of mounts, for this process and those it starts."""
+    if os.geteuid() or not os.path.exists("/dev/fuse"):
+        pytest.skip("needs root and /dev/fuse")
+    libc = ctypes.CDLL(None, use_errno=True)
+    if libc.unshare(CLONE_NEWNS) or libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None):
+        pytest.skip(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
+
+
+class Mounted:
+    """One that runs in a process of its own."""
+
+    def __init__(
+        self, store: str, tree: str, directory: Path, *options: str, program: str = "blockstore_cli.main"
+    ) -> None:
+        self.directory = directory
+        command = [sys.executable, "-m", program, "mount", tree, directory, "--store", store]
+        self.process = subprocess.Popen([*command, *options], stdout=subprocess.PIPE, stderr=None, text=True)
+        assert self.process.stdout is not None
+        line = self.process.stdout.readline()
+        assert "is mounted" in line, line
+
+    def end(self, number: int = signal.SIGTERM) -> int:
+        """Its exit code."""
+        self.process.send_signal(number)
+        self.process.communicate(timeout=30)
+        return self.process.returncode
+
+
+@pytest.fixture(scope="module")
+def mount(namespace: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Mounted]]:
+    """Mounts a tree of a store; all end with the module."""
+    found: list[Mounted] = []
+
+    def begin(store: str, tree: str, *options: str) -> Mounted:
+        directory = tmp_path_factory.mktemp("mount") / "m"
+        directory.mkdir()
+        found.append(Mounted(store, tree, directory, *options))
+        return found[-1]
+
+    yield begin
+    for one in found:
+        if one.process.returncode is None:
+            try:
+                one.end()
+            except subprocess.TimeoutExpired:
+                one.end(signal.SIGKILL)
+                raise
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory: pytest.TempPathFactory) -> str:
+    """Where the store is, which has a tree called home."""
+    where = str(tmp_path_factory.mktemp("mounts") / "store")
+    with blockstore.open(where) as store:
+        store.create_file_tree("home")
+    return where
+
+
+@pytest.fixture(scope="module")
+def home(place: str, mount: Callable[..., Mounted]) -> Mounted:
+    """It is mounted, by the process that serves the store: this one could not end while it waits for
+    itself."""
+    return mount(place, "home")
+
+
+@pytest.fixture(scope="module")
+def store(home: Mounted, place: str) -> Iterator[blockstore.Store]:
+    with blockstore.open(place) as opened:
+        yield opened
+
+
+@pytest.fixture
+def here(home: Mounted) -> Path:
+    """A new directory in it."""
+    directory = home.directory / f"d{next(NUMBERS)}"
+    directory.mkdir()
+    return directory
+
+
+@pytest.fixture
+def fs(here: Path) -> Iterator[RealTree]:
+    """For the tests of the rules that trees keep."""
+    former = os.umask(0o022)
+    yield RealTree(here)
+    os.umask(former)

@@ -1,0 +1,105 @@
+"""`python -m tests.support.processes.cut_link DIRECTORY`, in namespaces of its own: three hosts, and the link
+between two of them is cut. Prints as JSON what each of the three says of that."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalNode
+from blockstore_cli.dev import wait_until_settled
+from chaos.cluster import Site
+from chaos.lab import INSIDE, Lab
+from tests.support.processes.waiting import wait_until
+
+SCRAPE = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1], timeout=60).read().decode())"
+"""Run on the node's host: it tells its metrics on loopback."""
+
+
+class Asked:
+    """One node, and a store that asks it first."""
+
+    def __init__(self, node: LocalNode, credentials: Path, store: blockstore.Store) -> None:
+        self.node, self.store = node, store
+        self._credentials = credentials
+        [self._metrics] = [one.told.metrics for one in store.vitals() if one.told.node == node.node]
+
+    def what_status_says(self) -> dict[str, Any]:
+        """The command's own words, and its exit code."""
+        environment = {name: value for name, value in os.environ.items() if name != INSIDE}
+        environment |= {
+            "BLOCKSTORE": f"tcp://{self.node.address}",
+            "BLOCKSTORE_CREDENTIALS": str(self._credentials),
+        }
+        command = [sys.executable, "-m", "blockstore_cli.main", "cluster", "status", "--json"]
+        done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
+        assert done.returncode < 3, done.stderr
+        found = json.loads(done.stdout)
+        return {
+            "exit": done.returncode,
+            "sentence": found["sentence"],
+            "facts": [[fact["severity"], fact["what"]] for fact in found["facts"]],
+            "seen_by": found["seen_by"],
+            "why_not_stop": {one.node: one.why_not_stop for one in self.store.status().nodes},
+        }
+
+    def severity_in_metrics(self) -> float:
+        command = [*self.node.wrapper, sys.executable, "-c", SCRAPE, f"http://{self._metrics}/metrics"]
+        told = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+        [line] = [one for one in told if one.startswith("blockstore_health_severity{")]
+        return float(line.split()[-1])
+
+
+def cut(lab: Lab, nodes: list[Asked], one: int, other: int) -> dict[str, Any]:
+    """What each node says once all have noticed, while the store is used."""
+
+    def until_each(holds: Callable[[set[str]], bool]) -> None:
+        wait_until(lambda: all(holds({fact.code for fact in node.store.status().facts}) for node in nodes))
+
+    links = [(one, other), (other, one)]
+    lab.cut(links)
+    until_each(lambda codes: "link-cut" in codes and not codes & {"no-owner", "owner-starting"})
+    bucket = nodes[0].store.bucket("photos")
+    bucket.put("meanwhile", b"it works")
+    found = {
+        "ends": sorted((one, other)),
+        "works": bucket.get("meanwhile") == b"it works" and len(bucket.get("before")) == 300_000,
+        "said": [node.what_status_says() for node in nodes],
+        "metrics": [node.severity_in_metrics() for node in nodes],
+    }
+    lab.heal(links)
+    until_each(lambda codes: not codes)
+    return found
+
+
+def main(directory: Path) -> None:
+    with ExitStack() as stack:
+        site = stack.enter_context(Site(directory / "lab", 3, plain=False, with_hosts=True))
+        credentials = site.cluster.credentials
+        assert site.lab is not None
+        assert credentials is not None
+        wait_until_settled(site.cluster)
+        nodes: list[Asked] = []
+        for node in site.nodes:
+            store = blockstore.connect(f"tcp://{node.address}", credentials=credentials)
+            nodes.append(Asked(node, credentials, stack.enter_context(store)))
+        nodes[0].store.create_bucket("photos").put("before", b"x" * 300_000)
+        leader = int(nodes[0].store.status().leader)
+        one, other = (number for number in (1, 2, 3) if number != leader)
+        found = {
+            "leader": leader,
+            "followers": cut(site.lab, nodes, one, other),
+            "with leader": cut(site.lab, nodes, leader, one),
+        }
+    print(json.dumps(found))
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))

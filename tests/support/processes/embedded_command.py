@@ -1,0 +1,32 @@
+"""The command on an embedded store that the tests of a module share; each has buckets of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.support.processes.command import Command
+
+
+@pytest.fixture(scope="module")
+def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("embedded") / "store"
+
+
+@pytest.fixture(scope="module")
+def store(directory: Path) -> Iterator[blockstore.Store]:
+    """The store itself, open for as long as the module runs: then commands need milliseconds."""
+    with blockstore.open(directory) as opened:
+        yield opened
+
+
+@pytest.fixture
+def command(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> Command:
+    monkeypatch.setenv("BLOCKSTORE", str(directory))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    return Command(capfd)

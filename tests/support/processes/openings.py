@@ -1,0 +1,112 @@
+"""Thousands of short programs, one after the other, each with one store: it opens, puts, and closes or is
+killed.
+
+    python -m tests.support.processes.openings --count 6000
+    python -m tests.support.processes.openings --minutes 5
+
+What one leaves behind must not add up: opening stays as quick as at first, and the store as small. At the end
+every object is there whose put had returned."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import sys
+import tempfile
+import time
+import traceback
+from itertools import count
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+import blockstore
+from blockstore.api.opening import import_daemon
+from blockstore.ids import MiB
+from blockstore.node.disk.kept_slots import KEPT_BYTES, N_KEPT
+
+MORE_BYTES_MAX = 16 * MiB
+"""What may be left over at any moment, whatever their number: what was put is some KiB."""
+SLOWER_MAX = 2.0
+
+
+class Programs(NamedTuple):
+    n: int
+    first_seconds: float  # that one took, of the first tenth
+    last_seconds: float
+    more_bytes: int
+
+    def __str__(self) -> str:
+        return (
+            f"{self.n:,} openings, every other ended by kill -9: {1e3 * self.first_seconds:.0f} ms each at "
+            f"first, {1e3 * self.last_seconds:.0f} ms at last, {self.more_bytes / MiB:.1f} MiB more"
+        )
+
+
+def value_of(number: int) -> bytes:
+    return b"%d" % number
+
+
+def run_one(directory: Path, number: int) -> float:
+    """Seconds from its first line to its end; it ends itself."""
+    began = time.monotonic()
+    pid = os.fork()
+    if pid == 0:
+        try:
+            store = blockstore.open(directory)
+            bucket = store.bucket("b")
+            assert number == 0 or bucket.get(f"{number - 1}") == value_of(number - 1)
+            bucket.put(f"{number}", value_of(number))
+            if number % 2:
+                os.kill(os.getpid(), signal.SIGKILL)
+            store.close()
+            os._exit(0)
+        except BaseException:
+            traceback.print_exc()
+            os._exit(1)
+    status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    assert status == (-signal.SIGKILL if number % 2 else 0), f"program {number} ended with {status}"
+    return time.monotonic() - began
+
+
+def taken_bytes(directory: Path) -> int:
+    return sum(path.stat().st_blocks * 512 for path in directory.rglob("*") if path.is_file())
+
+
+def run(directory: Path, n: int | None, until: float) -> Programs:
+    import_daemon()  # once, for all
+    with blockstore.open(directory) as store:
+        store.create_bucket("b").put("first", b"")
+        while taken_bytes(directory / "disk-1") < N_KEPT * KEPT_BYTES:  # room that a new disk keeps free
+            time.sleep(0.01)
+    before, seconds = taken_bytes(directory), list[float]()
+    for number in count():
+        if number == n or time.monotonic() >= until:
+            break
+        seconds.append(run_one(directory, number))
+        if number % 500 == 499:
+            print(f"  {number + 1:,}: {1e3 * median(seconds[-100:]):.0f} ms each", flush=True)
+    more = taken_bytes(directory) - before
+    with blockstore.open(directory) as store:
+        names = [f"{number}" for number in range(len(seconds))]
+        assert store.bucket("b").read_many(names) == [value_of(number) for number in range(len(seconds))]
+    tenth = max(1, len(seconds) // 10)
+    return Programs(len(seconds), median(seconds[:tenth]), median(seconds[-tenth:]), more)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--count", type=int)
+    parser.add_argument("--minutes", type=float, default=float("inf"))
+    chosen = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="openings-", dir=".") as made:
+        found = run(Path(made) / "store", chosen.count, time.monotonic() + 60 * chosen.minutes)
+    print(found)
+    return int(found.more_bytes > MORE_BYTES_MAX or found.last_seconds > SLOWER_MAX * found.first_seconds)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,53 @@
+"""Programs of earlier releases beside today's: its source comes from this repository's history.
+
+It is unpacked once into `.venv/releases/` and runs on the dependencies that are installed for today's.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import subprocess
+import tempfile
+import zipfile
+from pathlib import Path
+
+from tests.support.paths import ROOT
+
+COMMIT = "7dafc12"
+KEPT = ROOT / ".venv" / "releases"
+
+TODAY = ("env", "PYTHONSAFEPATH=1")
+"""What stands before a command that is to run today's source, whatever the working directory."""
+
+
+def released(commit: str = COMMIT) -> tuple[str, ...]:
+    """What stands before a command that is to run the source of a release."""
+    place = KEPT / commit
+    if not place.exists():
+        _unpack(commit, place)
+    return (*TODAY, f"PYTHONPATH={place}{os.pathsep}{place / 'cli'}")
+
+
+def _unpack(commit: str, place: Path) -> None:
+    archived = subprocess.run(
+        ["git", "archive", "--format=zip", commit, "blockstore", "cli"],
+        cwd=ROOT, capture_output=True, check=False,
+    )  # fmt: skip
+    assert not archived.returncode, (
+        f"This test runs release {commit} out of the repository's history, and git does not give it: "
+        f"{archived.stderr.decode(errors='replace').strip()}. It needs a clone with its full history "
+        "(`git fetch --unshallow` completes one); an archive of the source has none."
+    )
+    KEPT.mkdir(parents=True, exist_ok=True)
+    part = Path(tempfile.mkdtemp(dir=KEPT))
+    try:
+        with zipfile.ZipFile(io.BytesIO(archived.stdout)) as source:
+            source.extractall(part)
+        part.rename(place)
+    except OSError:
+        if not place.exists():  # else another run was first
+            raise
+    finally:
+        shutil.rmtree(part, ignore_errors=True)

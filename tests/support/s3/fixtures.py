@@ -1,0 +1,58 @@
+"""One embedded store with a gateway for each module, and a bucket for each test."""
+
+from __future__ import annotations
+
+import itertools
+from contextlib import closing
+
+import pytest
+
+import blockstore
+from tests.support.s3 import door
+
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def place(tmp_path_factory):
+    return tmp_path_factory.mktemp("s3") / "store"
+
+
+@pytest.fixture(scope="module")
+def store(place):
+    with blockstore.open(place) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def key(store):
+    return store.create_access_key("tests", "write")
+
+
+@pytest.fixture(scope="module")
+def port(store, place):
+    with door.gateway(place) as found:
+        yield found
+
+
+@pytest.fixture(scope="module")
+def s3(port, key):
+    with closing(door.client(port, key)) as client:
+        yield client
+
+
+@pytest.fixture
+def bucket(store):
+    return store.create_bucket(f"bucket-{next(NUMBERS)}")
+
+
+@pytest.fixture
+def ask(port, key):
+    """Sends a signed request as it is given."""
+
+    def ask(method, target, body=b"", headers=None, payload=None):
+        return door.send(
+            port, method, target, body, door.signed(port, key, method, target, body, headers, payload)
+        )
+
+    return ask

@@ -1,0 +1,12 @@
+"""Seeds for randomised tests. Every run uses the same ones, unless `make soak` chooses others."""
+
+from __future__ import annotations
+
+import os
+
+SEED_VARIABLE = "BLOCKSTORE_TEST_SEED"
+FIRST_SEED = int(os.environ.get(SEED_VARIABLE, "1000"))
+
+
+def seeds(count: int) -> range:
+    return range(FIRST_SEED, FIRST_SEED + count)

@@ -1,0 +1,220 @@
+"""What somebody does to a simulated cluster on purpose, while it is used and things go wrong.
+
+He follows the advice that the store gives: he stops a node only if status says that it may be stopped, gives
+one up for good only if it has no last copies either, and accepts no loss. Then nothing is lost."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+import trio
+
+from blockstore.aio import Store
+from blockstore.codec.control_messages import Joined, JoinNode, NodeStatus
+from blockstore.errors import InvalidRequest, LastCopy, NotFound
+from blockstore.ids import GiB
+from blockstore.placement.policy import Policy
+from blockstore.runtime.interfaces import Address
+from tests.support.simulation.cluster import SimCluster, SimNode
+from tests.support.simulation.plan import Fault, Kind, Plan
+from tests.support.simulation.watch import Watch
+from tests.support.simulation.workload import PROMISED
+
+WHOLE_SECONDS_MAX = 10.0
+"""So long somebody who wants to take a disk away waits for all others to be whole."""
+REMOVAL_SECONDS_MAX = 60.0
+"""Nothing else goes wrong, and a node that is to leave still has something."""
+ADVICE_SECONDS_MAX = 5.0
+"""So long somebody asks again who is told that a node may not be stopped."""
+BETTER_KEPT_SECONDS = 5.0
+"""After a policy that keeps things once was replaced, owners write by the new one."""
+
+
+class Administrator:
+    def __init__(
+        self,
+        cluster: SimCluster,
+        plan: Plan,
+        watch: Watch,
+        store: Store,
+        policies: Mapping[str, str],
+        hurt: dict[SimNode, None],
+        is_disturbed: Callable[[], bool],
+    ) -> None:
+        """`policies`: under which each bucket shall be in the end. These, and no others, the plan allows for.
+        `hurt`: nodes that are away, or restarting. `is_disturbed`: whether more goes wrong than what is done
+        here."""
+        self.n_drained = self.n_removed = self.n_serviced = 0
+        """Nodes that left for a while, and for good; and that were stopped because they might be."""
+        self.losing = trio.Lock()
+        """Held by whoever is about to destroy what a disk has: one at a time."""
+        self._cluster, self._plan, self._watch, self._store = cluster, plan, watch, store
+        self._policies, self._hurt, self._is_disturbed = policies, hurt, is_disturbed
+        self._n_needed = max(Policy.parse(policy).n for policy in policies.values())
+        self._leaving: dict[SimNode, None] = {}
+        self._is_removing = False
+        self._n_joined = 0
+        self._kept_once_at = float("-inf")
+
+    def acts(self) -> dict[Kind, Callable[[SimNode, Fault], Awaitable[None]]]:
+        return {
+            "drain": self._drain,
+            "remove": self._remove,
+            "policy": self._change_policy,
+            "scrub": self._scrub,
+            "service": self._service,
+            "late node": self._join_and_never_start,
+        }
+
+    def _tell(self, one: SimNode, words: str) -> None:
+        self._watch.see_safety()
+        self._cluster.world.tell(f"FAULT {words}", one.machine.name)
+
+    async def is_whole(self) -> bool:
+        """Whether one node's data may be lost: soon, or not just now."""
+        until = trio.current_time() + WHOLE_SECONDS_MAX
+        while self._watch.lacking():
+            if trio.current_time() > until:
+                return False
+            await trio.sleep(0.2)
+        return True
+
+    def may_lose_a_disk(self) -> bool:
+        """Not where something is kept once: what is written next may be there and nowhere else."""
+        volumes = [volume for node in self._cluster.running for volume in node.control.views.volumes()]
+        if any(Policy.parse(volume.policy).m == 0 for volume in volumes):
+            self._kept_once_at = trio.current_time()
+        return trio.current_time() - self._kept_once_at > BETTER_KEPT_SECONDS
+
+    async def protect(self) -> None:
+        """Every bucket is to be under the policy that it shall have in the end. What clones need stays as it
+        is."""
+        self.may_lose_a_disk()
+        for name, policy in self._policies.items():
+            self._cluster.world.tell(f"bucket {name} is to be under {policy}")
+            with suppress(InvalidRequest):  # too many nodes leave just now
+                await self._insist(
+                    lambda name=name, policy=policy: self._store.change_policy(name, policy, timeout=2.0)
+                )
+
+    async def advice(self, one: SimNode) -> NodeStatus | None:
+        """What status says of a node that may be stopped; None if it may not, or nobody answers."""
+        until = trio.current_time() + ADVICE_SECONDS_MAX
+        while trio.current_time() < until:
+            with suppress(*PROMISED):
+                status = await self._store.status(timeout=2.0)
+                for node in status.nodes:
+                    if node.node == one.number and node.may_stop:
+                        return node
+            await trio.sleep(0.5)
+        return None
+
+    async def _service(self, one: SimNode, fault: Fault) -> None:
+        """A node is stopped for a while, if it may be."""
+        if one in self._hurt:
+            return
+        self._hurt[one] = None
+        if await self.advice(one) is not None and one in self._cluster.nodes:
+            self._tell(one, "is stopped, as it may be")
+            self.n_serviced += 1
+            self._cluster.kill(one, power=False)
+            await trio.sleep(fault.hold)
+            self._cluster.start(one)
+        del self._hurt[one]
+
+    async def _join_and_never_start(self, _: SimNode, fault: Fault) -> None:
+        """Somebody has made a node and forgets to start it; later it is taken out again."""
+        self._n_joined += 1
+        name, host = f"late-{self._n_joined}", f"10.0.1.{self._n_joined}"
+        request = self._store._cluster.next_request()
+        self._cluster.world.machine(name, address=Address(host, 7440))
+        message = JoinNode(b"", host, 7440, 7441, "", host, b"", (name,), (GiB,), request)
+        joined: list[Joined] = []
+
+        async def join() -> None:
+            joined.append(await self._store._control(message, 2.0))
+
+        await self._insist(join)
+        number = joined[0].node
+        self._cluster.world.tell(f"FAULT node {number} has joined, and is not started")
+        await trio.sleep(4 * fault.hold)
+        with suppress(NotFound):
+            await self._insist(lambda: self._store.remove_node(number, timeout=2.0))
+        self._cluster.world.tell(f"node {number} is taken out again")
+
+    async def _insist(self, act: Callable[[], Awaitable[object]]) -> None:
+        while True:
+            try:
+                await act()
+            except PROMISED as error:
+                self._cluster.world.tell(f"not yet: {error}")
+                await trio.sleep(0.2)
+            else:
+                return
+
+    async def _drain(self, one: SimNode, fault: Fault) -> None:
+        """A node leaves, and stays after all."""
+        if one in self._leaving or len(self._cluster.nodes) - len(self._leaving) <= 3:
+            return
+        self._leaving[one] = None
+        self.n_drained += 1
+        self._tell(one, "is drained")
+        await self._insist(lambda: self._store.drain_node(one.number, timeout=2.0))
+        await trio.sleep(4 * fault.hold)
+        self._tell(one, "is to stay after all")
+        await self._insist(lambda: self._store.keep_node(one.number, timeout=2.0))
+        del self._leaving[one]
+
+    async def _change_policy(self, _: SimNode, fault: Fault) -> None:
+        names, policies = sorted(self._policies), sorted(set(self._policies.values()))
+        name, policy = names[fault.index % len(names)], policies[fault.index // 2 % len(policies)]
+        self._cluster.world.tell(f"bucket {name} is to be under {policy}")
+        with suppress(InvalidRequest):  # too many nodes leave just now
+            await self._insist(lambda: self._store.change_policy(name, policy, timeout=2.0))
+
+    async def _scrub(self, _: SimNode, __: Fault) -> None:
+        self._cluster.world.tell("all disks are to be read through")
+        await self._insist(lambda: self._store.scrub(begin=True, timeout=2.0))
+
+    async def _remove(self, one: SimNode, fault: Fault) -> None:
+        """A node leaves for good: when it is empty; or it is dead, and what it had is made anew."""
+        nodes = self._cluster.nodes
+        if self._is_removing or len(nodes) <= self._n_needed or one.number == self._plan.victim:
+            return
+        if one in self._leaving or one in self._hurt:
+            return
+        self._is_removing, self._leaving[one] = True, None
+        if fault.index % 2 and not self._plan.victim:
+            self._hurt[one] = None
+            if not await self._destroy(one):
+                del self._hurt[one], self._leaving[one]
+                self._is_removing = False
+                return
+        else:
+            self._tell(one, "is to leave for good")
+        quiet_seconds = 0.0
+        while any(
+            node.control.views.node(one.facts.node) for node in self._cluster.running if node is not one.node
+        ):
+            with suppress(NotFound, LastCopy):  # others are away, that have something too
+                await self._insist(lambda: self._store.remove_node(one.number, timeout=2.0))
+            await trio.sleep(0.5)
+            quiet_seconds = 0.0 if self._is_disturbed() else quiet_seconds + 0.5
+            if quiet_seconds > REMOVAL_SECONDS_MAX:
+                self._watch.accuse(f"{one.machine.name} was to leave, and has not in {quiet_seconds:.0f} s")
+                break
+        self._tell(one, "has left for good")
+        self.n_removed += 1
+        if one in nodes:
+            self._cluster.scrap(one)
+
+    async def _destroy(self, one: SimNode) -> bool:
+        """Throw the machine away, if status says that nothing is lost with it."""
+        async with self.losing:
+            advice = await self.advice(one) if await self.is_whole() else None
+            if advice is None or advice.last_copies or not self.may_lose_a_disk():
+                return False
+            self._tell(one, "dies, and is removed")
+            self._cluster.scrap(one)
+            return True

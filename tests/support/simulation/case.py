@@ -1,0 +1,90 @@
+"""A cluster at rest, on which a test carries out a script: nothing else goes wrong there."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from blockstore import aio
+from blockstore.api.advice.stored_policy import pin_stored_domain
+from blockstore.ids import KiB
+from blockstore.runtime.sim.scheduler import run_simulated
+from blockstore.runtime.sim.world import SimulatedWorld
+from tests.support.simulation import settings
+from tests.support.simulation.cluster import SimCluster
+from tests.support.simulation.watch import Watch
+
+SETTLED_SECONDS = 60.0
+QUICK: dict[str, int | float] = {
+    "INLINE_BYTES_MAX": 256,
+    "CHUNK_BYTES_MAX": 96 * KiB,
+    "APPEND_BYTES_MAX": 64 * KiB,
+    "SHARD_UNIT_BYTES": 4 * KiB,
+    "LOST_AFTER_SECONDS": 3.0,
+    "FOREIGN_SECONDS": 1.0,
+}
+VALUES = {f"{number}": bytes([number]) * 20 * KiB for number in range(12)}
+
+
+class Case:
+    """A cluster at rest, with a bucket that has VALUES."""
+
+    def __init__(self, cluster: SimCluster, store: aio.Store, bucket: aio.Bucket) -> None:
+        self.cluster, self.store, self.bucket = cluster, store, bucket
+        self.watch = Watch(cluster)
+
+    async def settled(self) -> None:
+        with trio.move_on_after(SETTLED_SECONDS):
+            while self.watch.unsettled():  # noqa: ASYNC110 - looked at from outside
+                await trio.sleep(0.5)
+            return
+        raise AssertionError(self.watch.unsettled())
+
+    async def kill_nodes(self, rng: random.Random) -> None:
+        """One after the other, for as long as this runs; each starts again."""
+        while True:
+            await trio.sleep(2 + rng.random() * 8)
+            one = rng.choice(self.cluster.nodes)
+            self.cluster.kill(one, power=rng.random() < 0.3)
+            self.cluster.start(one)
+            await trio.sleep(4)
+
+    async def is_all_there(self, bucket: aio.Bucket | None = None) -> bool:
+        found = {name: await (bucket or self.bucket).get(name, timeout=20.0) for name in VALUES}
+        return found == VALUES
+
+    def n_fragments(self, number: int) -> int:
+        node = self.cluster.node(number).node
+        return 0 if node is None else sum(len(shell._fragments) for shell in node.disks.values())
+
+
+def run(
+    policy: str,
+    n_nodes: int,
+    script: Callable[[Case], Awaitable[None]],
+    more: dict[str, int | float] | None = None,
+) -> None:
+    """`more`: settings besides QUICK."""
+
+    async def main() -> None:
+        world = SimulatedWorld(1)
+        async with trio.open_nursery() as nursery:
+            cluster = SimCluster(world, nursery, n_nodes)
+            for one in cluster.nodes:
+                cluster.start(one)
+
+            async def program() -> None:
+                async with cluster.open_store(world.machines["client 1"]) as store:
+                    over_nodes = pin_stored_domain(policy, n_nodes)
+                    bucket = await store.create_bucket("x", policy=over_nodes, timeout=20.0)
+                    for name, value in VALUES.items():
+                        await bucket.put(name, value, timeout=20.0)
+                    await script(Case(cluster, store, bucket))
+
+            await cluster.new_client_machine().live(program)
+            nursery.cancel_scope.cancel()
+
+    with settings.applied(QUICK | (more or {})):
+        run_simulated(1, main)

@@ -1,0 +1,56 @@
+"""So many nodes lose their part of control at once that nobody can lead, and it is made again from the data
+disks, as `blockstore cluster recover` does it: the same code, on simulated disks, while no machine runs."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+
+from blockstore.codec.files.control_record import NodeRecord
+from blockstore.codec.files.findings import FoundNode
+from blockstore.control.bootstrap import recover_cluster
+from blockstore.control.recovery import Recovered, recover
+from blockstore.daemon.setup.node_directory import CONTROL
+from blockstore.daemon.setup.recover import find_node
+from blockstore.runtime.sim.disk import SimDisk
+from tests.support.simulation.cluster import SimNode
+
+
+def lose_control(nodes: Sequence[SimNode]) -> None:
+    for one in nodes:
+        empty_disk(one.machine.disk(CONTROL))
+
+
+def empty_disk(disk: SimDisk) -> None:
+    """Of a machine that is off."""
+    disk.power_on()
+    for folder in ("", "raft", "fragments"):
+        for name in disk.names(folder):
+            disk.remove(f"{folder}/{name}" if folder else name)
+
+
+def recover_control(nodes: Sequence[SimNode], n_here: int, rng: random.Random) -> Recovered:
+    """The first of `nodes` is the first voter; those beyond `n_here` keep what they have, on other machines,
+    unless they are most of the voters: then they lose it too. AssertionError when something speaks against
+    it."""
+    recovered = _recover(nodes, n_here)
+    if recovered.objections and n_here < len(nodes):
+        lose_control(nodes[n_here:])
+        recovered = _recover(nodes, len(nodes))
+    assert not recovered.objections, recovered.objections
+    lose_control(nodes[:n_here])  # the command sets aside what is left of it
+    recover_cluster(nodes[0].machine.disk(CONTROL), recovered.snapshot, rng)
+    return recovered
+
+
+def _recover(nodes: Sequence[SimNode], n_here: int) -> Recovered:
+    found = list[FoundNode]()
+    for one in nodes:
+        facts, disks = one.facts, list[SimDisk]()
+        for place in facts.disks:
+            disks.append(one.machine.disk(place.directory))
+            disks[-1].power_on()
+        at = (facts.host, facts.port, facts.bus_port)
+        record = NodeRecord(facts.node, 0, *at, "", "", b"", facts.zone, "")
+        found.append(find_node(facts.cluster, record, disks, one.machine.disk(CONTROL)))
+    return recover(found, [one.facts.node for one in nodes[:n_here]])

@@ -1,0 +1,101 @@
+"""Cuts the link between two nodes of a cluster where all is well, and asks every node for status.
+
+All data is there and served, so nobody may speak of danger; and whoever is asked must say the same, the two
+at the ends of the link as well."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import cast
+
+import trio
+
+from blockstore.codec.messages import FetchStatus, Status
+from blockstore.errors import BlockStoreError
+from blockstore.runtime.interfaces import Address, Caller
+from tests.support.simulation.cluster import SimCluster, SimNode
+
+TOLD_SECONDS = 20.0
+"""Volumes of a node that the leader does not hear get other owners first."""
+LOOK_SECONDS = 0.5
+ASKED_SECONDS = 8.0
+
+
+class StatusOfAll:
+    """What each running node says."""
+
+    def __init__(self, cluster: SimCluster, caller: Caller) -> None:
+        self._cluster, self._caller = cluster, caller
+
+    async def ask(self, one: SimNode) -> Status:
+        address = Address(one.facts.host, one.facts.port)
+        answer = await self._caller.call(address, FetchStatus(), (), self._caller.now() + ASKED_SECONDS)
+        answer.payload.release()
+        return cast(Status, answer.message)
+
+    async def ask_all(self) -> dict[int, Status | BlockStoreError]:
+        found: dict[int, Status | BlockStoreError] = {}
+
+        async def ask(one: SimNode) -> None:
+            try:
+                found[one.number] = await self.ask(one)
+            except BlockStoreError as error:
+                found[one.number] = error
+
+        async with trio.open_nursery() as nursery:
+            for one in self._cluster.nodes:
+                nursery.start_soon(ask, one)
+        return found
+
+
+def words_of(status: Status) -> tuple[object, ...]:
+    """What must be the same, whoever is asked."""
+    facts = sorted((fact.code, fact.subject, fact.severity, fact.what) for fact in status.facts)
+    return status.severity, status.sentence, tuple(facts), status.seen_by
+
+
+def cut_links_in(status: Status) -> set[str]:
+    return {fact.subject for fact in status.facts if fact.code == "link-cut"}
+
+
+async def cut_and_ask(
+    cluster: SimCluster, caller: Caller, one: SimNode, other: SimNode, *, both_ways: bool
+) -> str:
+    """What is wrong with what the nodes say meanwhile and afterwards; "" if nothing is."""
+    subject = "-".join(str(number) for number in sorted((one.number, other.number)))
+    status, world = StatusOfAll(cluster, caller), cluster.world
+    world.tell(f"FAULT has no link with {other.machine.name}", one.machine.name)
+    world.cut(one.machine, other.machine)
+    if both_ways:
+        world.cut(other.machine, one.machine)
+    wrong = await _until(status, lambda said: cut_links_in(said) == {subject} and said.severity < 2)
+    world.mend(one.machine, other.machine)
+    world.mend(other.machine, one.machine)
+    world.tell(f"has its link with {other.machine.name} again", one.machine.name)
+    if wrong:
+        return f"with no link between {subject}: {wrong}"
+    wrong = await _until(status, lambda said: not cut_links_in(said))
+    return f"with the link between {subject} mended: {wrong}" if wrong else ""
+
+
+async def _until(status: StatusOfAll, is_right: Callable[[Status], bool]) -> str:
+    """What was wrong last, if that does not end."""
+    wrong = ""
+    with trio.move_on_after(TOLD_SECONDS):
+        while True:
+            wrong = _wrong_in(await status.ask_all(), is_right)
+            if not wrong:
+                return ""
+            await trio.sleep(LOOK_SECONDS)
+    return wrong or "nobody answers"
+
+
+def _wrong_in(answers: dict[int, Status | BlockStoreError], is_right: Callable[[Status], bool]) -> str:
+    said: dict[int, tuple[object, ...]] = {}
+    for number, answer in answers.items():
+        if isinstance(answer, BlockStoreError):
+            return f"node {number} does not answer: {answer}"
+        said[number] = words_of(answer)
+        if not is_right(answer):
+            return f"node {number} says {said[number]}"
+    return f"nodes disagree: {said}" if len(set(said.values())) > 1 else ""

@@ -1,0 +1,367 @@
+"""`python -m tests.support.simulation.mounts`: several mounts of one tree, and a program that uses it by
+itself, create the same names while the tree's owners die, mounts sleep, and large files find no space.
+
+Who makes a file exclusively has a lock, as many programs lock things: until he removes it, nobody else may be
+told that he has made it too. What he has closed others read. If his mount sleeps for half a minute before he
+has closed it, somebody else may get the name: then he gets an error."""
+
+from __future__ import annotations
+
+import argparse
+import errno
+import os
+import random
+import time
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+
+import trio
+
+from blockstore import aio
+from blockstore.api.trees.tree_locks import END_OF_FILE, EXPIRE_SECONDS
+from blockstore.client.session import VolumeSession
+from blockstore.client.time_limit import Limit
+from blockstore.codec.messages import Extent
+from blockstore.errors import NoSpace
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.background_shell import Background
+from blockstore.gateway.fuse.mounted import Mounted
+from blockstore.gateway.fuse.operations import Operations
+from blockstore.gateway.fuse.protocol import Op, Request
+from blockstore.runtime.sim.world import Machine
+from tests.support.simulation.case import Case, run
+from tests.support.simulation.cluster import SimCluster
+
+N_STEPS = 25
+NAMES = ["a", "b"]
+ALIKE = os.O_CREAT | os.O_EXCL | os.O_WRONLY
+
+
+class Kernel:
+    """Asks a mount what the kernel would; there is one change of the names in a directory at a time."""
+
+    def __init__(self, operations: Operations, session: VolumeSession) -> None:
+        self._operations, self.session = operations, session
+        self._busy: defaultdict[int, trio.Lock] = defaultdict(trio.Lock)
+
+    async def ask(self, op: int, node: int, *parts: bytes) -> bytes:
+        request = Request(op, 1, node, 0, 0, 0, memoryview(b"".join(parts)))
+        reply = self._operations.answer_now(request)
+        reply = await self._operations.answer(request) if reply is None else reply
+        return b"".join(reply) if isinstance(reply, list) else reply
+
+    async def look_up(self, directory: int, name: str) -> int:
+        reply = await self.ask(Op.LOOKUP, directory, name.encode(), b"\0")
+        return int(p.ENTRY_OUT.unpack_from(reply)[0])
+
+    async def make_directory(self, directory: int, name: str) -> None:
+        async with self._busy[directory]:
+            await self.ask(Op.MKDIR, directory, p.MKDIR_IN.pack(0o755, 0), name.encode(), b"\0")
+
+    async def create(self, directory: int, name: str) -> int:
+        """A file that must not be there; its handle."""
+        async with self._busy[directory]:
+            try:
+                await self.look_up(directory, name)
+            except FileNotFoundError:
+                fixed = p.CREATE_IN.pack(ALIKE, 0o644, 0, 0)
+                reply = await self.ask(Op.CREATE, directory, fixed, name.encode(), b"\0")
+                return int(p.OPEN_OUT.unpack_from(reply, p.ENTRY_OUT.size + p.ATTRIBUTES.size)[0])
+            raise FileExistsError(errno.EEXIST, name)
+
+    async def open(self, node: int) -> int:
+        reply = await self.ask(Op.OPEN, node, p.OPEN_IN.pack(os.O_RDWR, 0))
+        return int(p.OPEN_OUT.unpack_from(reply)[0])
+
+    async def sync(self, handle: int) -> None:
+        await self.ask(Op.FSYNC, 0, p.FSYNC_IN.pack(handle, 0, 0))
+
+    async def write(self, handle: int, data: bytes) -> None:
+        await self.ask(Op.WRITE, 0, p.WRITE_IN.pack(handle, 0, len(data), 0, 0, 0, 0), data)
+
+    async def close(self, handle: int) -> None:
+        try:
+            await self.ask(Op.FLUSH, 0, p.FLUSH_IN.pack(handle, 0, 0, 1))
+        finally:
+            await self.ask(Op.RELEASE, 0, p.RELEASE_IN.pack(handle, 0, 0, 1))
+
+    async def lock(self, handle: int, kind: int) -> None:
+        """All of the file, as fcntl() does."""
+        fixed = p.LOCK_IN.pack(handle, 1, 0, END_OF_FILE, kind, 0, 0, 0)
+        await self.ask(Op.SETLK, 0, fixed)
+
+    async def unlink(self, directory: int, name: str, op: int = Op.UNLINK) -> None:
+        async with self._busy[directory]:
+            await self.ask(op, directory, name.encode(), b"\0")
+
+    async def list(self, directory: int) -> set[str]:
+        """Of some names."""
+        handle = p.OPEN_OUT.unpack_from(await self.ask(Op.OPENDIR, directory, p.OPEN_IN.pack(0, 0)))[0]
+        page = await self.ask(Op.READDIR, directory, p.READ_IN.pack(handle, 0, 1 << 16, 0, 0, 0, 0))
+        await self.ask(Op.RELEASEDIR, directory, p.RELEASE_IN.pack(handle, 0, 0, 0))
+        names, at = set[str](), 0
+        while at < len(page):
+            n_bytes = p.NAME_OUT.unpack_from(page, at)[2]
+            at += p.NAME_OUT.size
+            names.add(page[at : at + n_bytes].decode())
+            at += n_bytes + -n_bytes % 8
+        return names - {".", ".."}
+
+
+class Locks:
+    """Who has which name, as he was told."""
+
+    def __init__(self) -> None:
+        self.held: dict[str, str] = {}
+        self.n_taken = 0
+        self.closed: set[str] = set()
+        self.asleep: set[int] = set()  # mounts that slept for long
+        self.lost: set[str] = set()  # who was told so, and is to be told otherwise
+        self.doubtful: set[str] = set()  # could not be closed: it may be there, or not
+
+    def take(self, path: str, who: str) -> None:
+        self.doubtful.discard(path)
+        former = self.held.get(path)
+        if former is not None:
+            is_lost = path not in self.closed and any(former.endswith(f"mount {one}") for one in self.asleep)
+            assert is_lost, f"{who} has made {path}, which {former} has"
+            self.lost.add(former)
+        self.held[path] = who
+        self.n_taken += 1
+
+    def leave(self, path: str) -> None:
+        del self.held[path]
+        self.closed.discard(path)
+
+
+@asynccontextmanager
+async def mounted_tree(store: aio.Store) -> AsyncGenerator[Kernel]:
+    mounted = Mounted(await store.file_tree("t", timeout=60.0))
+    background, operations = Background(mounted), Operations(mounted, _no_space)
+    await operations.locks.enter()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(background.follow, _forget)
+        nursery.start_soon(background.read_anew)
+        nursery.start_soon(background.flush_old)
+        nursery.start_soon(background.keeping.run)
+        nursery.start_soon(operations.locks.renew)
+        yield Kernel(operations, mounted.tree.session)
+        nursery.cancel_scope.cancel()
+    await background.flush_all()
+    await operations.locks.exit()
+    await background.end()
+
+
+def _refuse_some(session: VolumeSession, rng: random.Random) -> None:
+    """As a store that is full now and then. What is small it has room for."""
+    write = session.write_extents
+
+    async def write_or_refuse(data: memoryview, piece_bytes: int, timeout: Limit) -> tuple[Extent, ...]:
+        if rng.random() < 0.2:
+            raise NoSpace("any disk")
+        return await write(data, piece_bytes, timeout)
+
+    session.write_extents = write_or_refuse
+
+
+async def use_mount(case: Case, machine: Machine, number: int, rng: random.Random, locks: Locks) -> None:
+    """Two programs, which write to their own directory mostly."""
+    async with case.cluster.open_store(machine) as store, mounted_tree(store) as kernel:
+        _refuse_some(kernel.session, rng)
+        await kernel.make_directory(1, f"m{number}")
+        async with trio.open_nursery() as programs:
+            for one in range(2):
+                who = f"program {one} of mount {number}"
+                programs.start_soon(_create, case, kernel, who, number, random.Random(rng.random()), locks)
+
+
+async def _suspend(machines: list[Machine], rng: random.Random, locks: Locks) -> None:
+    """Now and then, one of the mounts."""
+    while True:
+        await trio.sleep(rng.random() * 20)
+        number = rng.randrange(len(machines))
+        machines[number].freeze()
+        seconds = rng.choice([5.0, 45.0])
+        if seconds > EXPIRE_SECONDS:
+            locks.asleep.add(number)
+        await trio.sleep(seconds)
+        machines[number].thaw()
+
+
+async def _no_space() -> tuple[int, int]:
+    return 0, 0
+
+
+async def _forget(names: object) -> None:
+    pass
+
+
+async def _create(
+    case: Case, kernel: Kernel, who: str, number: int, rng: random.Random, locks: Locks
+) -> None:
+    tree = await case.store.file_tree("t", timeout=60.0)
+    for _ in range(N_STEPS):
+        folder = f"m{number}" if rng.random() < 0.8 else rng.choice(["m0", "m1", "all"])
+        path = f"/{folder}/{rng.choice(NAMES)}"
+        try:
+            directory = await kernel.look_up(1, folder)
+            handle = await kernel.create(directory, path[-1])
+        except (FileExistsError, FileNotFoundError):  # the directory, too, may not be there yet
+            await trio.sleep(rng.random() * 0.1)
+            continue
+        locks.take(path, who)
+        await trio.sleep(rng.choice([0.0, 0.01, 0.3]) * rng.random())
+        data = f"{who} {locks.n_taken}".encode() * rng.choice([1, 1_000])
+        await kernel.write(handle, data)
+        try:
+            await kernel.close(handle)
+        except OSError as error:
+            if error.errno != errno.ENOSPC and number not in locks.asleep:
+                raise
+            locks.doubtful.add(path)
+            locks.lost.discard(who)
+            if locks.held.get(path) == who:  # else it has gone as well by now
+                locks.leave(path)
+            continue
+        assert who not in locks.lost, f"{who} was not told that somebody else has made {path}"
+        locks.closed.add(path)
+        assert await tree.read(path, timeout=60.0) == data
+        locks.leave(path)
+        await kernel.unlink(directory, path[-1])
+
+
+async def _use_tree(case: Case, rng: random.Random, locks: Locks) -> None:
+    tree = await case.store.file_tree("t", timeout=60.0)
+    for _ in range(N_STEPS):
+        path = f"/{rng.choice(['m0', 'm1', 'all'])}/{rng.choice(NAMES)}"
+        try:
+            await tree.write(path, b"x", exclusive=True, timeout=60.0)
+        except (FileExistsError, FileNotFoundError):
+            await trio.sleep(rng.random() * 0.2)
+            continue
+        locks.take(path, "a program")
+        await trio.sleep(rng.random() * 0.05)
+        locks.leave(path)
+        await tree.unlink(path, timeout=60.0)
+        await trio.sleep(rng.random())
+
+
+def fill(cluster: SimCluster) -> None:
+    """All disks."""
+    for one in cluster.nodes:
+        for disk in one.machine.disks.values():
+            disk.capacity_bytes -= disk.free_bytes()
+
+
+def try_seed(seed: int) -> int:
+    """How many names were made. AssertionError."""
+    rng, locks = random.Random(seed), Locks()
+
+    async def script(case: Case) -> None:
+        await case.settled()
+        cluster = case.cluster
+        tree = await case.store.create_file_tree("t", timeout=60.0)
+        await tree.mkdir("/all", timeout=60.0)
+
+        async with trio.open_nursery() as whole:
+            whole.start_soon(case.kill_nodes, rng)
+            machines = [cluster.new_client_machine() for _ in range(2)]
+            whole.start_soon(_suspend, machines, random.Random(rng.random()), locks)
+            async with trio.open_nursery() as nursery:
+                for number, machine in enumerate(machines):
+                    own = random.Random(rng.random())
+                    nursery.start_soon(machine.live, partial(use_mount, case, machine, number, own, locks))
+                nursery.start_soon(_use_tree, case, random.Random(rng.random()), locks)
+            whole.cancel_scope.cancel()
+        await case.settled()
+        for path in locks.doubtful:
+            with suppress(FileNotFoundError):
+                await tree.unlink(path, timeout=60.0)
+        assert await tree.check(timeout=60.0) == ([], 0)
+        for folder in ("/all", "/m0", "/m1"):
+            assert not list(await tree.scandir(folder, timeout=60.0))
+            began = trio.current_time()
+            await tree.write(f"{folder}/x", b"", timeout=60.0)
+            assert trio.current_time() - began < 5, "nobody keeps it any more"
+
+    run("replicated(3)", 3, script)
+    return locks.n_taken
+
+
+def try_dead_mount() -> float:
+    """After how many seconds a name can be made where a mount kept the directory that has died."""
+    seconds = 0.0
+
+    async def script(case: Case) -> None:
+        nonlocal seconds
+        tree = await case.store.create_file_tree("t", timeout=60.0)
+        machine = case.cluster.new_client_machine()
+
+        async def mount() -> None:
+            async with case.cluster.open_store(machine) as store:
+                mounted = Mounted(await store.file_tree("t", timeout=60.0))
+                operations = Operations(mounted, _no_space)
+                await operations.locks.enter()
+                await Kernel(operations, mounted.tree.session).make_directory(1, "kept")
+                machine.kill()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(machine.live, mount)
+        began = trio.current_time()
+        await tree.write("/kept/x", b"1", timeout=60.0)
+        seconds = trio.current_time() - began
+        await tree.write("/kept/y", b"1", timeout=1.0)
+
+    run("replicated(3)", 3, script)
+    return seconds
+
+
+def with_mount(
+    work: Callable[[Kernel, aio.FileTree, Machine, SimCluster], Awaitable[None]],
+    settings: dict[str, int | float] | None = None,
+) -> None:
+    """`work` has a mount, the tree as others use it, the mount's machine, which may sleep meanwhile, and the
+    cluster."""
+
+    async def script(case: Case) -> None:
+        tree = await case.store.create_file_tree("t", timeout=60.0)
+        machine, ended = case.cluster.new_client_machine(), trio.Event()
+        is_mounted, kernels = trio.Event(), list[Kernel]()
+
+        async def mount() -> None:
+            async with case.cluster.open_store(machine) as store, mounted_tree(store) as kernel:
+                kernels.append(kernel)
+                is_mounted.set()
+                await ended.wait()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(machine.live, mount)
+            await is_mounted.wait()
+            await work(kernels[0], tree, machine, case.cluster)
+            ended.set()
+
+    run("replicated(3)", 3, script, settings)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.simulation.mounts", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=5.0)
+    parser.add_argument("--seed", type=int, help="this one alone")
+    asked = parser.parse_args()
+    until, n_seeds, n_taken = time.monotonic() + 60 * asked.minutes, 0, 0
+    seed = random.randrange(10**9) if asked.seed is None else asked.seed
+    while (asked.seed is None or not n_seeds) and time.monotonic() < until:
+        try:
+            n_taken += try_seed(seed + n_seeds)
+        except BaseException:
+            print(f"FAILED: python -m tests.support.simulation.mounts --seed {seed + n_seeds}")
+            raise
+        n_seeds += 1
+    print(f"{n_seeds} seeds from {seed} on: {n_taken:,} names made, each by one at a time.")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

@@ -1,0 +1,287 @@
+"""Asks running nodes how safe the data is, and tells `safety_truth.py` what they say and what disks have.
+
+Which chunks there are, how long, and of how many shards, is as owners' tables say, the last one of each
+volume; where they are is as the disks have it. Nothing here asks the product what that comes to."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from typing import Literal
+
+from blockstore.control.health.health import check_removal, why_not_stop
+from blockstore.daemon.node_shell import Node
+from blockstore.errors import LastCopy, Unavailable
+from blockstore.ids import ChunkId, DiskId, VolumeId
+from blockstore.node.disk.fragment import Fragment
+from blockstore.volume.chunks.chunk_table import DATA, OPEN, ChunkTable
+from blockstore.volume.serving.owner_shell import VolumeOwner
+from tests.support.simulation.cluster import SimCluster, SimNode
+from tests.support.simulation.safety_truth import Answer, Chunk, Moment, Piece, SafetyJudge
+
+EXAMINED_SECONDS = 12.0
+"""An owner looks at a disk whose node has started anew, but at one each second: then it knows what is missing
+there. On disks whose bytes are changed on purpose nobody may notice for an hour."""
+
+Running = list[tuple[SimNode, Node]]
+
+
+@dataclass(slots=True)
+class _Needed:
+    """A chunk that must be readable. `places`: disk and shard, as its owner has it; `length`: of each
+    fragment, at least."""
+
+    k: int
+    places: list[tuple[DiskId, int]]
+    length: int
+    is_open: bool
+    is_acknowledged: bool
+
+
+@dataclass(slots=True)
+class SafetyWatch:
+    cluster: SimCluster
+    rotten_disks: set[DiskId]
+    judge: SafetyJudge
+    late_disks: set[DiskId] = field(default_factory=set[DiskId])
+    """Slow ones: what is missing there may not be made anew before the volume has another owner, who has yet
+    to look."""
+    _served: dict[VolumeId, tuple[int, float]] = field(default_factory=dict[VolumeId, tuple[int, float]])
+    """Under which epoch, and since when."""
+    _tables: dict[VolumeId, ChunkTable] = field(default_factory=dict[VolumeId, ChunkTable])
+    _kept: dict[ChunkId, _Needed] = field(default_factory=dict[ChunkId, _Needed])
+    """Of volumes that are gone, for their clones."""
+    _last_had: dict[DiskId, tuple[int, dict[ChunkId, int]]] = field(
+        default_factory=dict[DiskId, "tuple[int, dict[ChunkId, int]]"]
+    )
+    """The node of each disk, and the shard of every sound fragment that was there when it last ran."""
+    _missing: dict[tuple[DiskId, ChunkId], float] = field(default_factory=dict[tuple[DiskId, ChunkId], float])
+    """What its owner takes to be there: since when it is not."""
+    _n_asked: int = 0
+    _put_back: set[DiskId] = field(default_factory=set[DiskId])
+
+    def see(self, running: Running, owners: list[VolumeOwner]) -> None:
+        """How it is now. Also to be called before something is about to change it: what nodes say was true
+        then, if only for a moment."""
+        if running:
+            self.judge.see(self.moment(running, owners))
+        else:
+            self.judge.see(Moment(self.cluster.world.clock.now(), frozenset(), {}, {}, {}))
+
+    def look(self, running: Running, owners: list[VolumeOwner]) -> None:
+        self.see(running, owners)
+        if not running:
+            return
+        one, node = running[self._n_asked % len(running)]
+        self._n_asked += 1
+        if not one.machine.is_frozen and node.control._replica.has_state and node.control.has_started:
+            self.judge.hear(answer_of(one.machine.name, node))
+
+    # --- what there is
+
+    def moment(self, running: Running, owners: list[VolumeOwner]) -> Moment:
+        now = self.cluster.world.clock.now()
+        numbers = frozenset(one.number for one, _ in running)
+        fragments = {disk: shell.held.by_chunk for _, node in running for disk, shell in node.disks.items()}
+        for one, node in running:
+            for former in [disk for disk, (number, _) in self._last_had.items() if number == one.number]:
+                if former not in node.disks:  # it got a new one in its place
+                    del self._last_had[former]
+            for disk in node.disks:
+                had = {c: f.header.shard_index for c, f in fragments[disk].items() if not _is_bad(f)}
+                self._last_had[disk] = (one.number, had)
+        failing = {
+            disk
+            for _, node in running
+            for disk, shell in node.disks.items()
+            if shell.suspect
+            or shell.held.unreadable
+            or shell.held.is_copy
+            or any(map(_is_bad, fragments[disk].values()))
+        }
+        self._put_back = {
+            disk for _, node in running for disk, shell in node.disks.items() if shell.held.is_copy
+        }
+        there, sound, ever = dict[ChunkId, Chunk](), dict[ChunkId, Chunk](), dict[ChunkId, Chunk]()
+        for owner in owners:
+            volume, epoch = owner.record.volume, owner.record.epoch
+            if self._served.get(volume, (0, 0.0))[0] != epoch:
+                self._served[volume] = epoch, now
+        missing = dict[tuple[DiskId, ChunkId], float]()
+        unacknowledged = set[ChunkId]()
+        for chunk, needed in self._needed(running, owners):
+            if not needed.is_acknowledged:
+                unacknowledged.add(chunk)
+            anywhere = {(node, has[chunk]) for node, has in self._last_had.values() if chunk in has}
+            here, whole = {piece for piece in anywhere if piece[0] in numbers}, set[Piece]()
+            for disk, shard in needed.places:
+                if disk not in self._last_had:
+                    continue
+                piece = self._last_had[disk][0], shard
+                state = self._look_for(disk, chunk, needed, fragments.get(disk), missing)
+                if state == "silent":
+                    anywhere.add(piece)
+                elif state == "gone":
+                    here.discard(piece)
+                else:
+                    here.add(piece)
+                if state == "there" and disk not in failing:
+                    whole.add(piece)
+            there[chunk] = needed.k, frozenset(here)
+            sound[chunk] = needed.k, frozenset(whole)
+            ever[chunk] = needed.k, frozenset(anywhere | here)
+        self._missing = missing
+        return Moment(
+            now,
+            numbers,
+            there,
+            sound,
+            ever,
+            (
+                [(one.number, one.machine.life) for one, _ in running],
+                [disk.disk for disk in running[0][1].control.views.disks()],
+                self.cluster.world.bus.n_lost + self.cluster.world.bus.n_cut,
+            ),
+            heard := numbers.intersection(*(node.control.live_nodes() for _, node in running)),
+            heard == numbers and _is_calm(running, owners),
+            frozenset(unacknowledged),
+        )
+
+    def _look_for(
+        self,
+        disk: DiskId,
+        chunk: ChunkId,
+        needed: _Needed,
+        held: Mapping[ChunkId, Fragment] | None,
+        missing: dict[tuple[DiskId, ChunkId], float],
+    ) -> Literal["there", "believed", "silent", "gone"]:
+        """What has become of a fragment that its owner takes to be there. `held`: what the disk has, None if
+        its node does not run; it may have got this just before that. `missing`: for the next look."""
+        since = self._missing.get((disk, chunk))
+        if held is None:
+            if since is None:
+                return "silent"
+            missing[disk, chunk] = self.cluster.world.clock.now()  # nobody can look before its node is back
+            return "gone"
+        fragment = held.get(chunk)
+        if fragment is not None and _is_bad(fragment):
+            if disk not in self._put_back:
+                return "gone"
+            fragment = (
+                None  # what is open there is as good as missing, which nobody knows before he has looked
+            )
+        if _has(fragment, needed):
+            return "there"
+        now = self.cluster.world.clock.now()
+        missing[disk, chunk] = now if since is None else since
+        unseen_since = missing[disk, chunk]
+        if disk in self.late_disks and chunk.volume in self._served:
+            unseen_since = max(unseen_since, self._served[chunk.volume][1])
+        may_be_unknown = disk in self.rotten_disks or now - unseen_since < EXAMINED_SECONDS
+        return "believed" if may_be_unknown else "gone"
+
+    def _needed(self, running: Running, owners: list[VolumeOwner]) -> Iterator[tuple[ChunkId, _Needed]]:
+        # One that was deposed while it was cut off may still run, and miss what its successor deleted.
+        newest_last = sorted(owners, key=lambda owner: owner.record.epoch)
+        self._tables |= {owner.record.volume: owner.serving.state.chunks for owner in newest_last}
+        latest = max((node.control for _, node in running), key=lambda control: control.revision)
+        known = {volume.volume for volume in latest.views.volumes()}
+        for volume in self._tables.keys() - known:
+            self._kept |= _chunks_of(self._tables.pop(volume))
+        for volume in sorted(self._tables):
+            yield from _chunks_of(self._tables[volume]).items()
+        if self._kept:
+            wanted = set[ChunkId]()
+            for owner in owners:
+                wanted |= (
+                    owner.serving.state.chunks.foreign.keys()
+                    | owner.serving.checkpointer.named_of_others().keys()
+                )
+            places = {
+                chunk: place
+                for owner in owners
+                for chunk, place in owner.serving.state.chunks.foreign.items()
+            }
+            for chunk in sorted(wanted & self._kept.keys()):
+                needed = self._kept[chunk]
+                if chunk in places:
+                    needed.places = _places(places[chunk].disks)
+                yield chunk, needed
+
+
+def _places(disks: tuple[DiskId, ...]) -> list[tuple[DiskId, int]]:
+    return [(disk, shard) for shard, disk in enumerate(disks) if disk]
+
+
+def _chunks_of(table: ChunkTable) -> dict[ChunkId, _Needed]:
+    """Those that hold something, or may."""
+    return {
+        chunk: _Needed(
+            entry.placement.k,
+            _places(entry.placement.disks),
+            entry.committed if entry.length == OPEN else entry.length,
+            entry.length == OPEN,
+            entry.committed > 0 or entry.purpose != DATA,
+        )
+        for chunk, entry in table.entries()
+        if entry.length
+    }
+
+
+def _is_bad(fragment: Fragment) -> bool:
+    return fragment.damaged or fragment.failed is not None
+
+
+def _has(fragment: Fragment | None, needed: _Needed) -> bool:
+    """What was acknowledged of a chunk is on all its members: one that has less was not waited for, or has
+    lost it. Before anything refers to an open one, there may be nothing."""
+    if fragment is None:
+        return needed.is_open and not needed.length
+    return fragment.durable >= needed.length
+
+
+def _is_calm(running: Running, owners: list[VolumeOwner]) -> bool:
+    """Not while a disk is slow: what it has got is known when it has said so, seconds later."""
+    if any(disk.more_seconds for one, _ in running for disk in one.machine.disks.values()):
+        return False
+    volumes = {volume.volume for volume in running[0][1].control.views.volumes()}
+    return {owner.record.volume for owner in owners} == volumes and all(
+        not one.machine.is_frozen
+        and node.control.has_started
+        and node.control.leader
+        and {volume.volume for volume in node.control.views.volumes()} == volumes
+        for one, node in running
+    )
+
+
+# --- what is said
+
+
+def answer_of(who: str, node: Node) -> Answer:
+    control = node.control
+    views, observed = control.views, control.observed()
+    safety = observed.safety(views)
+    found = safety.of_all()
+    may_stop, may_go = set[int](), set[int]()
+    for one in views.nodes():
+        if not why_not_stop(views, observed, safety, one.node):
+            may_stop.add(one.node)
+        if _may_go(lambda number=one.node: check_removal(views, safety, number)):
+            may_go.add(one.node)
+    return Answer(
+        who,
+        None if found is None or safety.is_nothing(found) else found.nodes,
+        bool(safety.unknown),
+        frozenset(may_stop),
+        frozenset(may_go),
+        bool(safety.lost()),
+        frozenset(observed.voters),
+    )
+
+
+def _may_go(check: Callable[[], None]) -> bool:
+    try:
+        check()
+    except (LastCopy, Unavailable):
+        return False
+    return True

@@ -1,0 +1,155 @@
+"""In some seeds a disk becomes slow while other things go wrong, and stays so for longer than they last.
+
+Status must name it, and no other; and not name it any more some time after it has become quick again. What
+disks really do is known here, and asked of nobody."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Sequence
+
+import trio
+
+from blockstore import aio
+from blockstore.control.health.health import assess
+from blockstore.control.state.group_table import parity_of
+from blockstore.daemon.node_shell import Node
+from blockstore.daemon.setup.node_directory import CONTROL
+from blockstore.errors import BlockStoreError
+from blockstore.ids import DiskId
+from blockstore.runtime.sim.disk import SimDisk
+from tests.support.simulation.cluster import SimCluster, SimNode
+
+CODE = "disk-slow"
+SEEDS_WITH_ONE = (0, 3, 7, 10, 17, 19)
+"""Those that leave these remainders when divided by 20."""
+BEGIN_SECONDS_MAX = 10.0
+ACCESS_SECONDS = (0.7, 1.0, 1.5)
+
+NAMED_SECONDS = 30.0
+"""After all faults are over: a node that has just started has to see its disk at work for eight seconds."""
+LASTING_SECONDS_MAX = 30.0
+"""Longer it could keep a node from leaving, whose data can go nowhere else. Then nobody asks for its name."""
+FORGOTTEN_SECONDS = 60.0
+"""A disk has to be quick for ten seconds, and twice as long if it was just before."""
+HICCUP_SECONDS = 5.5
+"""A disk that stands still for no longer is not slow."""
+GAP_SECONDS = 2.5
+LOOKS_TO_ONE_QUESTION = 5
+
+
+class SlowDisk:
+    def __init__(
+        self, cluster: SimCluster, seed: int, accuse: Callable[[str], None], late_disks: set[DiskId]
+    ) -> None:
+        """`late_disks` gets its number."""
+        self.n_named = 0
+        self._late_disks, self._all_is_over = late_disks, trio.Event()
+        self._cluster, self._accuse = cluster, accuse
+        self._rng = random.Random(f"slow disk {seed}")
+        self.is_wanted = seed % 20 in SEEDS_WITH_ONE
+        self._one: SimNode | None = None
+        self._directory = ""
+        self._slowed: list[SimDisk] = []
+
+    async def begin(self) -> None:
+        await trio.sleep(self._rng.uniform(0, BEGIN_SECONDS_MAX))
+        self._one = one = self._rng.choice(self._cluster.nodes)
+        self._directory = self._rng.choice(one.facts.disks).directory
+        seconds, with_control = self._rng.choice(ACCESS_SECONDS), self._rng.random() < 0.5
+        self._slowed = [one.machine.disk(self._directory)]
+        if with_control:
+            self._slowed.append(one.machine.disk(CONTROL))
+        for disk in self._slowed:
+            disk.more_seconds = seconds
+        paths = " and ".join(disk.path for disk in self._slowed)
+        self._cluster.world.tell(f"FAULT {paths}: each access takes {seconds} s more", one.machine.name)
+        self._late_disks.add(self._disk(one))
+        with trio.move_on_after(LASTING_SECONDS_MAX):
+            await self._all_is_over.wait()
+            return
+        self._heal(one)
+
+    async def end(self, store: aio.Store) -> None:
+        """When nothing else is wrong any more."""
+        self._all_is_over.set()
+        one = self._one
+        if one is None:
+            return
+        if one in self._cluster.nodes and self._slowed:
+            if await self._is_told(store, lambda slow: slow == {self._disk(one)}, NAMED_SECONDS):
+                self.n_named += 1
+            else:
+                self._accuse(f"disk {self._disk(one)} was slow for {NAMED_SECONDS:.0f} s, and is not named")
+        self._heal(one)
+        if not await self._is_told(store, lambda slow: not slow, FORGOTTEN_SECONDS):
+            self._accuse(f"a disk is called slow {FORGOTTEN_SECONDS:.0f} s after all are quick")
+
+    def _heal(self, one: SimNode) -> None:
+        for disk in self._slowed:
+            disk.more_seconds = 0.0
+        self._slowed.clear()
+        self._cluster.world.tell("has quick disks again", one.machine.name)
+
+    def _disk(self, one: SimNode) -> DiskId:
+        """Its number now: it may have been replaced."""
+        return next(place.disk for place in one.facts.disks if place.directory == self._directory)
+
+    async def _is_told(self, store: aio.Store, is_right: Callable[[set[int]], bool], seconds: float) -> bool:
+        with trio.move_on_after(seconds):
+            while True:
+                try:
+                    status = await store.status(timeout=2.0)
+                except BlockStoreError:
+                    continue
+                if is_right({int(fact.subject) for fact in status.facts if fact.code == CODE}):
+                    return True
+                await trio.sleep(0.5)
+        return False
+
+
+class SlowDiskWatch:
+    """No disk is called slow that was not for long."""
+
+    def __init__(self, cluster: SimCluster, accuse: Callable[[str], None]) -> None:
+        self._cluster, self._accuse = cluster, accuse
+        self._spells: dict[DiskId, tuple[float, float]] = {}
+        """From when to when it was slow last, in truth."""
+        self._slow_at: dict[DiskId, float] = {}
+        """When it last had been for long."""
+        self._n_asked = 0
+        self._accused: set[DiskId] = set()
+
+    def see(self) -> None:
+        """Often."""
+        now = self._cluster.world.clock.now()
+        for one in self._cluster.nodes:
+            for place in one.facts.disks:
+                disk = one.machine.disk(place.directory)
+                if disk.more_seconds or disk.is_stalled:
+                    began, last = self._spells.get(place.disk, (now, now))
+                    began = began if now - last < GAP_SECONDS else now
+                    self._spells[place.disk] = began, now
+                    if now - began > HICCUP_SECONDS:
+                        self._slow_at[place.disk] = now
+
+    def look(self, running: Sequence[tuple[SimNode, Node]]) -> None:
+        """Ask the next one, every now and then."""
+        self.see()
+        self._n_asked += 1
+        if not running or self._n_asked % LOOKS_TO_ONE_QUESTION:
+            return
+        one, node = running[self._n_asked // LOOKS_TO_ONE_QUESTION % len(running)]
+        if not one.machine.is_frozen and node.control.has_started:
+            self._hear(one.machine.name, node)
+
+    def _hear(self, who: str, node: Node) -> None:
+        """What this node would answer just now."""
+        control, now = node.control, self._cluster.world.clock.now()
+        for fact in assess(control.views, control.observed(), parity_of).facts:
+            if fact.code == CODE:
+                disk = DiskId(int(fact.subject))
+                is_false = now - self._slow_at.get(disk, float("-inf")) > FORGOTTEN_SECONDS
+                if is_false and disk not in self._accused:
+                    self._accused.add(disk)
+                    self._accuse(f"{who} calls disk {disk} slow, which is as quick as ever")

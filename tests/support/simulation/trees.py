@@ -1,0 +1,283 @@
+"""`python -m tests.support.simulation.trees`: several programs use one file tree while its owners die, and
+programs too.
+
+Each has a directory of its own, which must be what a model says, also in snapshots; a program that dies in
+the midst of something leaves the state before or after it. In another directory all change the same names,
+and in the end the tree agrees with itself."""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import errno
+import os
+import random
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+import trio
+
+from blockstore import aio
+from tests.support.simulation.case import Case, run
+
+NAMES = ["a", "b", "c"]
+N_CLIENTS, N_STEPS = 4, 25
+
+Folder = dict[str, Any]  # of folders, and of files: lists with their content, shared by hard links
+
+
+def refuse(code: int) -> None:
+    raise OSError(code, os.strerror(code))
+
+
+class Model:
+    """What POSIX says, for one who is alone."""
+
+    def __init__(self) -> None:
+        self.root: Folder = {}
+
+    def spot(self, path: str) -> tuple[Folder, str]:
+        *above, name = path.split("/")
+        here: Any = self.root
+        for part in above:
+            if part not in here:
+                refuse(errno.ENOENT)
+            here = here[part]
+            if not isinstance(here, dict):
+                refuse(errno.ENOTDIR)
+        return here, name
+
+    def there(self, path: str) -> Any:
+        folder, name = self.spot(path)
+        if name not in folder:
+            refuse(errno.ENOENT)
+        return folder[name]
+
+    def file(self, path: str) -> list[bytes]:
+        found = self.there(path)
+        if isinstance(found, dict):
+            refuse(errno.EISDIR)
+        return found
+
+    def write(self, path: str, data: bytes) -> None:
+        folder, name = self.spot(path)
+        if name in folder:
+            self.file(path)[0] = data
+        else:
+            folder[name] = [data]
+
+    def append(self, path: str, data: bytes) -> None:
+        self.file(path)[0] += data
+
+    def truncate(self, path: str, size: int) -> None:
+        file = self.file(path)
+        file[0] = file[0][:size].ljust(size, b"\0")
+
+    def mkdir(self, path: str) -> None:
+        folder, name = self.spot(path)
+        if name in folder:
+            refuse(errno.EEXIST)
+        folder[name] = {}
+
+    def rmdir(self, path: str) -> None:
+        found = self.there(path)
+        if not isinstance(found, dict):
+            refuse(errno.ENOTDIR)
+        if found:
+            refuse(errno.ENOTEMPTY)
+        folder, name = self.spot(path)
+        del folder[name]
+
+    def unlink(self, path: str) -> None:
+        self.file(path)
+        folder, name = self.spot(path)
+        del folder[name]
+
+    def link(self, path: str, other: str) -> None:
+        found = self.there(path)
+        folder, name = self.spot(other)
+        if name in folder:
+            refuse(errno.EEXIST)
+        if isinstance(found, dict):
+            refuse(errno.EPERM)
+        folder[name] = found
+
+    def rename(self, path: str, other: str) -> None:
+        self.spot(path)  # both ways are looked at before what is there
+        folder, name = self.spot(other)
+        found = self.there(path)
+        if f"{other}/".startswith(f"{path}/") and other != path:
+            refuse(errno.EINVAL)
+        present = folder.get(name)
+        if present is found:
+            return
+        if f"{path}/".startswith(f"{other}/"):
+            refuse(errno.ENOTEMPTY)
+        if isinstance(present, dict) and not isinstance(found, dict):
+            refuse(errno.EISDIR)
+        if present is not None and not isinstance(present, dict) and isinstance(found, dict):
+            refuse(errno.ENOTDIR)
+        if isinstance(present, dict) and present:
+            refuse(errno.ENOTEMPTY)
+        before, former = self.spot(path)
+        del before[former]
+        folder[name] = found
+
+    def content(self) -> dict[str, bytes | None]:
+        found: dict[str, bytes | None] = {}
+
+        def walk(folder: Folder, lead: str) -> None:
+            for name, one in folder.items():
+                found[lead + name] = None if isinstance(one, dict) else one[0]
+                if isinstance(one, dict):
+                    walk(one, f"{lead}{name}/")
+
+        walk(self.root, "")
+        return found
+
+
+async def content_of(tree: aio.FileTree, path: str) -> dict[str, bytes | None]:
+    found: dict[str, bytes | None] = {}
+
+    async def walk(folder: str, lead: str) -> None:
+        for entry in await tree.scandir(folder, timeout=60.0):
+            found[lead + entry.name] = None if entry.is_dir() else await tree.read(entry.path, timeout=60.0)
+            if entry.is_dir():
+                await walk(entry.path, f"{lead}{entry.name}/")
+
+    await walk(path, "")
+    return found
+
+
+class Client:
+    def __init__(self, case: Case, rng: random.Random, number: int) -> None:
+        self._case, self._rng, self._home = case, rng, f"/c{number}"
+        self._model = Model()
+        self._taken: list[tuple[str, dict[str, bytes | None]]] = []
+        self.n_done = self.n_cut = 0
+
+    async def run(self) -> None:
+        self._tree = await self._case.store.file_tree("t", timeout=60.0)
+        await self._tree.mkdir(self._home, timeout=60.0)
+        for number in range(N_STEPS):
+            if self._rng.random() < 0.25:
+                await self._disturb()
+            elif self._rng.random() < 0.08:
+                name = f"{self._home[1:]}-{number}"
+                await self._tree.snapshot(name, timeout=60.0)
+                self._taken.append((name, self._model.content()))
+            else:
+                await self._step()
+        assert await content_of(self._tree, self._home) == self._model.content()
+        for name, then in self._taken:
+            assert await content_of(await self._tree.at(name, timeout=60.0), self._home) == then, name
+
+    def _path(self) -> str:
+        return "/".join(self._rng.choice(NAMES) for _ in range(self._rng.choice([1, 1, 2, 3])))
+
+    async def _step(self) -> None:
+        rng, path, other = self._rng, self._path(), self._path()
+        data, size = rng.randbytes(rng.choice([0, 5, 700])), rng.choice([0, 3, 1_000])
+        name, given = rng.choice([
+            ("write", (path, data)), ("write", (path, data)), ("append", (path, data)), ("mkdir", (path,)),
+            ("mkdir", (path,)), ("truncate", (path, size)), ("rmdir", (path,)), ("unlink", (path,)),
+            ("link", (path, other)), ("rename", (path, other)), ("rename", (path, other)),
+        ])  # fmt: skip
+        after = copy.deepcopy(self._model)
+        try:
+            getattr(after, name)(*given)
+            expected = 0
+        except OSError as error:
+            expected, after = error.errno or 0, self._model
+        with trio.move_on_after(rng.random() * 0.05 if rng.random() < 0.1 else 600) as scope:
+            try:
+                await self._carry_out(name, given)
+                got = 0
+            except OSError as error:
+                got = error.errno or 0
+            assert got == expected, (name, given, self._model.root)
+        if scope.cancelled_caught:  # the program died in the midst of it; another one goes on
+            self._tree = await self._case.store.file_tree("t", timeout=60.0)
+            await trio.sleep(2)  # what it has sent may come true
+            self.n_cut += 1
+            found = await content_of(self._tree, self._home)
+            assert found in (self._model.content(), after.content()), (name, given)
+            if found == self._model.content():
+                return
+        self._model = after
+        self.n_done += 1
+
+    async def _carry_out(self, name: str, given: tuple[Any, ...]) -> None:
+        tree = self._tree
+        paths = [f"{self._home}/{one}" if isinstance(one, str) else one for one in given]
+        if name == "append":
+            file = await tree.open_file(paths[0], os.O_WRONLY | os.O_APPEND, timeout=60.0)
+            try:
+                await file.append(memoryview(paths[1]), timeout=60.0)
+            finally:
+                await file.close(timeout=60.0)
+            return
+        work: Callable[..., Awaitable[None]] = getattr(tree, name)
+        await work(*paths, timeout=60.0)
+
+    async def _disturb(self) -> None:
+        """Everybody changes the same names."""
+        one, other = (f"/all/{self._path()}" for _ in range(2))
+        name, given = self._rng.choice([
+            ("write", (one, b"x")), ("mkdir", (one,)), ("rename", (one, other)), ("exchange", (one, other)),
+            ("unlink", (one,)), ("rmdir", (one,)), ("link", (one, other)), ("rmtree", (one,)),
+        ])  # fmt: skip
+        with suppress(OSError):  # somebody was quicker
+            await getattr(self._tree, name)(*given, timeout=60.0)
+
+
+def try_seed(seed: int) -> tuple[int, int]:
+    """How many changes were made, and how many were cut short. AssertionError."""
+    rng = random.Random(seed)
+    clients: list[Client] = []
+
+    async def script(case: Case) -> None:
+        await case.settled()
+        tree = await case.store.create_file_tree("t", timeout=60.0)
+        await tree.mkdir("/all", timeout=60.0)
+
+        async with trio.open_nursery() as whole:
+            whole.start_soon(case.kill_nodes, rng)
+            async with trio.open_nursery() as nursery:
+                for number in range(rng.randrange(1, N_CLIENTS + 1)):
+                    clients.append(Client(case, random.Random(rng.random()), number))
+                    nursery.start_soon(clients[-1].run)
+            whole.cancel_scope.cancel()
+        await case.settled()
+        problems, _ = await tree.check(timeout=60.0)
+        left = [one for one in problems if "takes space" not in one and "its space still" not in one]
+        assert left == [], "who dies may leave bytes without a name, and nothing else"
+
+    run("replicated(3)", 3, script)
+    return sum(one.n_done for one in clients), sum(one.n_cut for one in clients)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m tests.support.simulation.trees", description=__doc__)
+    parser.add_argument("--minutes", type=float, default=5.0)
+    parser.add_argument("--seed", type=int, help="this one alone")
+    asked = parser.parse_args()
+    until, n_seeds, totals = time.monotonic() + 60 * asked.minutes, 0, [0, 0]
+    seed = random.randrange(10**9) if asked.seed is None else asked.seed
+    while asked.seed is None or not n_seeds:
+        if time.monotonic() >= until:
+            break
+        try:
+            done = try_seed(seed + n_seeds)
+        except BaseException:
+            print(f"FAILED: python -m tests.support.simulation.trees --seed {seed + n_seeds}")
+            raise
+        totals, n_seeds = [totals[0] + done[0], totals[1] + done[1]], n_seeds + 1
+    print(f"{n_seeds} seeds from {seed} on: {totals[0]:,} changes, {totals[1]} cut short; as the model says.")
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main())

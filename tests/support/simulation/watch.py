@@ -1,0 +1,272 @@
+"""Looks at all nodes at once, from outside, and tells `claims.py` what it sees.
+
+Each node is believed for what it is about itself: its own copy of control, its own lease by its own clock,
+its own queues. What is sealed is read from the disk and not through the node."""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter
+from collections.abc import Generator
+from contextlib import contextmanager
+
+from blockstore import config
+from blockstore.codec.files.fragment_file import DATA_START
+from blockstore.codec.files.journal_record import ChunkDroppedRecord, JournalRecord, MovedRecord
+from blockstore.codec.files.run_file import Result
+from blockstore.codec.messages import FragmentState
+from blockstore.daemon.node_shell import Node
+from blockstore.ids import ChunkId, DiskId, VolumeId
+from blockstore.node.disk.disk_shell import DiskShell
+from blockstore.node.disk.fragment import Fragment
+from blockstore.node.disk.slots_shell import file_name
+from blockstore.volume.chunks.chunk_table import ChunkEntry
+from blockstore.volume.journal.checkpoint import Written
+from blockstore.volume.journal.checkpoint_shell import Appending
+from blockstore.volume.journal.journal_shell import is_full
+from blockstore.volume.journal.record_shell import RecordShell
+from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.serving.owner_shell import VolumeOwner
+from tests.support.simulation.claims import Claims
+from tests.support.simulation.cluster import SimCluster, SimNode
+from tests.support.simulation.cores.history import Violation
+from tests.support.simulation.cores.witness import Witness
+from tests.support.simulation.safety_truth import SafetyJudge, last_holders
+from tests.support.simulation.safety_watch import SafetyWatch
+from tests.support.simulation.slow_disk import SlowDiskWatch
+from tests.support.simulation.wholeness import holes, lacking, strays
+
+AGENDA_MAX = 50_000
+"""Messages, timers and disk work under way in a cluster of seven nodes: a second of the busiest seed."""
+
+
+class Watch:
+    def __init__(self, cluster: SimCluster) -> None:
+        self.violations: list[str] = []
+        self.rotten_disks: set[DiskId] = set()  # whose bytes were changed on purpose
+        self.n_looks = 0
+        self.n_dropped = self.n_moved = 0  # chunks, and records of values that moved to other chunks
+        self.claims, self.witness = Claims(self.accuse), Witness()
+        self._cluster = cluster
+        self.safety = SafetyWatch(cluster, self.rotten_disks, SafetyJudge(self.accuse))
+        self.slow = SlowDiskWatch(cluster, self.accuse)
+
+    def accuse(self, words: str) -> None:
+        self.violations.append(words)
+        self._cluster.world.tell(f"VIOLATION {words}")
+
+    def look(self) -> None:
+        self.n_looks += 1
+        claims = self.claims
+        for one, node in self._running():
+            raft = node.control._replica.raft
+            if raft.is_leader:
+                claims.see_leader(raft.term, one.machine.name)
+        claims.see_holders(
+            (volume.volume, one.machine.name)
+            for one, node in self._running()
+            if node.control.lease_valid(one.machine.clock.now())
+            for volume in node.control.views.volumes_of(node.control.me)
+            if (owned := node.host._owned.get(volume.volume)) is not None and owned.owner is not None
+        )
+        for one, owner in self._serving():
+            claims.see_server(owner.record.volume, owner.record.epoch, owner, one.machine.name)
+        self._look_at_queues()
+        self._look_for_space()
+
+    def look_at_safety(self) -> None:
+        """What one of the nodes says of how safe the data is, and which disks are slow: the next one each
+        time."""
+        self.safety.look(self._running(), [owner for _, owner in self._serving()])
+        self.slow.look(self._running())
+
+    def see_safety(self) -> None:
+        """Before something happens."""
+        self.safety.see(self._running(), [owner for _, owner in self._serving()])
+
+    def is_needed(self, one: SimNode) -> bool:
+        """Whether something could not be read without that node, in truth."""
+        moment = self.safety.moment(self._running(), [owner for _, owner in self._serving()])
+        return one.number in last_holders(moment.ever)
+
+    def look_at_sealed(self, *, again: bool) -> None:
+        """Read what is new, or (`again`) every byte of every sealed fragment."""
+        for one, node in self._running():
+            mounted = one.machine.disk(one.facts.disks[0].directory)
+            for disk, shell in node.disks.items():
+                if disk in self.rotten_disks:
+                    continue
+                for chunk, fragment in shell._fragments.items():
+                    length = fragment.length
+                    if fragment.sealed and (again or not self.claims.knows_sealed(disk, chunk, length)):
+                        data = mounted.peek(file_name(fragment.slot), DATA_START, length)
+                        self.claims.see_sealed(disk, chunk, length, zlib.crc32(data))
+
+    @contextmanager
+    def listening_to_owners(self) -> Generator[None]:
+        """What any of them applies to its volume, live and in replay, and writes of its map is seen."""
+        with self._listening_to_journals(), self._listening_to_runs(), self._listening_to_repairs():
+            yield
+
+    @contextmanager
+    def _listening_to_repairs(self) -> Generator[None]:
+        put_in_place = DiskShell._put_in_place
+
+        def note(shell: DiskShell, fragment: Fragment) -> None:
+            self.claims.on_repaired(shell.disk_id, fragment.chunk)
+            put_in_place(shell, fragment)
+
+        setattr(DiskShell, "_put_in_place", note)  # noqa: B010
+        try:
+            yield
+        finally:
+            setattr(DiskShell, "_put_in_place", put_in_place)  # noqa: B010
+
+    @contextmanager
+    def _listening_to_runs(self) -> Generator[None]:
+        add, finish = Appending.add, Appending.finish
+        parts: dict[Appending, bytearray] = {}
+
+        async def note(run: Appending, data: bytes) -> None:
+            parts.setdefault(run, bytearray()).extend(data)
+            await add(run, data)
+
+        async def end(run: Appending) -> Written:
+            written = await finish(run)
+            self.witness.run_bytes[written.extents] = bytes(parts.pop(run, b""))
+            return written
+
+        setattr(Appending, "add", note)  # noqa: B010 - a method, for a while
+        setattr(Appending, "finish", end)  # noqa: B010
+        try:
+            yield
+        finally:
+            setattr(Appending, "add", add)  # noqa: B010
+            setattr(Appending, "finish", finish)  # noqa: B010
+
+    @contextmanager
+    def _listening_to_journals(self) -> Generator[None]:
+        witness, usual, hold_journal = self.witness, VolumeState.apply, RecordShell.hold_journal
+        holders: dict[tuple[VolumeId, int], RecordShell] = {}
+
+        def hold(shell: RecordShell) -> None:
+            record = shell.current()
+            holders[record.volume, record.epoch] = shell
+            hold_journal(shell)
+
+        def apply(
+            state: VolumeState, record: JournalRecord, sequence: int, chunk: ChunkId, offset: int
+        ) -> Result:
+            result, n_replayed = usual(state, record, sequence, chunk, offset), witness.n_replayed
+            holder = holders.get((chunk.volume, chunk.epoch))
+            is_named = holder is None or not holder.holds_journal
+            try:
+                witness.on_applied(state, record, sequence, result, is_named=is_named)
+                # In replay there are versions that had been purged: the journal says nothing of that.
+                is_new = n_replayed == witness.n_replayed and not state.history_to_purge
+                if is_new and isinstance(record, ChunkDroppedRecord):
+                    self.n_dropped += 1
+                    witness.on_dropped(state, record.chunk, self._clones())
+                self.n_moved += is_new and isinstance(record, MovedRecord)
+            except Violation as violation:
+                self.accuse(str(violation))
+            return result
+
+        setattr(VolumeState, "apply", apply)  # noqa: B010 - a method, for a while
+        setattr(RecordShell, "hold_journal", hold)  # noqa: B010
+        try:
+            yield
+        finally:
+            setattr(VolumeState, "apply", usual)  # noqa: B010
+            setattr(RecordShell, "hold_journal", hold_journal)  # noqa: B010
+
+    def _clones(self) -> frozenset[VolumeId]:
+        """Volumes that depend on others in the eyes of every node: one that is not there yet, or any more,
+        for one of them says nothing."""
+        running = self._running()
+        counts = Counter(clone.volume for _, node in running for clone in node.control.views.clones())
+        return frozenset(volume for volume, n in counts.items() if n == len(running))
+
+    # --- are all fragments where they should be?
+
+    def lacking(self) -> list[str]:
+        """What is not whole just now, in truth, whatever owners say of it."""
+        tables = self._tables()
+        if tables is None:
+            return ["some volume has no owner"]
+        return list(lacking(tables, self._held()))
+
+    def unsettled(self) -> list[str]:
+        """What is not as it should be when nothing has gone wrong for a while: in truth, and as owners
+        say."""
+        tables = self._tables()
+        if tables is None:
+            return ["some volume has no owner"]
+        held, (_, node) = self._held(), self._running()[0]
+        owners = [owner for _, owner in self._serving()]
+        found = [
+            *lacking(tables, held),
+            *strays(tables, held, node.control.views.bases() - tables.keys()),
+            *(f"volume {one.record.volume} wants {facts}" for one in owners if (facts := one.repairs())),
+            *(f"disk {disk.disk} is an older copy" for disk in node.control.views.disks() if disk.is_copy),
+        ]
+        if not self._has_unreadable_slots():
+            found += holes(tables)
+            found += [
+                f"volume {one.record.volume} is in danger" for one in owners if one.under_protected()[0]
+            ]
+        return found
+
+    def _has_unreadable_slots(self) -> bool:
+        """Then a disk has failed something again after every start, and new chunks do without it."""
+        return any(shell.held.unreadable for _, node in self._running() for shell in node.disks.values())
+
+    def _tables(self) -> dict[VolumeId, dict[ChunkId, ChunkEntry]] | None:
+        tables = {
+            owner.record.volume: dict(owner.serving.state.chunks.entries()) for _, owner in self._serving()
+        }
+        known = {volume.volume for _, node in self._running() for volume in node.control.views.volumes()}
+        return tables if tables.keys() == known else None
+
+    def _held(self) -> dict[DiskId, dict[ChunkId, FragmentState]]:
+        return {
+            disk: {state.chunk: state for state in shell.held.page(None, 1_000_000)[0]}
+            for _, node in self._running()
+            for disk, shell in node.disks.items()
+        }
+
+    def _look_for_space(self) -> None:
+        """A volume may say that there is no space only if too few disks have some."""
+        full = {
+            disk for _, node in self._running() for disk, shell in node.disks.items() if shell._slots.is_full
+        }
+        for _, owner in self._serving():
+            world, policy = owner._world, owner.serving._policy
+            is_short = len(world.active_disks() - full) < policy.min_write
+            says_full = bool(world.full_disks()) and is_full(world, policy)
+            now = self._cluster.world.clock.now()
+            self.claims.see_space(owner.record.volume, now, says_full=says_full, is_short=is_short)
+
+    def _running(self) -> list[tuple[SimNode, Node]]:
+        return [(one, one.node) for one in self._cluster.nodes if one.node is not None]
+
+    def _serving(self) -> list[tuple[SimNode, VolumeOwner]]:
+        return [
+            (one, owned.owner)
+            for one, node in self._running()
+            for owned in node.host._owned.values()
+            if owned.owner is not None and owned.owner.serving
+        ]
+
+    def _look_at_queues(self) -> None:
+        see = self.claims.see_queue
+        for one, owner in self._serving():
+            waiting = owner.serving.journal.core.waiting_bytes
+            see("journal", one.machine.name, waiting, config.OWNER_QUEUE_BYTES_MAX + config.INLINE_BYTES_MAX)
+        for one, node in self._running():
+            name = one.machine.name
+            for shell in node.disks.values():
+                see("disk", name, shell.load.n_queued, config.DISK_QUEUED_APPENDS_MAX)
+                see("disk read", name, shell.reads.n_queued, config.DISK_QUEUED_READS_MAX)
+            see("control", name, len(node.control._calls._parked), config.CONTROL_CALLS_MAX)
+        see("agenda", "the world", len(self._cluster.world.agenda), AGENDA_MAX)

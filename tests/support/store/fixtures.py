@@ -1,0 +1,74 @@
+"""What contract tests share: one cluster of real daemons, and the store that a way leads to."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncGenerator, Generator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from blockstore import aio
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.errors import BlockStoreError
+from blockstore.runtime.net import lane_server
+from tests.support.small_parts import ask_for_small_parts
+from tests.support.store.ways import Way
+
+
+@pytest.fixture(scope="module")  # idle daemons cost the tests between more than new ones
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]:
+    with LocalCluster.create(tmp_path_factory.mktemp("cluster"), 3, security="tls") as running:
+        yield running
+
+
+@pytest.fixture(
+    params=[f"{api} {where}" for where in ("embedded", "cluster") for api in ("aio", "blocking", "asyncio")]
+)
+def way(request: pytest.FixtureRequest, tmp_path: Path) -> Way:
+    """All twins, embedded and over a cluster; a module may have a narrower one."""
+    twin, where = request.param.split()
+    if where == "embedded":
+        return Way(twin, {"location": tmp_path / "store"})
+    running: LocalCluster = request.getfixturevalue("cluster")
+    return Way(twin, {"location": running.location, "credentials": running.credentials})
+
+
+@pytest.fixture(autouse=True)
+def small_parts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One twin gets its lists in parts of a few entries, the other as they are."""
+    if "way" in request.fixturenames and request.getfixturevalue("way").twin == "aio":
+        ask_for_small_parts(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
+def patient_servers(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a busy machine a client may take longer to say who it is than a server waits. Programs try again;
+    these tests do not."""
+    if request.path.name != "test_hostile_lanes.py":
+        monkeypatch.setattr(lane_server, "HANDSHAKE_SECONDS_MAX", 60.0)
+
+
+@pytest.fixture
+async def bucket(store: aio.Store) -> aio.Bucket:
+    return await store.create_bucket(f"b-{uuid.uuid4().hex}")
+
+
+@pytest.fixture
+async def store(way: Way) -> AsyncGenerator[aio.Store]:
+    async with way.open() as found:
+        yield found
+        if "credentials" in way.arguments:
+            await _delete_all(found)
+
+
+async def _delete_all(store: aio.Store) -> None:
+    """Of a cluster that many tests share: hundreds of volumes would keep its nodes busy."""
+    with suppress(BlockStoreError):  # the test has ended it, or its credentials
+        for bucket in await store.buckets():
+            await store.delete_bucket(bucket.name, even_held=True)
+        for device in await store.block_devices():
+            await store.delete_block_device(device.name, even_held=True)
+        for tree in await store.file_trees():
+            await store.delete_file_tree(tree.name, even_held=True)

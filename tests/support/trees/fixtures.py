@@ -1,0 +1,35 @@
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Iterator
+
+import pytest
+
+import blockstore
+from tests.support.trees.twins import RealTree
+
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def store(tmp_path_factory: pytest.TempPathFactory) -> Iterator[blockstore.Store]:
+    with blockstore.open(tmp_path_factory.mktemp("trees") / "store") as opened:
+        yield opened
+
+
+@pytest.fixture
+def tree(store: blockstore.Store):
+    return store.create_file_tree(f"t{next(NUMBERS)}")
+
+
+@pytest.fixture(params=["this machine", "tree"])
+def fs(request, tmp_path, store):
+    """The same rules hold in both: first where nobody doubts them."""
+    if request.param == "tree":
+        yield store.create_file_tree(f"t{next(NUMBERS)}")
+        return
+    former = os.umask(0o022)
+    (tmp_path / "root").mkdir()
+    yield RealTree(tmp_path / "root")
+    os.umask(former)

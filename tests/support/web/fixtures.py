@@ -1,0 +1,41 @@
+"""What tests of the pages share: one embedded store for each module."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+
+import pytest
+
+from blockstore.gateway.web import overview_shell
+from tests.support.web.served import serve
+
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="module")
+def served(tmp_path_factory):
+    with serve(tmp_path_factory.mktemp("pages") / "store") as running:
+        yield running
+
+
+@pytest.fixture(scope="module")
+def editor(served):
+    return served.login("editor", "edit")
+
+
+@pytest.fixture
+def name():
+    """A name that no bucket has yet."""
+    return f"bucket-{next(NUMBERS)}"
+
+
+@pytest.fixture(autouse=True)
+def patient_first_page(monkeypatch):
+    monkeypatch.setattr(overview_shell, "FIGURES_SECONDS", 600.0)
+
+
+@pytest.fixture(autouse=True)
+def no_mistake_of_ours(caplog):
+    yield
+    assert not [record for record in caplog.get_records("call") if record.levelno >= logging.ERROR]

@@ -1,0 +1,1 @@
+from tests.support.web.fixtures import *  # noqa: F403

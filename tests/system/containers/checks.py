@@ -1,0 +1,276 @@
+"""What users of the image rely on. The checks of a story build on each other, and run in their order.
+
+Settings come from the compose file and the manifests, and commands from docs/operating/containers.md."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import time
+import traceback
+from dataclasses import replace
+
+import yaml
+
+from tests.support.bare_debian import run
+from tests.support.paths import ROOT
+from tests.system.containers.engine import Container, Engine, Settings, wait_until
+
+PAGE = (ROOT / "docs/operating/containers.md").read_text()
+COMPOSE = yaml.safe_load((ROOT / "packaging/container/compose.yaml").read_text())
+MANIFESTS = yaml.safe_load_all((ROOT / "packaging/kubernetes/blockstore.yaml").read_text())
+(STATEFUL_SET,) = (one for one in MANIFESTS if one["kind"] == "StatefulSet")
+POD = STATEFUL_SET["spec"]["template"]["spec"]
+(NODE,) = POD["containers"]
+DATA = os.urandom(500_000).hex()
+
+
+def service(name: str) -> Settings:
+    told = COMPOSE["services"][name]
+    assert (told["read_only"], told["cap_drop"]) == (True, ["ALL"]), "the engine here knows no other way"
+    volumes = {at: volume for volume, at in (one.split(":") for one in told["volumes"])}
+    return Settings(name, told["environment"], volumes, told["tmpfs"], told.get("command"))
+
+
+def pod(name: str) -> Settings:
+    fields = {"metadata.name": name, "metadata.namespace": "lab"}
+    environment: dict[str, str] = {}
+    for one in NODE["env"]:
+        value = one.get("value") or fields[one["valueFrom"]["fieldRef"]["fieldPath"]]
+        environment[one["name"]] = re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], value)
+    at = {one["name"]: one["mountPath"] for one in NODE["volumeMounts"]}
+    host = f"{name}.{STATEFUL_SET['spec']['serviceName']}.lab.svc"
+    volumes = {at["data"]: name, at["join"]: "secret"}
+    return Settings(host, environment, volumes, [at["tmp"]], NODE.get("args"), [at["join"]])
+
+
+def count_live(container: Container) -> tuple[int, int]:
+    """Returns how many nodes live, and how many there are."""
+    nodes = json.loads(container.execute("blockstore", "node", "list", "--json"))["nodes"]
+    return sum(node["live"] for node in nodes), len(nodes)
+
+
+class Story:
+    def __init__(self, engine: Engine) -> None:
+        self.engine = engine
+        self.nodes: dict[str, Container] = {}
+
+
+class Image(Story):
+    def check_all_files_name_this_image(self):
+        assert {one["image"] for one in COMPOSE["services"].values()} == {self.engine.tag}
+        assert NODE["image"].endswith("/" + self.engine.tag)
+        assert self.engine.tag in PAGE
+
+    def check_the_dockerfile_has_the_same_settings(self):
+        text = (ROOT / "packaging/container/Dockerfile").read_text().partition("FROM scratch\n")[2]
+        said, image = dict(line.split(" ", 1) for line in text.splitlines()), self.engine.image
+        assert said["USER"] == image["User"]
+        assert said["ENV"].split() == image["Env"]
+        assert json.loads(said["ENTRYPOINT"]) == image["Entrypoint"]
+        assert json.loads(said["CMD"]) == image["Cmd"]
+        assert said["VOLUME"].split() == list(image["Volumes"])
+        assert said["EXPOSE"].split() == list(image["ExposedPorts"])
+        assert json.loads(said["HEALTHCHECK"].partition("CMD ")[2]) == image["Healthcheck"]["Test"][1:]
+
+    def check_missing_settings_are_named(self):
+        for environment, named in (
+            ({}, "Set NODE_ADVERTISE"),
+            ({"NODE_ADVERTISE": "a:7440"}, "NODE_FIRST=a:7440"),
+            ({"NODE_ADVERTISE": "a:7440", "BLOCKSTORE": "tcp://b:7440"}, "Set NODE_JOIN_FILE"),
+        ):
+            container = self.engine.start(Settings("a", environment, {"/data": "a"}, ["/tmp"]))
+            container.wait_for_words(named)
+            assert container.process.wait(30) == 64
+
+    def check_a_missing_volume_is_named(self):
+        self.engine.start(replace(service("node-1"), volumes={})).wait_for_words("Mount a volume")
+
+    def check_it_has_no_shell_and_trusts_public_authorities(self):
+        assert not (self.engine.root / "usr/bin/sh").exists()
+        program = "import ctypes, obstore, ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+        container = self.engine.start(
+            Settings("a", {}, {}, [], ["/opt/blockstore/bin/python", "-c", program])
+        )
+        assert container.process.wait(60) == 0
+        assert int(container.log()) > 50
+
+
+class Compose(Story):
+    def check_the_commands_of_the_page_form_a_cluster(self):
+        for line in re.findall(r"^(?:\(umask 077; )?docker compose ([^>\n]*)", PAGE, re.MULTILINE):
+            match [word for word in shlex.split(line) if word != "-T"]:
+                case ["up", "-d", "--wait", *names]:
+                    for name in names or COMPOSE["services"]:
+                        self.nodes[name] = self.nodes.get(name) or self.engine.start(service(name))
+                    for node in self.nodes.values():
+                        node.wait_for("/healthz")
+                case ["exec", name, *command]:
+                    self.key = self.nodes[name].execute(*command)
+                case _:
+                    raise AssertionError(f"unknown: docker compose {line}")
+        wait_until(lambda: count_live(self.nodes["node-1"]) == (3, 3), "three nodes live")
+
+    def check_no_credential_is_left_and_no_administrators_key_has_travelled(self):
+        volumes = self.engine.work / "volumes"
+        assert not list((volumes / "join").iterdir())
+        assert [path.parent.name for path in volumes.glob("data-*/*.pem")] == ["data-1"]
+
+    def check_nodes_run_without_privileges(self):
+        program = "import os; print(open('/proc/1/status').read(), os.statvfs('/').f_flag & os.ST_RDONLY)"
+        told = self.nodes["node-2"].execute("python3", "-c", program)
+        assert "Uid:\t10001\t10001" in told
+        assert "CapBnd:\t0000000000000000" in told
+        assert told.split()[-1] == "1"
+
+    def check_another_container_reads_with_the_printed_key_what_was_stored(self):
+        first = self.nodes["node-1"]
+        first.execute("blockstore", "bucket", "create", "docs", "--policy", "replicated(3)")
+        first.execute("blockstore", "put", "-", "docs:one", text=DATA)
+        assert self.read("node-3", "docs:one") == DATA
+
+    def check_the_health_check_passes_and_each_node_may_stop(self):
+        for node in self.nodes.values():
+            assert node.is_healthy()
+            node.wait_for("/may-stop")
+
+    def check_sigterm_ends_a_node_cleanly(self):
+        assert self.nodes["node-2"].stop() == 0
+        assert "Traceback" not in self.nodes["node-2"].log()
+
+    def check_the_others_serve_and_may_not_stop(self):
+        for name in ("node-1", "node-3"):
+            self.nodes[name].wait_for("/may-stop", 503)
+            assert self.nodes[name].is_healthy()
+        self.nodes["node-1"].execute("blockstore", "put", "-", "docs:two", text=DATA[::-1])
+
+    def check_it_comes_back_as_the_same_node_at_another_address(self):
+        self.nodes["node-2"] = self.engine.start(service("node-2"))
+        for node in self.nodes.values():
+            node.wait_for("/may-stop")
+        assert count_live(self.nodes["node-1"]) == (3, 3)
+        assert self.read("node-2", "docs:two") == DATA[::-1]
+
+    def check_a_first_node_without_its_volume_makes_no_second_cluster(self):
+        self.nodes["node-1"].kill()
+        self.nodes["node-1"].lose_data()
+        self.nodes["node-1"] = self.engine.start(service("node-1"))
+        self.nodes["node-1"].wait_for_words("Waiting for /join/node-1.pem")
+        assert self.read("node-3", "docs:one") == DATA
+
+    def check_a_waiting_container_is_unhealthy_and_ends_at_sigterm(self):
+        assert not self.nodes["node-1"].is_healthy()
+        assert self.nodes["node-1"].stop() == 143
+
+    def check_it_joins_anew_once_another_node_has_replaced_the_lost_one(self):
+        for name, file in (("again", "node-1"), ("node-4", "node-4")):
+            self.command(
+                "node-3", "credential", "create", name, "--role", "join", "--out", f"/join/{file}.pem"
+            )
+        first = self.engine.start(service("node-1"))
+        first.wait_for_words("Joining with /join/node-1.pem failed")
+        third = service("node-3")
+        own = {"NODE_ADVERTISE": "node-4:7440", "NODE_JOIN_FILE": "/join/node-4.pem"}
+        fourth = Settings("node-4", third.environment | own, third.volumes | {"/data": "data-4"}, third.tmpfs)
+        self.nodes["node-4"] = self.engine.start(fourth)
+        self.nodes["node-4"].wait_for("/healthz")
+        self.command("node-3", "node", "replace", "1", "--with", "4", "--yes")
+        first.wait_for("/healthz")
+        assert self.read("node-4", "docs:one") == DATA
+
+    def read(self, node: str, name: str) -> str:
+        return self.command(node, "cat", name)
+
+    def command(self, node: str, *words: str) -> str:
+        """Runs `blockstore WORDS` there, with the key that the page printed."""
+        program = "import os, sys; os.umask(0o77); open('/tmp/key.pem', 'w').write(sys.stdin.read())"
+        self.nodes[node].execute("python3", "-c", program, text=self.key)
+        return self.nodes[node].execute("blockstore", *words, "--credentials", "/tmp/key.pem")
+
+
+class Pods(Story):
+    """Volumes and secrets are laid out as Kubernetes documents it. No kubelet takes part."""
+
+    def check_pods_that_start_together_wait_for_their_secret(self):
+        self.secret = self.engine.volume("secret", "/join")
+        os.chown(self.secret, 0, 0)
+        for number in range(STATEFUL_SET["spec"]["replicas"]):
+            name = f"blockstore-{number}"
+            (self.engine.volume(name, "/data") / "lost+found").mkdir()
+            self.give_to_group(name)
+            self.nodes[name] = self.engine.start(pod(name))
+        self.probe("blockstore-0", "startupProbe")
+        self.nodes["blockstore-2"].wait_for_words("Waiting for /join/blockstore-2.pem")
+
+    def check_a_damaged_credential_is_reported(self):
+        self.mount_secret({"blockstore-1.pem": "no key"})
+        self.nodes["blockstore-1"].wait_for_words("Joining with /join/blockstore-1.pem failed")
+
+    def check_they_join_with_a_secret_of_roots_and_become_ready(self):
+        lines = re.findall(r"^kubectl exec (\S+) -- (.* join) >(\S+)", PAGE, re.MULTILINE)
+        self.mount_secret({file: self.nodes[name].execute(*line.split()) for name, line, file in lines})
+        for name in self.nodes:
+            self.probe(name, "livenessProbe")
+            self.probe(name, "readinessProbe")
+        assert count_live(self.nodes["blockstore-0"]) == (3, 3)
+
+    def check_all_come_back_without_the_secret_on_volumes_opened_to_the_group(self):
+        self.engine.kill_all()
+        self.mount_secret({})
+        for name in self.nodes:
+            self.give_to_group(name)
+            self.nodes[name] = self.engine.start(pod(name))
+        for name in self.nodes:
+            self.probe(name, "readinessProbe")
+        assert count_live(self.nodes["blockstore-0"]) == (3, 3)
+
+    def probe(self, name: str, kind: str) -> None:
+        asked = NODE[kind]["httpGet"]
+        (port,) = (one["containerPort"] for one in NODE["ports"] if one["name"] == asked["port"])
+        self.nodes[name].wait_for(asked["path"], port=port)
+
+    def give_to_group(self, name: str) -> None:
+        volume = self.engine.volume(name, "/data")
+        os.chown(volume, 0, 0)
+        run("chgrp", "-R", str(POD["securityContext"]["fsGroup"]), volume)
+        run("chmod", "-R", "g+rwX", volume)
+        run("chmod", "g+s", volume)
+
+    def mount_secret(self, files: dict[str, str]) -> None:
+        """Each file is a link to one of root's that the pod's group may read."""
+        (mode,) = (one["secret"]["defaultMode"] for one in POD["volumes"] if "secret" in one)
+        for link in self.secret.glob("*.pem"):
+            link.unlink()
+        (self.secret / "..data").mkdir(exist_ok=True)
+        for name, content in files.items():
+            path = self.secret / "..data" / name
+            path.write_text(content)
+            os.chown(path, 0, POD["securityContext"]["fsGroup"])
+            path.chmod(mode)
+            (self.secret / name).symlink_to(f"..data/{name}")
+
+
+def check_all(engine: Engine) -> bool:
+    """Returns whether all passed. After a failure the rest of its story counts as failed."""
+    outcomes = []
+    for kind in (Image, Compose, Pods):
+        story, is_sound, n_earlier = kind(engine), True, len(engine.containers)
+        for name in (name for name in vars(kind) if name.startswith("check_")):
+            began, word = time.monotonic(), "not run"
+            if is_sound:
+                try:
+                    getattr(story, name)()
+                    word = "ok"
+                except Exception:
+                    is_sound, word = False, "FAILED"
+                    for one in engine.containers[n_earlier:]:
+                        print(f"--- {one.settings.host} at {one.address}\n{one.log()[-3_000:]}")
+                    print(traceback.format_exc())
+            title = name.removeprefix("check_").replace("_", " ")
+            print(f"{word:7} {time.monotonic() - began:3.0f} s  {kind.__name__}: {title}", flush=True)
+            outcomes.append(is_sound)
+        engine.kill_all()
+    print(f"{outcomes.count(True)} passed, {outcomes.count(False)} failed", flush=True)
+    return all(outcomes)

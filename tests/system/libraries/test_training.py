@@ -1,0 +1,197 @@
+"""torch's DataLoader on a snapshot: who sees which sample, whoever reads and however."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+from itertools import chain
+
+import pytest
+
+import blockstore
+from blockstore.errors import InvalidRequest
+from tests.support.pages import BLOCK
+from tests.support.paths import ROOT
+
+torch = pytest.importorskip("torch", reason="`make programs` installs it")
+
+from torch import distributed  # noqa: E402
+from torch.utils.data import DataLoader  # noqa: E402
+
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")  # more workers than processors
+NAMES = [f"train/{number:03d}" for number in range(203)]
+
+
+@pytest.fixture(scope="module")
+def snapshot(store: blockstore.Store) -> blockstore.Snapshot:
+    bucket = store.create_bucket("samples")
+    with bucket.batch() as batch:
+        for name in [*NAMES, "README"]:
+            batch.put(name, name.encode() * 9)
+    return bucket.snapshot("v1")
+
+
+@pytest.fixture(autouse=True)
+def alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("RANK", raising=False)
+    monkeypatch.delenv("WORLD_SIZE", raising=False)
+
+
+def names_of(loader) -> list[str]:
+    """In order; each with its content."""
+    pairs = [pair for names, contents in loader for pair in zip(names, contents, strict=True)]
+    assert all(content == name.encode() * 9 for name, content in pairs)
+    return [name for name, _ in pairs]
+
+
+@pytest.mark.parametrize("how", ["fork", "spawn"])
+def test_workers_share_an_epoch_and_hear_of_the_next(snapshot, how):
+    dataset = snapshot.dataset(seed=7, prefix="train/")
+    loader = DataLoader(
+        dataset, batch_size=10, num_workers=2, multiprocessing_context=how, persistent_workers=True
+    )
+    orders = []
+    for epoch in range(2):
+        dataset.set_epoch(epoch)
+        orders.append(names_of(loader))
+        assert sorted(orders[-1]) == NAMES
+    assert orders[0] != orders[1]
+
+
+def test_processes_are_found_in_the_environment(snapshot, monkeypatch):
+    dataset = snapshot.dataset(prefix="train/")
+    seen = []
+    monkeypatch.setenv("WORLD_SIZE", "3")
+    for rank in range(3):
+        monkeypatch.setenv("RANK", str(rank))
+        seen.append(names_of(DataLoader(dataset, batch_size=8)))
+    assert [len(names) for names in seen] == [68, 68, 67]
+    assert sorted(chain(*seen)) == NAMES
+    monkeypatch.delenv("WORLD_SIZE")
+    with pytest.raises(InvalidRequest, match="set or unset both"):
+        next(iter(dataset))
+
+
+def train(dataset, rank, meeting, found):
+    """A process of a run that only torch knows of; its worker is spawned, and in no group."""
+    distributed.init_process_group("gloo", init_method=f"file://{meeting}", rank=rank, world_size=2)
+    dataset.set_epoch(5)
+    found.put(names_of(DataLoader(dataset, batch_size=8, num_workers=1, multiprocessing_context="spawn")))
+    distributed.destroy_process_group()
+
+
+def test_processes_are_found_by_torch(snapshot, tmp_path):
+    dataset = snapshot.dataset(prefix="train/", equal=True)
+    context = multiprocessing.get_context("spawn")
+    found = context.Queue()
+    ranks = [
+        context.Process(target=train, args=(dataset, rank, tmp_path / "meeting", found)) for rank in range(2)
+    ]
+    for rank in ranks:
+        rank.start()
+    seen = [found.get(timeout=600) for _ in ranks]
+    for rank in ranks:
+        rank.join()
+    assert [len(names) for names in seen] == [101, 101]
+    assert len(set(chain(*seen))) == 202
+
+
+def test_samples_for_a_loader_name_the_data_set(snapshot):
+    with pytest.raises(TypeError, match=r"snapshot.dataset\(\)"):
+        next(iter(DataLoader(snapshot.samples())))
+
+
+def test_what_the_page_shows(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with blockstore.open("./data") as store:
+        photos = store.create_bucket("photos")
+        photos.put("cats/1.jpg", b"...")
+        photos.put("dogs/1.jpg", b".")
+    for _, text in BLOCK.findall((ROOT / "docs/training.md").read_text()):
+        exec(text, {})
+    assert capsys.readouterr().out == "cats/1.jpg 3\n" * 3
+
+
+def test_a_run_goes_on_in_the_middle_of_an_epoch(snapshot):
+    def begin(n_workers):
+        dataset = snapshot.dataset(seed=7, prefix="train/")
+        return dataset, DataLoader(dataset, batch_size=10, num_workers=n_workers)
+
+    dataset, loader = begin(0)
+    whole = [names_of(dataset.batches(loader)) for _ in range(2)]
+    assert whole[0] != whole[1]
+
+    dataset, loader = begin(2)
+    loop = dataset.batches(loader)
+    seen = names_of([next(loop) for _ in range(7)])
+    saved = json.loads(json.dumps(dataset.state_dict()))
+    assert saved["snapshot"] == "samples@v1"
+    del loop
+    seen += names_of(dataset.batches(loader))  # as after `break`
+    assert seen == whole[0]
+
+    for n_workers in (0, 1):
+        dataset, loader = begin(n_workers)
+        dataset.load_state_dict(saved)
+        dataset.set_epoch(dataset.epoch)
+        assert names_of(dataset.batches(loader)) == whole[0][70:]
+        assert names_of(dataset.batches(loader)) == whole[1]
+
+
+def test_a_run_goes_on_with_fewer_processes(snapshot):
+    seen = []
+    for rank in range(3):
+        dataset = snapshot.dataset(prefix="train/", rank=rank, world_size=3)
+        loop = dataset.batches(DataLoader(dataset, batch_size=10))
+        seen += names_of([next(loop), next(loop)])
+    state = dataset.state_dict()
+    for rank in range(2):
+        dataset = snapshot.dataset(prefix="train/", rank=rank, world_size=2)
+        dataset.load_state_dict(state)
+        seen += names_of(dataset.batches(DataLoader(dataset, batch_size=10)))
+    assert sorted(seen) == NAMES
+
+
+def test_a_place_that_nobody_knows_is_not_saved(snapshot):
+    dataset = snapshot.dataset(prefix="train/")
+    loader = DataLoader(dataset, batch_size=10, num_workers=1)
+    state = dataset.state_dict()
+    next(iter(loader))
+    with pytest.raises(InvalidRequest, match="nobody knows which"):
+        dataset.state_dict()
+    dataset.load_state_dict({**state, "done": 10})
+    with pytest.raises(InvalidRequest, match="epoch was begun"):  # it would begin anew
+        next(iter(loader))
+    with pytest.raises(InvalidRequest, match="seed 0, not 1"):
+        snapshot.dataset(prefix="train/", seed=1).load_state_dict(state)
+
+
+def test_samples_by_number(snapshot):
+    dataset = snapshot.dataset(indexed=True, prefix="train/")
+    assert (len(dataset), dataset.names) == (203, NAMES)
+    assert dataset[-1] == (NAMES[-1], NAMES[-1].encode() * 9)
+    assert [name for name, _ in dataset] == NAMES  # it ends
+    loader = DataLoader(dataset, batch_size=10, shuffle=True, num_workers=1, multiprocessing_context="fork")
+    order = names_of(loader)
+    assert order != sorted(order) == NAMES
+    with pytest.raises(InvalidRequest, match="sampler decides"):
+        snapshot.dataset(indexed=True, seed=7)
+
+
+def test_a_batch_by_numbers_is_one_request(snapshot, monkeypatch):
+    asked = []
+    read_many = type(snapshot).read_many
+    monkeypatch.setattr(
+        type(snapshot), "read_many", lambda *given, **named: asked.append(1) or read_many(*given, **named)
+    )
+    names_of(DataLoader(snapshot.dataset(indexed=True, prefix="train/"), batch_size=29))
+    assert len(asked) == 7
+
+
+@pytest.mark.parametrize("indexed", [False, True])
+def test_samples_are_kept_on_the_local_disk(snapshot, tmp_path, indexed):
+    dataset = snapshot.dataset(indexed=indexed, prefix="train/", cache=tmp_path)
+    loader = DataLoader(dataset, batch_size=10, num_workers=1)
+    assert sorted(names_of(loader)) == NAMES
+    assert len([path for path in tmp_path.rglob("*") if path.is_file()]) == 203
+    assert sorted(names_of(loader)) == NAMES

@@ -1,0 +1,93 @@
+"""Installs the package on three booted machines, and tries what operators do to them.
+
+`make machines` runs this, as root on a Debian. It goes through three stages, each a child of the one before:
+
+1. This machine: counts what passes, and keeps the time.
+2. `supply`, in namespaces for mounts and processes: builds the root folder and the packages, in memory.
+3. `try`, in a network namespace too: boots the machines, and runs the checks.
+
+The namespaces end with the first stage, however it ends. Control groups do not, so a janitor removes them.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from pathlib import Path
+
+from tests.support.bare_debian import NAMESPACES, check_root_on_debian, run, stop
+from tests.support.paths import ROOT
+from tests.system.machines import control_groups
+from tests.system.machines.report import FAILED, PASSED, passed
+from tests.system.machines.supplies import gather
+
+WORK = ROOT / "build" / "machines"
+SECONDS_MAX = 1_500
+"""Five times what two quiet cores need."""
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.system.machines")
+    parser.add_argument(
+        "--cache",
+        type=Path,
+        default=WORK / "supplies",
+        help="keep root folder and packages here; delete its folder `new` when the source has changed",
+    )
+    parser.add_argument("--stage", choices=("supply", "try"), help=argparse.SUPPRESS)
+    parser.add_argument("--group", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    supplies, group = options.cache.resolve(), options.group or f"blockstore-machines-{os.getpid()}"
+    command = [sys.executable, "-u", "-m", "tests.system.machines", f"--cache={supplies}", f"--group={group}"]
+    if options.stage == "supply":
+        supply(supplies)
+        sys.exit(subprocess.run(["unshare", "--net", *command, "--stage=try"]).returncode)
+    elif options.stage == "try":
+        from tests.system.machines.checks import try_all  # here, so that a broken library counts as a failure
+
+        try_all(supplies, WORK, group)
+    else:
+        check_root_on_debian()
+        signal.signal(signal.SIGTERM, stop)
+        WORK.mkdir(parents=True, exist_ok=True)
+        with control_groups.janitor(group):
+            n_passed, n_failed = count([*NAMESPACES, *command, "--stage=supply"])
+        print(f"{n_passed} passed, {n_failed} failed")
+        sys.exit(bool(n_failed))
+
+
+def supply(supplies: Path) -> None:
+    began = time.monotonic()
+    run("mount", "-t", "tmpfs", "tmpfs", WORK)
+    os.environ["TMPDIR"] = str(WORK)
+    gather(supplies)
+    passed("root folder and packages are built", began)
+
+
+def count(command: list[str]) -> tuple[int, int]:
+    """Show what the command says. Returns how many checks passed and failed; a bad end is a failure."""
+    n_passed = n_failed = 0
+    began = time.monotonic()
+    with subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True) as inside:
+        limit = threading.Timer(SECONDS_MAX, inside.kill)
+        limit.start()
+        try:
+            for line in inside.stdout:
+                print(line, end="", flush=True)
+                n_passed += line.startswith(PASSED)
+                n_failed += line.startswith(FAILED)
+            code = inside.wait()
+        finally:
+            limit.cancel()
+            inside.kill()
+    print(f"== ended with {code} after {time.monotonic() - began:.0f} s; the limit is {SECONDS_MAX} s")
+    return n_passed, n_failed + bool(code)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,88 @@
+"""Three machines with a node on each, and what an operator does with them."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import blockstore
+from tests.system.machines.machine import NUMBERS, Machine
+from tests.system.machines.program import Program
+from tests.system.machines.report import wait_for
+
+UNIT = "blockstore-node"
+STORE = "tcp://" + ",".join(f"node-{number}:7440" for number in NUMBERS)
+
+
+class Cluster:
+    def __init__(self, supplies: Path, folder: Path, group: str) -> None:
+        self.supplies, self.folder = supplies, folder
+        self.machines = [Machine(number, folder / str(number), group) for number in NUMBERS]
+        self.first = self.machines[0]
+        self.program = Program(self.connect)
+        self.exported = list[str]()
+        """The page's `export` lines, which hold for all that is typed on the first machine later."""
+
+    def hand_out(self, package: str) -> None:
+        """Put the package `new` or `old` in root's home on each machine, in place of the other."""
+        (file,) = (self.supplies / package).glob("*.deb")
+        for machine in self.machines:
+            for former in machine.home.glob("*.deb"):
+                former.unlink()
+            shutil.copy(file, machine.home)
+
+    def type(self, machine: Machine, commands: Sequence[str]) -> None:
+        """Type commands of the page. Only `scp` is replaced, since the machines have no ssh."""
+        for command in commands:
+            if command.startswith("export "):
+                self.exported.append(command)
+            elif command.startswith("scp "):
+                _, source, target = machine.type(f"echo {command}").split()
+                host, name = source.split(":")
+                assert host == self.first.name, command
+                shutil.copy(self.first.home / name, machine.home / target)
+            else:
+                machine.type("\n".join([*(self.exported if machine is self.first else ()), command]))
+
+    def on_all(self, work: Callable[[Machine], object]) -> None:
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(work, self.machines))
+
+    def connect(self) -> blockstore.Store:
+        return blockstore.connect(STORE, credentials=self.first.home / "admin.pem")
+
+    def leader(self) -> Machine:
+        return self.machines[self.wait_until_whole() - 1]
+
+    def wait_until_whole(self) -> int:
+        """Wait until all three nodes vote and any one may stop. Returns the leader's number."""
+        seen = ["Nobody answered."]
+
+        def find_leader() -> int:
+            with self.connect() as store:
+                status = store.status()
+            seen[:] = [status.sentence, *(node.why_not_stop for node in status.nodes)]
+            sound = [node.node for node in status.nodes if node.live and node.voter and node.may_stop]
+            return status.leader if sorted(sound) == list(NUMBERS) and not status.severity else 0
+
+        try:
+            return wait_for("the cluster is whole", find_leader, (blockstore.BlockStoreError,))
+        except TimeoutError as error:
+            error.add_note(" ".join(seen))
+            raise
+
+
+def unit_property(machine: Machine, name: str) -> str:
+    return machine.type(f"systemctl show --value --property={name} {UNIT}")
+
+
+def wait_until_serving(machine: Machine) -> None:
+    """Wait for the word of the daemon that runs now. Others may still count its predecessor as live."""
+
+    def serves() -> bool:
+        pid = unit_property(machine, "MainPID")
+        return "node_ready" in machine.type(f"journalctl --boot --output=cat _PID={pid}")
+
+    wait_for(f"the node of {machine.name} serves", serves)

@@ -1,0 +1,176 @@
+"""Boots Debian machines with systemd-nspawn, on a bridge in this process's network namespace.
+
+Each machine is a layer over one root folder. Its node's directory is an ext4 of its own, which forgets what
+was not synced when the power is cut. Kernel settings cannot be tried: the kernel is this machine's.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import socket
+import struct
+import subprocess
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from tests.support.bare_debian import run
+from tests.system.machines import control_groups
+from tests.system.machines.report import PATIENCE_SECONDS, wait_for
+
+NUMBERS = (1, 2, 3)
+NETWORK = "10.0.0"
+"""The addresses of docs/operating/metrics.md, so that its settings are taken as they stand."""
+
+BRIDGE = "bridge0"
+REBOOTED = 133
+"""The exit code of nspawn when its machine wants to boot again."""
+
+EXT4_IOC_SHUTDOWN, WITHOUT_FLUSHING = 0x8004587D, struct.pack("I", 2)
+ENVIRONMENT = ("PATH=/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8", "DEBIAN_FRONTEND=noninteractive")
+
+
+class CommandFailed(Exception):
+    """A command on a machine ended with an error; the message has what it said."""
+
+
+def lay_network(work: Path) -> None:
+    """Make the bridge, with an address for this process, which then knows the machines by name."""
+    assert [name for _, name in socket.if_nameindex() if name.startswith(("eth", "en", "wl"))] == []
+    run("ip", "link", "set", "lo", "up")
+    # Without an address of its own, a bridge takes a port's, and changes it when that machine reboots.
+    run("ip", "link", "add", BRIDGE, "address", "02:00:00:00:00:fe", "up", "type", "bridge")
+    run("ip", "address", "add", f"{NETWORK}.254/24", "dev", BRIDGE)
+    (work / "hosts").write_text(hosts())
+    run("mount", "--bind", work / "hosts", "/etc/hosts")
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")  # nspawn leaves files there
+
+
+def hosts(own: int = 0) -> str:
+    """A machine finds its own name on loopback, as Debian's installer arranges it."""
+    lines = [f"{'127.0.1.1' if n == own else f'{NETWORK}.{n}'} node-{n}\n" for n in NUMBERS]
+    return "".join(["127.0.0.1 localhost\n", *lines])
+
+
+class Machine:
+    def __init__(self, number: int, folder: Path, group: str) -> None:
+        self.number, self.name = number, f"node-{number}"
+        self.root = folder / "root"
+        self.home = self.root / "root"
+        self.console = folder / "console.log"
+        self._folder, self._group = folder, f"{group}/{self.name}"
+        self._image, self._disk = folder / "disk.img", folder / "disk"
+        self._nspawn: subprocess.Popen[bytes] | None = None
+
+    def make(self, base: Path) -> None:
+        upper, scratch = self._folder / "upper", self._folder / "scratch"
+        for folder in (self.root, upper, scratch, self._disk):
+            folder.mkdir(parents=True)
+        layers = f"lowerdir={base},upperdir={upper},workdir={scratch}"
+        run("mount", "-t", "overlay", "overlay", "-o", layers, self.root)
+        (self.root / "etc/hostname").write_text(f"{self.name}\n")
+        (self.root / "etc/hosts").write_text(hosts(self.number))
+        # The name puts it before Debian's 80-container-host0.network.
+        (self.root / "etc/systemd/network/10-host0.network").write_text(
+            "[Match]\nName=host0\n[Link]\nRequiredForOnline=routable\n"
+            f"[Network]\nAddress={NETWORK}.{self.number}/24\nLinkLocalAddressing=no\nIPv6AcceptRA=no\n"
+        )
+        run("truncate", "--size=16G", self._image)
+        run("mkfs.ext4", "-q", "-E", "lazy_journal_init=1", self._image)
+        self._mount_disk()
+        (self._disk / "node").mkdir()
+
+    def switch_on(self) -> None:
+        command = [
+            *control_groups.entering(self._group),
+            *("systemd-nspawn", "--boot", f"--directory={self.root}", f"--machine={self.name}"),
+            *("--register=no", "--keep-unit"),  # this machine may have no systemd
+            *(f"--network-bridge={BRIDGE}", f"--bind={self._disk / 'node'}:/var/lib/blockstore"),
+            *("--resolv-conf=off", "--timezone=off", "--link-journal=no"),
+        ]
+        with self.console.open("a") as console:
+            self._nspawn = subprocess.Popen(
+                command, stdin=subprocess.DEVNULL, stdout=console, stderr=console, start_new_session=True
+            )
+
+    def wait_until_booted(self) -> None:
+        def is_booted() -> bool:
+            assert self._nspawn.poll() is None, f"{self.name} ended:\n{self.console.read_text()[-2_000:]}"
+            # `degraded`: some units of Debian fail where the kernel is not theirs.
+            return self.type("systemctl is-system-running || true") in ("running", "degraded")
+
+        wait_for(f"{self.name} has booted", is_booted, (CommandFailed,))
+        self.type("/usr/lib/systemd/systemd-networkd-wait-online")
+
+    def type(self, text: str) -> str:
+        """Type `text` into a shell of root's. Returns its output; CommandFailed if any command fails."""
+        enter = (
+            "nsenter",
+            f"--target={self._init()}",
+            "--mount",
+            "--uts",
+            "--ipc",
+            "--net",
+            "--pid",
+            "--root",
+        )
+        shell = ("env", "--ignore-environment", "--chdir=/root", *ENVIRONMENT, "bash", "-euo", "pipefail")
+        done = subprocess.run(
+            [*enter, *shell, "-c", text],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            text=True,
+            timeout=PATIENCE_SECONDS,
+        )
+        if done.returncode:
+            raise CommandFailed(f"{self.name}: {done.returncode} from\n{text}\n{done.stdout}{done.stderr}")
+        return done.stdout.strip()
+
+    def reboot(self) -> None:
+        with suppress(CommandFailed):  # the reboot may end the shell first
+            self.type("systemctl reboot")
+        code = self._nspawn.wait(PATIENCE_SECONDS)
+        assert code == REBOOTED, f"{self.name} ended with {code}."
+        self.switch_on()
+        self.wait_until_booted()
+
+    def _init(self) -> int:
+        """Find the machine's first process: the child of nspawn that has become systemd."""
+        for stat in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(OSError):
+                pid, name, _, parent, *_ = stat.read_text().split()
+                if self._nspawn and (name, parent) == ("(systemd)", str(self._nspawn.pid)):
+                    return int(pid)
+        raise CommandFailed(f"{self.name} is not running.")
+
+    def _mount_disk(self) -> None:
+        run("mount", "-o", "loop,noinit_itable", self._image, self._disk)
+
+    def _forget_what_is_not_synced(self) -> None:
+        descriptor = os.open(self._disk, os.O_RDONLY)
+        try:
+            fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSHING)
+        finally:
+            os.close(descriptor)
+        run("umount", self._disk)
+        self._mount_disk()
+
+
+def boot(machines: Sequence[Machine]) -> None:
+    for machine in machines:
+        machine.switch_on()
+    for machine in machines:
+        machine.wait_until_booted()
+
+
+def cut_power(machines: Sequence[Machine]) -> None:
+    """End all processes of these machines at one moment, and drop what their disks had not synced."""
+    running = [machine for machine in machines if machine._nspawn and machine._nspawn.poll() is None]
+    for init in [machine._init() for machine in running]:
+        os.kill(init, signal.SIGKILL)
+    for machine in running:
+        machine._nspawn.wait(PATIENCE_SECONDS)
+    for machine in running:
+        machine._forget_what_is_not_synced()

@@ -1,0 +1,22 @@
+"""Reads the commands of docs/operating/install.md. The first line of each block says where it is typed."""
+
+from __future__ import annotations
+
+import re
+
+from tests.support.pages import BLOCK
+from tests.support.paths import ROOT
+
+PAGE = ROOT / "docs" / "operating" / "install.md"
+
+
+def blocks(heading: str) -> list[tuple[list[int], list[str]]]:
+    """For each block under the heading: the numbers of the machines that it names, and its commands."""
+    section = PAGE.read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
+    found = []
+    for _, text in BLOCK.findall(section):
+        where, *commands = text.replace("\\\n", "").splitlines()
+        assert where.startswith("# On "), where
+        assert not re.search(r"[;&|]", "".join(commands)), f"A line is one command: {commands}"
+        found.append(([int(number) for number in re.findall(r"node-(\d)", where)], commands))
+    return found

@@ -1,0 +1,68 @@
+"""Runs Debian's Prometheus with the settings and alerts of docs/operating/metrics.md."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from tests.support.paths import ROOT
+from tests.system.machines.report import wait_for
+
+OPERATING = ROOT / "docs" / "operating"
+ADDRESS = "127.0.0.1:9090"
+METRIC = re.compile(r"\b(?:blockstore_[a-z_]+|process_[a-z_]+|up)\b")
+QUICKLY = "global: {scrape_interval: 2s, evaluation_interval: 2s}\nrule_files: [alerts.yml]\n"
+
+
+@contextmanager
+def running(unpacked: Path, folder: Path) -> Iterator[None]:
+    scraping, alerts = settings()
+    folder.mkdir()
+    (folder / "prometheus.yml").write_text(QUICKLY + scraping)
+    (folder / "alerts.yml").write_text(alerts)
+    command = [unpacked / "usr/bin/prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
+    with subprocess.Popen(
+        [*command, f"--web.listen-address={ADDRESS}", "--log.level=error"], cwd=folder
+    ) as server:
+        try:
+            wait_for("Prometheus answers", lambda: ask("rules"), (OSError, ValueError))
+            yield
+        finally:
+            server.kill()
+
+
+def settings() -> list[str]:
+    return re.findall(
+        r"^```yaml\n(.*?)^```$", (OPERATING / "metrics.md").read_text(), re.MULTILINE | re.DOTALL
+    )
+
+
+def alerts() -> list[dict[str, Any]]:
+    """The rules that Prometheus has loaded."""
+    return [rule for group in ask("rules")["groups"] for rule in group["rules"]]
+
+
+def panel_queries() -> list[str]:
+    """What the dashboard asks, with its variables filled in."""
+    panels = json.loads((OPERATING / "grafana.json").read_text())["panels"]
+    asked = [target["expr"] for panel in panels for target in panel.get("targets", ())]
+    return [one.replace("$__rate_interval", "1m").replace("$job", "blockstore") for one in asked]
+
+
+def query(expression: str) -> list[Any]:
+    return ask(f"query?{urlencode({'query': expression})}")["result"]
+
+
+def ask(path: str) -> Any:
+    with closing(HTTPConnection(ADDRESS, timeout=60)) as connection:
+        connection.request("GET", f"/api/v1/{path}")
+        answer = json.load(connection.getresponse())
+    assert answer["status"] == "success", answer
+    return answer["data"]

@@ -1,0 +1,67 @@
+"""Fetches and builds all that the machines need. Nothing else in this test reaches a network outside it."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from tests.support.bare_debian import bootstrap, install, run
+from tests.support.paths import ROOT
+
+FORMER_COMMIT = "199d93c"
+BOOTABLE = "systemd,systemd-sysv,dbus,python3"
+"""What every installed Debian has beyond the least. The package must need nothing else."""
+
+
+def gather(supplies: Path) -> None:
+    """Make the folders `root`, `new`, `old` and `prometheus` in `supplies`, unless they are there."""
+    install(mmdebstrap="mmdebstrap", systemd_container="systemd-nspawn", iproute2="ip", e2fsprogs="mkfs.ext4")
+    makers = {
+        "root": make_root,
+        "new": build_package,
+        "old": lambda folder: build_package(folder, FORMER_COMMIT),
+        "prometheus": unpack_prometheus,
+    }
+    with ThreadPoolExecutor(len(makers)) as pool:
+        for making in [pool.submit(make_once, supplies / name, make) for name, make in makers.items()]:
+            making.result()
+
+
+def make_once(folder: Path, make: Callable[[Path], None]) -> None:
+    if not folder.exists():
+        unfinished = folder.with_suffix(".unfinished")
+        shutil.rmtree(unfinished, ignore_errors=True)
+        unfinished.mkdir(parents=True)
+        make(unfinished)
+        unfinished.rename(folder)
+
+
+def make_root(folder: Path) -> None:
+    bootstrap(folder, f"--include={BOOTABLE}")
+    run("chroot", folder, "systemctl", "--quiet", "enable", "systemd-networkd")
+    (folder / "etc" / "resolv.conf").write_text("")
+    (folder / "etc" / "machine-id").write_text("")  # each machine draws its own
+
+
+def build_package(folder: Path, *commit: str) -> None:
+    settings = (f"PIP={sys.executable} -m pip --quiet", "COMPRESSION=none")  # xz takes a minute
+    run("env", *settings, ROOT / "packaging" / "build-deb", folder, *commit)
+
+
+def unpack_prometheus(folder: Path) -> None:
+    """Installing it would start a server on this machine."""
+    run(
+        "env",
+        f"--chdir={folder}",
+        "apt-get",
+        "-qq",
+        "-o",
+        "APT::Sandbox::User=root",
+        "download",
+        "prometheus",
+    )
+    (package,) = folder.glob("*.deb")
+    run("dpkg-deb", "--extract", package, folder)

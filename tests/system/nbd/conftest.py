@@ -1,0 +1,60 @@
+"""Three daemons for all tests, and a door for those that do not kill it."""
+
+from __future__ import annotations
+
+import itertools
+import shutil
+from collections.abc import Iterator
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.support.mounts.fixtures import namespace
+from tests.system.nbd.doors import Door
+from tests.system.nbd.hurting import heal
+
+__all__ = ["namespace"]
+
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="package")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    made = LocalCluster.create(tmp_path_factory.mktemp("nbd") / "lab", 3)
+    try:
+        with made:
+            wait_until_settled(made)
+            yield made
+    finally:
+        for node in made.nodes:
+            shutil.rmtree(node.directory)  # the logs stay
+
+
+@pytest.fixture(scope="package")
+def store(cluster: LocalCluster) -> Iterator[blockstore.Store]:
+    with blockstore.connect(cluster.location, credentials=cluster.credentials) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="module")
+def door(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+    with Door(cluster, tmp_path_factory.mktemp("door")) as started:
+        yield started
+
+
+@pytest.fixture
+def own_door(cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Door]:
+    """For a test that kills the door or daemons. All daemons run again afterwards."""
+    try:
+        with Door(cluster, tmp_path_factory.mktemp("door")) as started:
+            yield started
+    finally:
+        heal(cluster)
+
+
+@pytest.fixture
+def name() -> str:
+    """No device has it yet."""
+    return f"vm{next(NUMBERS)}"

@@ -1,0 +1,57 @@
+"""Killing daemons and doors, and bringing them back."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.errors import Unavailable
+from blockstore_cli.dev import wait_until_settled
+from tests.system.nbd.doors import Door
+from tests.system.nbd.programs import LIMIT_SECONDS
+
+VICTIMS = ("owner", "door", "other node", "door")
+
+
+def owner_of(cluster: LocalCluster, store: blockstore.Store, name: str) -> LocalNode:
+    until = time.monotonic() + LIMIT_SECONDS
+    while True:
+        [owner] = (view.owner for view in store.block_devices(timeout=LIMIT_SECONDS) if view.name == name)
+        for node in cluster.nodes:
+            if node.node == owner:
+                return node
+        assert time.monotonic() < until, f"{name} has no owner"
+        time.sleep(0.05)
+
+
+def heal(cluster: LocalCluster) -> None:
+    """Return when all daemons run, and any of them may die again."""
+    for node in cluster.nodes:
+        node.thaw()
+        node.spawn()
+    for node in cluster.nodes:
+        node.wait_ready(LIMIT_SECONDS)
+    until = time.monotonic() + LIMIT_SECONDS
+    while True:
+        try:
+            return wait_until_settled(cluster)
+        except Unavailable:
+            if time.monotonic() > until:
+                raise
+
+
+@contextmanager
+def killed(victim: str, door: Door, cluster: LocalCluster, owner: LocalNode) -> Iterator[None]:
+    """One of VICTIMS. A door is started again at once, a daemon at the end of the block."""
+    if victim == "door":
+        door.kill()
+        door.start()
+        yield
+        return
+    following = cluster.nodes[(cluster.nodes.index(owner) + 1) % len(cluster.nodes)]
+    (owner if victim == "owner" else following).kill()
+    yield
+    heal(cluster)

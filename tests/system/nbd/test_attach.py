@@ -1,0 +1,140 @@
+"""`block attach` and `detach` by FUSE and a loop device, in a mount namespace of this process."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.ids import MiB
+from blockstore_cli.doors.attachment import Attachment, choose_way
+from tests.support.processes.waiting import wait_until
+from tests.system.nbd.doors import command
+from tests.system.nbd.programs import attempt, need, run
+
+
+class Machine:
+    def __init__(self, cluster: LocalCluster, state: Path) -> None:
+        self.cluster, self.state, self.names = cluster, state, set[str]()
+
+    def try_attach(self, name: str) -> subprocess.CompletedProcess[str]:
+        self.names.add(name)
+        return attempt(*command(self.cluster, "block", "attach", name, "--fuse", "--state", self.state))
+
+    def attach(self, name: str) -> str:
+        done = self.try_attach(name)
+        assert not done.returncode, done.stderr
+        return done.stdout.strip()
+
+    def detach(self, name: str, *options: str) -> subprocess.CompletedProcess[str]:
+        line = sys.executable, "-m", "blockstore_cli.main", "block", "detach", name, "--state", self.state
+        return attempt(*line, *options)
+
+    def pid(self, name: str, part: str) -> int:
+        record = json.loads((Attachment(self.state, name).directory / "record.json").read_text())
+        return record["processes"][part][0]
+
+
+@pytest.fixture
+def machine(namespace: None, cluster: LocalCluster, tmp_path: Path) -> Iterator[Machine]:
+    try:
+        choose_way(wants_fuse=True)
+    except InvalidRequest as error:
+        pytest.skip(str(error))
+    if attempt("losetup", "--find").returncode:
+        pytest.skip("no loop device is free")
+    made = Machine(cluster, tmp_path / "attached, with a comma")
+    yield made
+    for name in made.names:
+        if Attachment(made.state, name).directory.exists():
+            made.detach(name, "--force")
+    assert str(made.state) not in Path("/proc/self/mountinfo").read_text().replace("\\040", " ")
+
+
+def write(disk: str, data: bytes) -> None:
+    """It may stay in the kernel's cache."""
+    with open(disk, "r+b", buffering=0) as opened:
+        opened.write(data)
+
+
+def status(pid: object) -> list[str]:
+    """The state of a process, and its parent."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[:2]
+    except OSError:
+        return ["Z", ""]
+
+
+def has_ended(pid: int) -> bool:
+    return status(pid)[0] == "Z"
+
+
+def test_a_file_system_outlives_the_door_and_is_found_again(
+    machine: Machine, store: blockstore.Store, name: str, tmp_path: Path
+) -> None:
+    need("mkfs.ext4")
+    device, data, place = store.create_block_device(name, 16 * MiB), os.urandom(MiB), tmp_path / "m"
+    place.mkdir()
+    disk = machine.attach(name)
+    run("mkfs.ext4", "-q", disk)
+    run("mount", disk, place)
+    try:
+        door = machine.pid(name, "door")
+        [serving] = [pid for pid in os.listdir("/proc") if pid.isdecimal() and status(pid)[1] == str(door)]
+        os.kill(int(serving), signal.SIGKILL)  # it is replaced
+        (place / "first").write_bytes(data)
+        run("sync", place / "first")
+        os.killpg(door, signal.SIGKILL)
+        wait_until(lambda: has_ended(door))
+        assert machine.attach(name) == disk  # and the door runs again
+        (place / "second").write_bytes(data)
+        refused = machine.detach(name)
+        assert (refused.returncode, "is mounted" in refused.stderr) == (Unavailable.exit_code, True)
+    finally:
+        run("umount", place)
+    processes = [machine.pid(name, part) for part in ("door", "export")]
+    assert json.loads(machine.detach(name, "--json").stdout) == {"detached": name, "device": disk}
+    assert all(map(has_ended, processes))
+    assert machine.detach(name).returncode == NotFound.exit_code
+
+    device.snapshot("monday")
+    disk = machine.attach(f"{name}@monday")
+    assert (Path("/sys/block") / Path(disk).name / "ro").read_text() == "1\n"
+    run("mount", "-o", "ro", disk, place)
+    try:
+        assert (place / "first").read_bytes() == (place / "second").read_bytes() == data
+    finally:
+        run("umount", place)
+
+
+def test_after_detaching_it_may_take_the_device_from_another_writer(
+    machine: Machine, store: blockstore.Store, name: str
+) -> None:
+    assert machine.try_attach(name).returncode == NotFound.exit_code
+    store.create_block_device(name, MiB)
+    for data in (b"first", b"again"):
+        write(machine.attach(name), data)
+        assert not machine.detach(name).returncode
+        assert store.block_device(name).read(0, 5) == data
+        store.block_device(name, writable=True).write(0, b"other")
+
+
+def test_a_disk_whose_export_has_ended_is_detached_all_the_same(
+    machine: Machine, store: blockstore.Store, name: str
+) -> None:
+    store.create_block_device(name, MiB)
+    disk, export = machine.attach(name), machine.pid(name, "export")
+    os.kill(export, signal.SIGKILL)
+    wait_until(lambda: has_ended(export))
+    assert "Unmount it" in machine.try_attach(name).stderr
+    assert f"detached from {disk}" in machine.detach(name, "--force").stdout
+    assert not Attachment(machine.state, name).directory.exists()

@@ -1,0 +1,145 @@
+"""The kernel uses devices through FUSE exports and loop devices, in a mount namespace of this process.
+
+Only other processes touch what is mounted, each within a time limit."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from blockstore import Store
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import KiB, MiB
+from tests.system.nbd.doors import Door, retrying
+from tests.system.nbd.hurting import VICTIMS, killed, owner_of
+from tests.system.nbd.programs import LIMIT_SECONDS, attempt, need, next_line, run, running, wait_for
+
+pytestmark = pytest.mark.usefixtures("namespace")
+
+COPYING = """
+set -e
+for part in "$1"/*; do cp -r "$part" "$2"; sync -f "$2"; echo synced; done
+"""
+"""Copies the folders in $1 to $2, and says when each is synced."""
+
+
+@contextmanager
+def exported(place: Path, ready: Path, *words: object) -> Iterator[subprocess.Popen]:
+    """A server of FUSE, which mounts `place` and then writes the file `ready`."""
+    try:
+        with running(*words) as server:
+            wait_for(ready.exists, server)
+            yield server
+    finally:
+        attempt("umount", "--lazy", "--no-canonicalize", place)
+
+
+@contextmanager
+def fused(uri: str, place: Path) -> Iterator[tuple[Path, subprocess.Popen]]:
+    """The export as a file, and the nbdfuse that serves it."""
+    place.mkdir()
+    ready = place.with_suffix(".pid")
+    with exported(place, ready, "nbdfuse", "-C", "1", "--pidfile", ready, place / "disk", uri) as server:
+        yield place / "disk", server
+
+
+@contextmanager
+def mounted(disk: Path, server: subprocess.Popen, place: Path) -> Iterator[None]:
+    """`mount` takes a free loop device, and the kernel detaches that when the file system is unmounted."""
+    place.mkdir()
+    try:
+        run("mount", "-t", "ext4", "-o", "loop", disk, place)
+        yield
+        run("umount", place)
+    except BaseException:
+        server.kill()  # whoever waits for the disk gets an error, and can end
+        attempt("umount", "--lazy", "--no-canonicalize", place)
+        raise
+
+
+def need_loop_device(directory: Path) -> None:
+    (image := directory / "probe").write_bytes(b"")
+    run("mkfs.ext4", "-q", image, "4M")
+    (place := directory / "probed").mkdir()
+    if (done := attempt("mount", "-t", "ext4", "-o", "loop", image, place)).returncode:
+        pytest.skip(f"ext4 on a loop device cannot be mounted here: {done.stderr.strip()}")
+    run("umount", place)
+    image.unlink()
+
+
+def make_tree(root: Path, seed: int) -> Path:
+    chance = Random(seed)
+    for part in range(6):
+        (folder := root / f"part-{part}").mkdir(parents=True)
+        for number in range(8):
+            (folder / f"file-{number}").write_bytes(
+                chance.randbytes(chance.randrange(1 << chance.randrange(19)))
+            )
+    return root
+
+
+def test_the_fuse_export_of_qemu_survives_a_killed_door(
+    own_door: Door, store: Store, name: str, tmp_path: Path
+) -> None:
+    need("qemu-storage-daemon")
+    store.create_block_device(name, 4 * MiB)
+    disk, ready, source = tmp_path / "disk", tmp_path / "pid", tmp_path / "source"
+    disk.touch()
+    source.write_bytes(data := Random(1).randbytes(128 * KiB))
+    export = {"type": "fuse", "id": "e", "node-name": "n", "mountpoint": str(disk), "writable": True}
+    words = ["--blockdev", json.dumps(own_door.blockdev("n", name)), "--export", json.dumps(export)]
+    half = ["dd", f"if={source}", f"of={disk}", "bs=64K", "count=1", "conv=notrunc,fsync", "status=none"]
+    with exported(disk, ready, "qemu-storage-daemon", "--pidfile", ready, *words) as server:
+        run(*half)
+        own_door.kill()
+        with running(*half, "skip=1", "seek=1") as writing:
+            try:
+                own_door.start()
+                assert writing.wait(LIMIT_SECONDS) == 0
+            except BaseException:
+                server.kill()  # else dd cannot end
+                raise
+        run("cmp", f"--bytes={len(data)}", source, disk)
+    assert store.block_device(name).read(0, len(data)) == data
+
+
+@pytest.mark.parametrize("n_kills", [2, pytest.param(10, marks=pytest.mark.long)])
+def test_ext4_keeps_what_was_synced_while_door_and_daemons_are_killed(
+    own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path, n_kills: int
+) -> None:
+    """A snapshot of the mounted file system stands for a power cut: its journal must be replayed."""
+    need("nbdkit", "nbdfuse", "mkfs.ext4", "e2fsck")
+    need_loop_device(tmp_path)
+    device, trees, live = store.create_block_device(name, 96 * MiB), tmp_path / "trees", tmp_path / "live"
+    with retrying(own_door, name) as uri, fused(uri, tmp_path / "fuse") as (disk, server):
+        run("mkfs.ext4", "-q", "-b", "4096", disk)
+        with mounted(disk, server, live):
+            run("mkdir", live / "trees")
+            for number, victim in zip(range(n_kills), itertools.cycle(VICTIMS)):
+                tree, copy = make_tree(trees / str(number), number), live / "trees" / str(number)
+                run("mkdir", copy)
+                owner = owner_of(cluster, store, name)
+                with running(
+                    "sh", "-c", COPYING, "sh", tree, copy, stdout=subprocess.PIPE, bufsize=0
+                ) as copying:
+                    next_line(copying)
+                    with killed(victim, own_door, cluster, owner):
+                        assert copying.wait(LIMIT_SECONDS) == 0
+            run("cp", "-r", trees / "0", live / "not-synced")
+            device.snapshot("cut", timeout=LIMIT_SECONDS)
+        run("e2fsck", "-f", "-n", disk)
+
+    device.clone("cut", f"{name}-cut", timeout=LIMIT_SECONDS)
+    with fused(own_door.uri(f"{name}-cut"), tmp_path / "fuse-cut") as (disk, server):
+        replayed = run("env", "LC_ALL=C", "e2fsck", "-p", "-E", "journal_only", disk)
+        assert "recovering journal" in replayed
+        run("e2fsck", "-f", "-n", disk)
+        with mounted(disk, server, tmp_path / "after"):
+            run("diff", "-r", trees, tmp_path / "after" / "trees")

@@ -1,0 +1,48 @@
+"""fio verifies what it writes through nbdkit, while daemons and the door are killed in turn."""
+
+from __future__ import annotations
+
+import itertools
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from blockstore import Store
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import MiB
+from tests.system.nbd.doors import Door, retrying
+from tests.system.nbd.hurting import VICTIMS, killed, owner_of
+from tests.system.nbd.programs import LIMIT_SECONDS, fio_report, fio_words, need, run, running, wait_for
+
+REGION = 4 * MiB
+
+
+def job(number: int) -> list[str]:
+    """Each kill has a region of its own, in which each block is written once: no lost write is covered up."""
+    where = [f"--offset={number * REGION}", f"--size={REGION}", f"--randseed={number + 1}"]
+    return ["--rw=randwrite", "--bs=16k", "--iodepth=16", "--verify=crc32c", "--verify_fatal=1", *where]
+
+
+@pytest.mark.parametrize("n_kills", [3, pytest.param(20, marks=pytest.mark.long)])
+def test_fio_meets_no_error_and_no_wrong_block(
+    own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path, n_kills: int
+) -> None:
+    need("fio", "nbdkit")
+    device = store.create_block_device(name, n_kills * REGION)
+    with retrying(own_door, name) as uri:
+        for number, victim in zip(range(n_kills), itertools.cycle(VICTIMS)):
+            owner, start = owner_of(cluster, store, name), number * REGION
+            words = fio_words(uri, *job(number), "--rate_iops=,200")  # it still writes when the kill comes
+            with running(*words, stdout=subprocess.PIPE, text=True, cwd=tmp_path) as fio:
+                wait_for(lambda at=start: device.next_data(at, timeout=LIMIT_SECONDS) < at + REGION, fio)
+                with killed(victim, own_door, cluster, owner):
+                    printed, _ = fio.communicate(timeout=LIMIT_SECONDS)
+            assert not fio.returncode, printed
+            report = fio_report(printed)
+            assert report["write"]["io_bytes"] == report["read"]["io_bytes"] == REGION
+            longest = max(report[what]["lat_ns"]["max"] for what in ("read", "write")) / 1e9
+            print(f"\n{victim} killed: longest request {longest:.1f} s", end="")
+    for number in range(n_kills):  # later kills have not hurt it
+        words = fio_words(own_door.uri(name), *job(number), "--verify_only")
+        assert fio_report(run(*words, cwd=tmp_path))["read"]["io_bytes"] == REGION

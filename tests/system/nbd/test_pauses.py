@@ -1,0 +1,81 @@
+"""Nodes that are away are a pause for a client with 8 writes in flight: no error, and no wrong block.
+
+libnbd talks to the door directly and repeats nothing. `pytest -s` shows the longest pause."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from blockstore import Store
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import MiB
+from tests.system.nbd.doors import Door
+from tests.system.nbd.hurting import heal, owner_of
+from tests.system.nbd.programs import LIMIT_SECONDS, next_line, running, script, wait_for
+
+SIZE = 2 * MiB
+"""Small, so that blocks are overwritten: a write that comes true late would show."""
+
+
+class Writer:
+    def __init__(self, process: subprocess.Popen) -> None:
+        self.process = process
+
+    def goes_on(self) -> None:
+        self.process.stdin.write(b"\n")
+        assert next_line(self.process) == b"written\n"
+
+
+@pytest.fixture
+def writer(own_door: Door, store: Store, name: str, tmp_path: Path) -> Iterator[Writer]:
+    """It writes during the test. Afterwards the device must hold what it wrote."""
+    words = [*script("steady_writer.py"), own_door.uri(name), tmp_path / "image"]
+    store.create_block_device(name, SIZE)
+    with running(*words, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        writer = Writer(process)
+        writer.goes_on()
+        yield writer
+        process.stdin.close()
+        report = json.loads(next_line(process))
+    print(f"\n{report['n_writes']} writes, longest pause {report['longest_s']:.1f} s")
+    assert not report["n_wrong"]
+    device = store.block_device(name, timeout=LIMIT_SECONDS)
+    assert device.read(0, SIZE, timeout=LIMIT_SECONDS) == (tmp_path / "image").read_bytes()
+
+
+def test_the_owner_is_killed(writer: Writer, cluster: LocalCluster, store: Store, name: str) -> None:
+    owner_of(cluster, store, name).kill()
+    writer.goes_on()
+
+
+def test_the_owner_is_frozen(writer: Writer, cluster: LocalCluster, store: Store, name: str) -> None:
+    owner = owner_of(cluster, store, name)
+    owner.freeze()
+    try:
+        writer.goes_on()
+    finally:
+        owner.thaw()
+    writer.goes_on()
+
+
+@pytest.mark.parametrize("seconds", [2, pytest.param(34, marks=pytest.mark.long)])
+def test_two_of_three_nodes_are_dead(
+    writer: Writer, own_door: Door, cluster: LocalCluster, store: Store, name: str, seconds: int
+) -> None:
+    """34 s is longer than an operation of the store waits, so the door's own patience is needed."""
+    owner = owner_of(cluster, store, name)
+    for node in owner, next(node for node in cluster.nodes if node is not owner):
+        node.kill()
+    try:
+        time.sleep(seconds)  # the length of the outage; nothing is waited for
+        if seconds > 30:
+            wait_for(lambda: "waiting_for_store" in own_door.log.read_text(), writer.process)
+    finally:
+        heal(cluster)
+    writer.goes_on()

@@ -1,0 +1,143 @@
+"""libnbd and qemu at a door with TLS. The cluster is this module's own, since it gets a new authority."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+import blockstore
+from blockstore.codec.credential import issue, read_bundle, write_bundle
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import MiB
+from blockstore_cli import main
+from tests.system.nbd.programs import attempt, need, next_line, run, running, wait_for
+
+
+@dataclass
+class Lab:
+    directory: Path
+    cluster: LocalCluster
+    store: blockstore.Store
+    door: subprocess.Popen | None = None
+    port: int = 0
+
+    def command(self, *words: object) -> None:
+        where = ["--store", self.cluster.location, "--credentials", self.cluster.credentials]
+        assert main.run([str(word) for word in (*words, *where)]) == 0
+
+    def serve(self, shown: str) -> list[object]:
+        """The door's own credential is no administrator's."""
+        where = ["--store", self.cluster.location, "--credentials", self.directory / "door.pem", "--json"]
+        options = ["--listen", "127.0.0.1:0", "--tls", self.directory / shown]
+        options += ["--state", self.directory / f"{shown}.state"]
+        return [sys.executable, "-m", "blockstore_cli.main", "nbd", "serve", *options, *where]
+
+    def client(self, name: str, role: str | None) -> Path:
+        """The directory of a new credential; without a role, of a bundle that is there."""
+        bundle, directory = self.directory / f"{name}.pem", self.directory / name
+        if role:
+            self.store.create_credential(name, role, bundle)
+        assert main.run(["nbd", "certificates", str(bundle), str(directory)]) == 0
+        return directory
+
+    def uri(self, client: Path, host: str = "127.0.0.1") -> str:
+        return f"nbds://{host}:{self.port}/vm?tls-certificates={quote(str(client))}"
+
+    def qemu_io(self, client: Path, *options: str) -> list[str]:
+        creds = f"tls-creds-x509,id=tls,endpoint=client,dir={client}"
+        image = f"driver=nbd,host=127.0.0.1,port={self.port},export=vm,tls-creds=tls"
+        return ["qemu-io", "--object", creds, *options, "--image-opts", image]
+
+
+@pytest.fixture(scope="module")
+def lab(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Lab]:
+    need("nbdinfo", "nbdcopy", "qemu-io")
+    directory = tmp_path_factory.mktemp("tls")
+    with (
+        LocalCluster.create(directory / "lab", 1) as cluster,
+        blockstore.connect(cluster.location, credentials=cluster.credentials) as store,
+        (directory / "door.log").open("wb") as log,
+    ):
+        made = Lab(directory, cluster, store)
+        store.create_block_device("vm", MiB)
+        hosts = "--host", "localhost", "--host", "127.0.0.1"
+        made.command(
+            "credential", "create", "door", "--role", "edit", *hosts, "--out", directory / "door.pem"
+        )
+        with running(*made.serve("door.pem"), stdout=subprocess.PIPE, stderr=log, bufsize=0) as made.door:
+            made.port = int(json.loads(next_line(made.door))["address"].rpartition(":")[2])
+            yield made
+    assert "Traceback" not in (directory / "door.log").read_text()
+
+
+def test_libnbd_and_qemu_write_and_read(lab: Lab, tmp_path: Path) -> None:
+    client, data = lab.client("writer", "edit"), os.urandom(MiB)
+    (tmp_path / "in").write_bytes(data)
+    run("nbdcopy", tmp_path / "in", lab.uri(client))
+    run(*lab.qemu_io(client, "-c", "write -P 7 0 4k", "-c", "read -P 7 0 4k"))
+    run("nbdcopy", lab.uri(client, "localhost"), tmp_path / "out")
+    assert (tmp_path / "out").read_bytes() == b"\7" * 4096 + data[4096:]
+
+
+def test_the_role_read_cannot_write(lab: Lab) -> None:
+    client = lab.client("reader", "read")
+    told = json.loads(run("nbdinfo", "--json", lab.uri(client)))
+    assert (told["TLS"], told["exports"][0]["is_read_only"]) == (True, True)
+    run(*lab.qemu_io(client, "-r", "-c", "read 0 4k"))
+    assert attempt(*lab.qemu_io(client, "-c", "write 0 4k")).returncode
+
+
+def test_nobody_comes_in_without_a_listed_certificate(lab: Lab) -> None:
+    assert attempt("nbdinfo", f"nbd://127.0.0.1:{lab.port}/vm").returncode
+    assert attempt("nbdinfo", "--list", f"nbd://127.0.0.1:{lab.port}").returncode
+    authority = read_bundle(str(lab.cluster.credentials)).authority
+    write_bundle(str(lab.directory / "unlisted.pem"), issue(authority, "client", "unlisted"))
+    client = lab.client("unlisted", None)
+    assert "does not list" in attempt(*lab.qemu_io(client, "-c", "read 0 4k")).stderr
+    for name in ("client-cert.pem", "client-key.pem"):
+        (client / name).unlink()
+    assert attempt("nbdinfo", lab.uri(client)).returncode
+
+
+def test_a_revoked_credential_loses_its_connection(lab: Lab) -> None:
+    client = lab.client("stolen", "write")
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "bufsize": 0}
+    with running(*lab.qemu_io(client), **pipes) as qemu:
+
+        def reads() -> bool:
+            qemu.stdin.write(b"read 0 512\n")
+            while b"read " not in (line := next_line(qemu)):
+                pass
+            return b"512/512" in line
+
+        assert reads()
+        lab.store.revoke_credential("stolen")
+        wait_for(lambda: not reads(), qemu)
+    assert "revoked" in attempt(*lab.qemu_io(client, "-c", "read 0 4k")).stderr
+
+
+def test_a_door_does_not_start_with_a_bundle_that_clients_would_refuse(lab: Lab) -> None:
+    lab.store.create_credential("nameless", "edit", lab.directory / "nameless.pem")
+    lab.store.create_credential("former", "edit", lab.directory / "former.pem", hosts=["localhost"])
+    lab.store.revoke_credential("former")
+    for shown, why in (("nameless.pem", "names no host"), ("former.pem", "has been revoked")):
+        done = attempt(*lab.serve(shown))
+        assert done.returncode
+        assert why in done.stdout + done.stderr
+        assert "Traceback" not in done.stderr
+
+
+def test_a_running_door_learns_of_a_later_authority(lab: Lab) -> None:
+    node, out = lab.cluster.nodes[0].directory, lab.directory / "admin-2.pem"
+    assert main.run(["credential", "recover", str(node), "--out", str(out)]) == 0
+    client = lab.client("admin-2", None)
+    wait_for(lambda: not attempt("nbdinfo", "--size", lab.uri(client)).returncode, lab.door)
+    run(*lab.qemu_io(client, "-c", "write 0 4k"))

@@ -1,0 +1,121 @@
+"""Somebody who has just come types README and quickstart on a bare Debian, the installing included.
+
+`make newcomer` runs this, as root on a Debian. The system lies in memory and in namespaces, so that files,
+mounts and processes end with us, however we end. Its packages come from where this machine's come from. The
+clone has what was committed last.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+
+from tests.support.bare_debian import NAMESPACES, bootstrap, check_root_on_debian, install, run, stop
+from tests.support.pages import follow, terminals
+from tests.support.paths import ROOT
+
+PAGES = ("README.md", "docs/quickstart.md")
+DEBIAN = ROOT / "build" / "debian"
+NAME = "newcomer"
+CLONE = f"/home/{NAME}/blockstore"
+SHELL = (
+    *("chroot", f"--userspec={NAME}:{NAME}", str(DEBIAN)),
+    *(
+        "env",
+        "--ignore-environment",
+        f"--chdir={CLONE}",
+        f"HOME=/home/{NAME}",
+        f"USER={NAME}",
+        "LANG=C.UTF-8",
+    ),
+    *("PATH=/usr/local/bin:/usr/bin:/bin", "bash"),
+)
+MOUNTS = {"proc": "proc", "sys": "sysfs", "dev/pts": "devpts"}
+PORTS = range(7440, 7452)
+"""Of README's cluster: if one is taken, `blockstore dev` chooses others."""
+
+SECONDS_MAX = 1_800
+PIP_SETTING = re.compile(
+    r"^(global|install|:env:)\.(index-url|extra-index-url|trusted-host|proxy|cert)=(.*)$", re.MULTILINE
+)
+
+
+def make_debian() -> None:
+    """The least that can install packages, of this machine's release, with a user who may `sudo`."""
+    install(mmdebstrap="mmdebstrap")
+    run("mount", "-t", "tmpfs", "tmpfs", DEBIAN)
+    bootstrap(DEBIAN, "--include=ca-certificates,sudo", "--skip=cleanup/apt")
+    for path, kind in MOUNTS.items():
+        run("mount", "-t", kind, kind, DEBIAN / path)
+    for name in ("resolv.conf", "hosts"):
+        shutil.copyfile(f"/etc/{name}", DEBIAN / "etc" / name)
+    (DEBIAN / "etc" / "pip.conf").write_text(pip_settings())
+    run("chroot", DEBIAN, "useradd", "--create-home", "--shell", "/bin/bash", NAME)
+    (DEBIAN / "etc" / "sudoers.d" / NAME).write_text(f"{NAME} ALL=(ALL) NOPASSWD: ALL\n")
+
+
+def pip_settings() -> str:
+    """Where this machine's pip finds packages, but for those on its own disk."""
+    found = PIP_SETTING.findall(run(sys.executable, "-m", "pip", "config", "list"))
+    chosen = dict[str, str]()
+    for _, name, quoted in sorted(found, key=lambda one: one[0] == ":env:"):  # the environment counts more
+        value = ast.literal_eval(quoted)
+        if name == "cert":
+            shutil.copyfile(value, DEBIAN / "etc" / "ssl" / "pip.pem")
+            chosen[name] = "/etc/ssl/pip.pem"
+        elif away := [part for part in value.split() if not part.startswith(("file:", "/"))]:
+            chosen[name] = " ".join(away)
+    return "\n".join(["[global]", "progress_bar = off", *(f"{name} = {chosen[name]}" for name in chosen), ""])
+
+
+def come() -> None:
+    """In namespaces of our own."""
+    began = time.monotonic()
+    make_debian()
+    run("git", "clone", "--quiet", "--no-hardlinks", ROOT, f"{DEBIAN}{CLONE}")
+    run("chroot", DEBIAN, "chown", "-R", f"{NAME}:{NAME}", CLONE)
+    print(f"== a bare Debian is there after {time.monotonic() - began:.0f} s", flush=True)
+    for page in PAGES:
+        began = time.monotonic()
+        print(f"== {page}", flush=True)
+        follow(*terminals(page), shell=SHELL)
+        print(f"== {page} can be typed as it stands, in {time.monotonic() - began:.0f} s", flush=True)
+
+
+def check() -> None:
+    check_root_on_debian()
+    for port in PORTS:
+        with socket.socket() as listener:
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            try:
+                listener.bind(("127.0.0.1", port))
+            except OSError:
+                raise SystemExit(f"Port {port} is taken, and README's cluster needs it.") from None
+
+
+def main() -> None:
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as in a shell's background; the pages press it
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+    if sys.argv[1:] == ["come"]:
+        try:
+            return come()
+        except subprocess.CalledProcessError as error:
+            raise SystemExit(f"== failed, see above: exit code {error.returncode}") from None
+    check()
+    signal.signal(signal.SIGTERM, stop)
+    DEBIAN.mkdir(parents=True, exist_ok=True)
+    with subprocess.Popen([*NAMESPACES, sys.executable, "-m", "tests.system.newcomer", "come"]) as inside:
+        try:
+            raise SystemExit(inside.wait(SECONDS_MAX))
+        finally:
+            inside.kill()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,61 @@
+"""One connection that repeats nothing and hides nothing, for tests that must see every answer."""
+
+from __future__ import annotations
+
+import http.client
+import socket
+from typing import Self
+
+from botocore.auth import S3SigV4Auth
+from botocore.awsrequest import AWSRequest
+from botocore.credentials import Credentials
+
+from tests.system.s3.gateways import LIMIT_SECONDS, REGION, Door
+
+BROKEN = (OSError, http.client.HTTPException)
+
+
+def head(door: Door, method: str, target: str, body: bytes = b"", **others: str) -> bytes:
+    """Signed by botocore, with the SHA-256 of the body."""
+    request = AWSRequest(method, door.endpoint + target, data=body)
+    S3SigV4Auth(Credentials(door.key, door.secret), "s3", REGION).add_auth(request)
+    headers = {"Host": door.host, **request.headers, **others}
+    if method in ("PUT", "POST"):
+        headers["Content-Length"] = str(len(body))
+    lines = [f"{method} {target} HTTP/1.1", *(f"{name}: {value}" for name, value in headers.items())]
+    return "\r\n".join([*lines, "", ""]).encode()
+
+
+class Connection:
+    def __init__(self, door: Door) -> None:
+        self.door = door
+        self.socket = socket.create_connection(("127.0.0.1", door.port), LIMIT_SECONDS)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.socket.close()
+
+    def ask(self, method: str, target: str, body: bytes = b"") -> tuple[int, bytes]:
+        self.socket.sendall(head(self.door, method, target, body) + body)
+        return self.answer()
+
+    def begin_put(self, target: str, body: bytes) -> None:
+        """Returns when the server waits for the body."""
+        self.socket.sendall(head(self.door, "PUT", target, body, Expect="100-continue"))
+        said = b""
+        while not said.endswith(b"\r\n\r\n") and (byte := self.socket.recv(1)):
+            said += byte
+        assert said.startswith(b"HTTP/1.1 100 "), said
+
+    def begin_get(self, target: str) -> None:
+        """Returns when the answer begins."""
+        self.socket.sendall(head(self.door, "GET", target))
+        assert self.socket.recv(1, socket.MSG_PEEK)
+
+    def answer(self) -> tuple[int, bytes]:
+        with http.client.HTTPResponse(self.socket) as response:
+            response.begin()
+            return response.status, response.read()

@@ -1,0 +1,72 @@
+"""Three daemons and a gateway for all tests that break neither."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.system.s3.gateways import Door, Gateway, Served
+
+NUMBERS = itertools.count(1)
+
+
+@pytest.fixture(scope="package")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster.create(tmp_path_factory.mktemp("clients") / "lab", 3) as made:
+        wait_until_settled(made)
+        yield made
+    for node in made.nodes:
+        shutil.rmtree(node.directory)  # the logs stay
+
+
+@pytest.fixture(scope="package")
+def store(cluster: LocalCluster) -> Iterator[blockstore.Store]:
+    with blockstore.connect(cluster.location, credentials=cluster.credentials) as opened:
+        yield opened
+
+
+@pytest.fixture(scope="package")
+def served(cluster: LocalCluster) -> Served:
+    return Served(cluster, cluster.directory.parent)
+
+
+@pytest.fixture(scope="package")
+def door(served: Served) -> Iterator[Door]:
+    with Gateway(served) as gateway:
+        yield gateway.door
+
+
+@pytest.fixture
+def name() -> str:
+    """No bucket has it yet."""
+    return f"bucket-{next(NUMBERS)}"
+
+
+@pytest.fixture
+def bucket(store: blockstore.Store, name: str) -> blockstore.Bucket:
+    return store.create_bucket(name)
+
+
+@pytest.fixture(autouse=True)
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """For clients. boto3 in this process finds no settings of the user either."""
+    for variable in list(os.environ):
+        if variable.startswith("AWS_") or variable.lower().endswith("_proxy"):
+            monkeypatch.delenv(variable)
+    for variable in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE", "BOTO_CONFIG"):
+        monkeypatch.setenv(variable, os.devnull)
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    return tmp_path / "home"
+
+
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    if item.get_closest_marker("long") and "long" not in item.config.option.markexpr:
+        pytest.skip("it is long: `python -m pytest -s -m long tests/s3/clients`")

@@ -1,0 +1,104 @@
+"""Connections that put, get, list and delete without a pause, and know what each answer may be."""
+
+from __future__ import annotations
+
+import random
+import re
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from blockstore.ids import MiB
+from tests.support.processes.waiting import wait_until
+from tests.system.s3.bare_client import BROKEN, Connection
+from tests.system.s3.gateways import LIMIT_SECONDS, Door
+
+LARGE = 5 * MiB
+SIZES = (10, 4096, 4096, 100_000, 100_000, 300_000)
+N_NAMES = 3
+
+
+class Worker(threading.Thread):
+    """Nobody else writes its names. It ends at the first wrong answer, or when its connection does."""
+
+    def __init__(self, door: Door, bucket: str, number: int) -> None:
+        super().__init__(daemon=True)
+        self.door, self.bucket, self.number = door, bucket, number
+        self.n_answers = 0
+        self.error: BaseException | None = None
+        self.stopping = threading.Event()
+        self._chance = random.Random(number)
+        self._sizes = (*SIZES, LARGE) if number % 8 == 0 else SIZES
+        self._may_hold: dict[str, list[bytes | None]] = {f"{number}/{n}": [None] for n in range(N_NAMES)}
+        """What was acknowledged last, then what was sent without an acknowledgement. None is no object."""
+
+    def run(self) -> None:
+        try:
+            with Connection(self.door) as connection:
+                while not self.stopping.is_set():
+                    act = self._chance.choice([self._put] * 4 + [self._get] * 4 + [self._remove, self._list])
+                    act(connection, self._chance.choice(list(self._may_hold)))
+                    self.n_answers += 1
+        except Exception as error:
+            self.error = error
+
+    def check(self, door: Door) -> None:
+        with Connection(door) as connection:
+            for name in self._may_hold:
+                self._get(connection, name)
+
+    def _put(self, connection: Connection, name: str) -> None:
+        body = self._chance.randbytes(self._chance.choice(self._sizes))
+        self._may_hold[name].append(body)
+        status, said = connection.ask("PUT", f"/{self.bucket}/{name}", body)
+        while status == 503 and len(body) == LARGE:  # the gateway no longer has the bytes to repeat it
+            with Connection(self.door) as another:
+                status, said = another.ask("PUT", f"/{self.bucket}/{name}", body)
+        assert status == 200, (name, len(body), said)
+        self._may_hold[name] = [body]
+
+    def _remove(self, connection: Connection, name: str) -> None:
+        self._may_hold[name].append(None)
+        status, said = connection.ask("DELETE", f"/{self.bucket}/{name}")
+        assert status == 204, (name, said)
+        self._may_hold[name] = [None]
+
+    def _get(self, connection: Connection, name: str) -> None:
+        status, body = connection.ask("GET", f"/{self.bucket}/{name}")
+        assert status == 200 or b"NoSuchKey" in body, (name, body)
+        if (body if status == 200 else None) not in self._may_hold[name]:
+            raise AssertionError(f"{name} is not what was acknowledged: {status}, {len(body)} bytes")
+
+    def _list(self, connection: Connection, _: str) -> None:
+        status, said = connection.ask("GET", f"/{self.bucket}?list-type=2&prefix={self.number}%2F")
+        assert status == 200, said
+        expected = [name for name, (held,) in self._may_hold.items() if held is not None]
+        assert re.findall("<Key>(.*?)</Key>", said.decode()) == expected
+
+    @property
+    def was_cut_off(self) -> bool:
+        return isinstance(self.error, BROKEN)
+
+
+@contextmanager
+def working(doors: Sequence[Door], bucket: str) -> Iterator[list[Worker]]:
+    """A worker for each door."""
+    workers = [Worker(door, bucket, number) for number, door in enumerate(doors)]
+    for worker in workers:
+        worker.start()
+    try:
+        yield workers
+    finally:
+        for worker in workers:
+            worker.stopping.set()
+        for worker in workers:
+            worker.join(LIMIT_SECONDS)
+
+
+def go_on(workers: Sequence[Worker], n_answers: int = 20) -> None:
+    """Returns when each has had so many more answers, all of them right."""
+    goals = {worker: worker.n_answers + n_answers for worker in workers}
+    wait_until(lambda: all(worker.error or worker.n_answers >= goal for worker, goal in goals.items()))
+    for worker in workers:
+        if worker.error:
+            raise worker.error

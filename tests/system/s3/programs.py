@@ -1,0 +1,203 @@
+"""How each client is told where the store is. Nothing else is set: they must work as they come.
+
+Each has a home of its own and an environment made anew, so none finds keys, a proxy or a cloud's metadata."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import boto3
+import botocore.config
+import pytest
+
+from tests.support.paths import ROOT
+from tests.system.s3.gateways import LIMIT_SECONDS, REGION, Door
+
+HERE = Path(__file__).parent
+OWN_ENVIRONMENT = ROOT / ".venv-clients" / "bin"
+
+
+def environment(home: Path) -> dict[str, str]:
+    return {
+        "HOME": str(home),
+        "TMPDIR": str(home),
+        "PATH": os.environ["PATH"],
+        "LC_ALL": "C.UTF-8",
+        "TZ": os.environ.get("TZ", "UTC"),
+        "AWS_EC2_METADATA_DISABLED": "true",
+    }
+
+
+def boto(door: Door, **config: Any) -> Any:
+    """In this process, whose environment `conftest.py` has cleaned."""
+    return boto3.client(
+        "s3",
+        endpoint_url=door.endpoint,
+        aws_access_key_id=door.key,
+        aws_secret_access_key=door.secret,
+        region_name=REGION,
+        verify=str(door.authority) if door.authority else None,
+        config=botocore.config.Config(proxies={}, read_timeout=LIMIT_SECONDS, **config),
+    )
+
+
+class Program:
+    """Calling it runs it, and returns what it printed. The test is skipped if it is not installed."""
+
+    def __init__(self, door: Door, home: Path) -> None:
+        self.door, self.home = door, home
+        self.seconds = LIMIT_SECONDS
+        home.mkdir(exist_ok=True)
+        self.environment = environment(home) | {
+            "AWS_ACCESS_KEY_ID": door.key,
+            "AWS_SECRET_ACCESS_KEY": door.secret,
+            "AWS_DEFAULT_REGION": REGION,
+            "AWS_REGION": REGION,
+            "AWS_ENDPOINT_URL": door.endpoint,
+        }
+        self.words = self.set_up()
+
+    def set_up(self) -> list[str | Path]:
+        """Returns the words with which each command begins."""
+        raise NotImplementedError
+
+    def __call__(self, *arguments: str | Path, fails: bool = False) -> str:
+        done = subprocess.run(
+            [*self.words, *arguments], env=self.environment, cwd=self.home, stdin=subprocess.DEVNULL,
+            capture_output=True, text=True, timeout=self.seconds, check=False,
+        )  # fmt: skip
+        assert bool(done.returncode) == fails, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
+        return done.stderr if fails else done.stdout
+
+    def send(self, folder: Path, place: str) -> None:
+        """Make `place`, which is BUCKET/FOLDER, what the folder is."""
+        raise NotImplementedError
+
+    def fetch(self, place: str, folder: Path) -> None:
+        raise NotImplementedError
+
+    def upload(self, file: Path, place: str) -> None:
+        """In parts, one after the other if the client can be told so."""
+        raise NotImplementedError
+
+
+class Aws(Program):
+    def set_up(self) -> list[str | Path]:
+        trust = ["--ca-bundle", self.door.authority] if self.door.authority else []
+        return [_installed_by_make("aws"), "--endpoint-url", self.door.endpoint, *trust]
+
+    def send(self, folder: Path, place: str) -> None:
+        self("s3", "sync", "--delete", "--only-show-errors", folder, f"s3://{place}")
+
+    def fetch(self, place: str, folder: Path) -> None:
+        self("s3", "sync", "--only-show-errors", f"s3://{place}", folder)
+
+    def upload(self, file: Path, place: str) -> None:
+        (self.home / ".aws").mkdir(exist_ok=True)
+        (self.home / ".aws" / "config").write_text("[default]\ns3 =\n  max_concurrent_requests = 1\n")
+        self("s3", "cp", "--only-show-errors", file, f"s3://{place}")
+
+
+class Rclone(Program):
+    def set_up(self) -> list[str | Path]:
+        (self.home / "rclone.conf").write_text(
+            f"[store]\ntype = s3\nprovider = Other\nendpoint = {self.door.endpoint}\nregion = {REGION}\n"
+            f"access_key_id = {self.door.key}\nsecret_access_key = {self.door.secret}\n"
+        )
+        trust = ["--ca-cert", self.door.authority] if self.door.authority else []
+        return [_of_debian("rclone"), "--config", "rclone.conf", *trust]
+
+    def send(self, folder: Path, place: str) -> None:
+        self("sync", folder, f"store:{place}")
+
+    def fetch(self, place: str, folder: Path) -> None:
+        self("sync", f"store:{place}", folder)
+
+    def upload(self, file: Path, place: str) -> None:
+        self("copyto", "--s3-upload-cutoff=5M", "--s3-upload-concurrency=1", file, f"store:{place}")
+
+
+class S3cmd(Program):
+    def set_up(self) -> list[str | Path]:
+        (self.home / ".s3cfg").write_text(
+            f"[default]\nhost_base = {self.door.host}\nhost_bucket = {self.door.host}\n"
+            f"access_key = {self.door.key}\nsecret_key = {self.door.secret}\nbucket_location = {REGION}\n"
+            f"use_https = {bool(self.door.authority)}\n"
+        )
+        trust = [f"--ca-certs={self.door.authority}"] if self.door.authority else []
+        return [_of_debian("s3cmd"), *trust]
+
+    def send(self, folder: Path, place: str) -> None:
+        self("sync", "--delete-removed", f"{folder}/", f"s3://{place}/")
+
+    def fetch(self, place: str, folder: Path) -> None:
+        folder.mkdir(exist_ok=True)
+        self("sync", f"s3://{place}/", f"{folder}/")
+
+    def upload(self, file: Path, place: str) -> None:
+        self("put", "--multipart-chunk-size-mb=5", file, f"s3://{place}")
+
+
+class Restic(Program):
+    """`--repo` is `at(place)`."""
+
+    def set_up(self) -> list[str | Path]:
+        self.environment["RESTIC_PASSWORD"] = "of the test"
+        trust = ["--cacert", self.door.authority] if self.door.authority else []
+        return [_of_debian("restic"), "--no-cache", *trust]
+
+    def at(self, place: str) -> str:
+        return f"--repo=s3:{self.door.endpoint}/{place}"
+
+
+class Script(Program):
+    """A library, used by a program in `scripts/`."""
+
+    def send(self, folder: Path, place: str) -> None:
+        self("send", folder, place)
+
+    def fetch(self, place: str, folder: Path) -> None:
+        self("fetch", place, folder)
+
+    def upload(self, file: Path, place: str) -> None:
+        self("upload", file, place)
+
+    def trust(self, variable: str) -> None:
+        if self.door.authority:
+            self.environment[variable] = str(self.door.authority)
+
+
+class Boto3(Script):
+    def set_up(self) -> list[str | Path]:
+        self.trust("AWS_CA_BUNDLE")
+        return [sys.executable, HERE / "scripts" / "with_boto3.py"]
+
+
+class S3fs(Script):
+    def set_up(self) -> list[str | Path]:
+        self.trust("AWS_CA_BUNDLE")
+        return [_installed_by_make("python"), HERE / "scripts" / "with_s3fs.py"]
+
+
+class Pyarrow(Script):
+    def set_up(self) -> list[str | Path]:
+        if not importlib.util.find_spec("pyarrow"):
+            pytest.skip("pyarrow is missing: `make programs` installs it")
+        self.trust("SSL_CERT_FILE")
+        return [sys.executable, HERE / "scripts" / "with_pyarrow.py"]
+
+
+def _installed_by_make(name: str) -> Path:
+    if not (OWN_ENVIRONMENT / "aws").exists():
+        pytest.skip("aws-cli and s3fs are missing: `make programs` installs them")
+    return OWN_ENVIRONMENT / name
+
+
+def _of_debian(name: str) -> str:
+    return shutil.which(name) or pytest.skip(f"{name} is missing (Debian: apt-get install {name})")

@@ -1,0 +1,156 @@
+"""What clients notice when gateways and nodes are killed or stopped."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+
+import pytest
+
+from blockstore.ids import MiB
+from blockstore_cli.dev import wait_until_settled
+from tests.support.backup.s3_server import listens
+from tests.support.processes.waiting import wait_until
+from tests.system.s3.bare_client import Connection
+from tests.system.s3.folders import contents, fill
+from tests.system.s3.gateways import LIMIT_SECONDS, Gateway, kill_all, wait_for_ends, watching
+from tests.system.s3.load import go_on, working
+from tests.system.s3.programs import Aws, Boto3, Pyarrow, Rclone, Restic, S3cmd, S3fs, boto
+from tests.system.s3.relay import Relay
+
+
+@pytest.fixture(scope="module")
+def victim(served) -> Iterator[Gateway]:
+    """A test that kills it starts it again."""
+    with Gateway(served) as gateway:
+        yield gateway
+
+
+@pytest.mark.parametrize("program", [Aws, Rclone, S3cmd, Boto3, S3fs, Pyarrow])
+def test_an_upload_in_parts_goes_on_when_the_gateway_was_killed_and_started_again(
+    program, victim, bucket, name, home, tmp_path
+):
+    file = fill(tmp_path, {"file": 21 * MiB}) / "file"
+    with Relay(victim.door) as relay:
+        relay.interrupt(r"^PUT .*partNumber=2\b", victim.restart)
+        program(relay.door, home).upload(file, f"{name}/large")
+    assert relay.requests.count(relay.interrupted) >= 2
+    assert sum("partNumber=1&" in f"{one}&" for one in relay.requests) == 1  # what was acknowledged is kept
+    assert bucket.get("large") == file.read_bytes()
+    assert [one.name for one in bucket.list()] == ["large"]
+
+
+def test_restic_goes_on_when_the_gateway_was_killed_and_started_again(victim, name, home, tmp_path):
+    with Relay(victim.door) as relay:
+        restic, here = Restic(relay.door, home), fill(home / "here")
+        relay.interrupt(f"^PUT /{name}/data/", victim.restart)
+        restic(restic.at(name), "init")
+        restic(restic.at(name), "backup", "here")
+        restic(restic.at(name), "restore", "latest", "--target=../back")
+    assert relay.requests.count(relay.interrupted) >= 2
+    assert contents(tmp_path / "back" / "here") == contents(here)
+
+
+def test_two_gateways_serve_one_upload(door, victim, bucket, name):
+    bodies = [random.Random(size).randbytes(size) for size in (5 * MiB, 6 * MiB, 5 * MiB + 1, 7)]
+    with closing(boto(door)) as one, closing(boto(victim.door)) as other:
+        upload = {"Bucket": name, "Key": "large"}
+        upload["UploadId"] = other.create_multipart_upload(**upload)["UploadId"]
+        for number in (4, 1, 3, 2):
+            (one, other)[number % 2].upload_part(**upload, PartNumber=number, Body=bodies[number - 1])
+        victim.restart()  # its parts outlive its session
+        parts = [
+            {key: part[key] for key in ("PartNumber", "ETag")} for part in one.list_parts(**upload)["Parts"]
+        ]
+        done = one.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        again = other.complete_multipart_upload(**upload, MultipartUpload={"Parts": parts})
+        got = other.get_object(Bucket=name, Key="large")
+        assert got["Body"].read() == b"".join(bodies)
+        assert got["ETag"] == done["ETag"] == again["ETag"]
+        assert not other.list_multipart_uploads(Bucket=name).get("Uploads")
+
+
+def test_a_killed_gateway_costs_only_its_own_requests(door, victim, bucket, name):
+    with working([door] * 8 + [victim.door] * 8, name) as workers:
+        go_on(workers)
+        victim.kill()
+        try:
+            go_on(workers[:8])
+        finally:
+            victim.start()
+    assert [worker.error for worker in workers[:8]] == [None] * 8
+    assert all(worker.was_cut_off for worker in workers[8:])
+    for worker in workers:
+        worker.check(door)
+
+
+def test_a_stopped_gateway_lets_requests_under_way_end(served, bucket, name):
+    body = random.Random(1).randbytes(24 * MiB)  # more than the sockets hold
+    bucket.put("old", body)
+    with Gateway(served) as gateway, ExitStack() as stack:
+        putting, getting, idle = (stack.enter_context(Connection(gateway.door)) for _ in range(3))
+        assert idle.ask("GET", f"/{name}/none")[0] == 404
+        getting.begin_get(f"/{name}/old")
+        putting.begin_put(f"/{name}/new", body)
+        putting.socket.sendall(body[:MiB])
+
+        gateway.process.terminate()
+        assert idle.socket.recv(1) == b""
+        wait_until(lambda: not listens(gateway.door.port))
+        putting.socket.sendall(body[MiB:])
+        assert putting.answer() == (200, b"")
+        assert getting.answer() == (200, body)
+        assert gateway.process.wait(LIMIT_SECONDS) == 0
+    assert bucket.get("new") == body
+
+
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGTERM], ids=lambda how: how.name)
+def test_two_processes_share_the_port_and_end_with_their_parent(how, served, bucket, name):
+    with Gateway(served, "--processes", "2") as gateway, ExitStack() as stack:
+        family = gateway.family()
+        files = stack.enter_context(watching(family))
+        stack.callback(kill_all, files)  # should the test fail
+        before = [n_sockets(pid, gateway.door.port) for pid in family]
+        connections = [stack.enter_context(Connection(gateway.door)) for _ in range(40)]
+        for number, connection in enumerate(connections):
+            assert connection.ask("PUT", f"/{name}/n", b"%d" % number)[0] == 200
+            assert connections[number - 1].ask("GET", f"/{name}/n") == (200, b"%d" % number)
+        assert sum(n_sockets(pid, gateway.door.port) > n for pid, n in zip(family, before, strict=True)) == 2
+
+        gateway.process.send_signal(how)
+        wait_for_ends(files)
+        assert gateway.process.wait(LIMIT_SECONDS) == (0 if how == signal.SIGTERM else -how)
+        assert not listens(gateway.door.port)
+
+
+def test_under_load_a_killed_node_is_a_pause(cluster, store, door, bucket, name):
+    """It is the one that owns the bucket, and a third of its copies are there."""
+    with working([door] * 16, name) as workers:
+        go_on(workers)
+        (owner,) = (one.owner for one in store.buckets() if one.name == name)
+        (node,) = (node for node in cluster.nodes if node.node == owner)
+        node.kill()
+        try:
+            go_on(workers)
+        finally:
+            node.start()
+        wait_until_settled(cluster)
+        go_on(workers)
+    assert [worker.error for worker in workers] == [None] * 16
+    for worker in workers:
+        worker.check(door)
+
+
+def n_sockets(pid: int, port: int) -> int:
+    """How many the process has on this port of its own."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    on_port = {f"socket:[{row[9]}]" for row in rows if row[1].endswith(f":{port:04X}")}
+    found = 0
+    for path in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(FileNotFoundError):
+            found += os.readlink(path) in on_port
+    return found

@@ -1,0 +1,64 @@
+"""Large and many, through a gateway before three daemons: `python -m pytest -s -m long tests/s3/clients`.
+
+It needs 25 GB of disk."""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from tests.system.s3.folders import contents, digest, fill
+from tests.system.s3.gateways import Gateway, peak_memory_mb
+from tests.system.s3.programs import Aws, Rclone
+
+SECONDS = 1800
+pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * SECONDS)]
+
+
+@contextmanager
+def timed(what: str, gateway: Gateway) -> Iterator[None]:
+    start = time.monotonic()
+    yield
+    peak = peak_memory_mb(gateway.process.pid)
+    print(f"\n{what}: {time.monotonic() - start:.1f} s; the gateway has had at most {peak:.0f} MB")
+
+
+def test_aws_cli_sends_5_gb_and_fetches_them(served, store, bucket, name, home, tmp_path):
+    file, block = tmp_path / "file", random.Random(1).randbytes(1_000_000 - 8)
+    try:
+        with Gateway(served) as gateway:
+            aws = Aws(gateway.door, home)
+            aws.seconds = SECONDS
+            with file.open("wb") as written:
+                for number in range(5_000):
+                    written.write(number.to_bytes(8) + block)
+            sent = digest(file)
+            with timed("5 GB sent", gateway):
+                aws("s3", "cp", "--only-show-errors", file, f"s3://{name}/large")
+            file.unlink()
+            with timed("5 GB fetched", gateway):
+                aws("s3", "cp", "--only-show-errors", f"s3://{name}/large", file)
+            assert digest(file) == sent
+    finally:
+        file.unlink(missing_ok=True)
+        store.delete_bucket(name)
+
+
+def test_rclone_syncs_10_000_small_files(served, bucket, name, home, tmp_path):
+    chance = random.Random(1)
+    sizes = {f"{number % 100}/file {number}": chance.randrange(1_000, 20_000) for number in range(10_000)}
+    here = fill(tmp_path / "here", sizes)
+    with Gateway(served) as gateway:
+        rclone = Rclone(gateway.door, home)
+        rclone.seconds = SECONDS
+        with timed("10,000 files sent", gateway):
+            rclone.send(here, f"{name}/f")
+        with timed("synced again", gateway):
+            rclone.send(here, f"{name}/f")
+        with timed("fetched", gateway):
+            rclone.fetch(f"{name}/f", tmp_path / "back")
+    assert contents(tmp_path / "back") == contents(here)

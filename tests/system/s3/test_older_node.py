@@ -1,0 +1,76 @@
+"""A cluster is served while it is upgraded from release 199d93c, which knows nothing of S3."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import closing
+
+from botocore.exceptions import ClientError
+
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.ids import MiB
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.release import released
+from tests.support.processes.waiting import wait_until
+from tests.system.s3.folders import SIZES, contents, fill
+from tests.system.s3.gateways import LIMIT_SECONDS, Gateway, Served
+from tests.system.s3.programs import Boto3, boto
+
+MAKE = """
+import pathlib, sys
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+with LocalCluster.create(pathlib.Path(sys.argv[1]), 3) as cluster:
+    wait_until_settled(cluster)
+"""
+N_BUCKETS = 3
+"""So that each node owns one."""
+
+
+def test_uploads_in_parts_are_refused_until_the_last_node_is_upgraded_and_all_else_works(home, tmp_path):
+    before = released("199d93c")
+    subprocess.run([*before, sys.executable, "-c", MAKE, tmp_path / "lab"], check=True, timeout=LIMIT_SECONDS)
+    here = fill(tmp_path / "here", {name: size for name, size in SIZES.items() if size < 8 * MiB})
+    with LocalCluster.open(tmp_path / "lab") as cluster:
+        older = cluster.nodes[0]
+        older.wrapper = before
+        cluster.start()
+        wait_until_settled(cluster)
+        served = Served(cluster, tmp_path)
+        with Gateway(served) as gateway, closing(boto(gateway.door)) as s3:
+            for name in (f"bucket-{number}" for number in range(N_BUCKETS)):
+                s3.create_bucket(Bucket=name)
+                s3.put_object(Bucket=name, Key="a//ü", Body=bytes(MiB), ContentType="image/png")
+                s3.copy_object(Bucket=name, Key="copy", CopySource={"Bucket": name, "Key": "a//ü"})
+                s3.delete_objects(Bucket=name, Delete={"Objects": [{"Key": "a//ü"}]})
+                got = s3.get_object(Bucket=name, Key="copy", Range="bytes=5-7")
+                assert (got["Body"].read(), got["ContentType"]) == (bytes(3), "image/png")
+                assert [one["Key"] for one in s3.list_objects_v2(Bucket=name)["Contents"]] == ["copy"]
+                assert not s3.list_multipart_uploads(Bucket=name).get("Uploads")
+                assert "upgrade" in refusal(s3, name).lower()
+            s3.delete_object(Bucket=name, Key="copy")
+            s3.delete_bucket(Bucket=name)
+
+            client = Boto3(gateway.door, home)
+            client.send(here, "bucket-0/f")
+            served.command("snapshot", "create", "bucket-0", "then")
+            client.fetch("bucket-0/.snapshots/then/f", tmp_path / "back")
+            assert contents(tmp_path / "back") == contents(here)
+
+            older.stop()
+            older.wrapper = ()
+            older.start()
+            wait_until(lambda: not refusal(s3, "bucket-0"))
+            file = fill(tmp_path, {"file": 9 * MiB}) / "file"
+            client.upload(file, "bucket-0/large")
+            assert s3.get_object(Bucket="bucket-0", Key="large")["Body"].read() == file.read_bytes()
+
+
+def refusal(s3, bucket: str) -> str:
+    """Why no upload in parts begins; empty if one does."""
+    try:
+        s3.create_multipart_upload(Bucket=bucket, Key="large")
+    except ClientError as error:
+        return error.response["Error"]["Message"]
+    return ""

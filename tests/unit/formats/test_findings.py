@@ -1,0 +1,73 @@
+"""The bytes of findings of version 1, as they were when it was made, and what the page says of them."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from blockstore.codec.files import findings
+from blockstore.codec.files.control_record import NodeRecord
+from blockstore.codec.files.findings import FoundDisk, FoundNode, FoundNote, decode_findings, encode_findings
+from blockstore.errors import Corrupt, UnknownFormat
+from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
+from tests.support.paths import ROOT
+
+PAGE = ROOT / "docs/formats/control.md"
+FOUND = FoundNode(
+    "c1",
+    NodeRecord(NodeId(2), 0, "h", 7440, 7441, "/u", "m", b"k", ("r1",), "ff"),
+    (
+        FoundDisk(
+            DiskId(4),
+            "/d",
+            1 << 30,
+            ((VolumeId(5), 6),),
+            (FoundNote(ChunkId(VolumeId(5), 6, 7), 8, b"v", b""),),
+            ("slot 1",),
+        ),
+    ),
+    True,
+    b"copy",
+    1.5,
+    "/d/control-copy",
+)
+GOLDEN = (
+    "4253464f554e440001000000f62360266b0000000000000097a263319e020200a168cd1d10cd1d11a22f75a16dc4016b"
+    "91a27231a26666a66163746976650000919604a22f64ce400000009192050691949305060708c40176c40091a6736c6f"
+    "742031c3c404636f7079cb3ff8000000000000af2f642f636f6e74726f6c2d636f7079"
+)
+WITHOUT_AGE = (  # as releases wrote it whose nodes' records had no age
+    "4253464f554e440001000000c4e161696a0000000000000097a263319d020200a168cd1d10cd1d11a22f75a16dc4016b"
+    "91a27231a26666a661637469766500919604a22f64ce400000009192050691949305060708c40176c40091a6736c6f74"
+    "2031c3c404636f7079cb3ff8000000000000af2f642f636f6e74726f6c2d636f7079"
+)
+WITHOUT_LEVEL = (  # as releases wrote it whose nodes' records had no level
+    "4253464f554e440001000000cbb2606a690000000000000097a263319c020200a168cd1d10cd1d11a22f75a16dc4016b"
+    "91a27231a26666a6616374697665919604a22f64ce400000009192050691949305060708c40176c40091a6736c6f7420"
+    "31c3c404636f7079cb3ff8000000000000af2f642f636f6e74726f6c2d636f7079"
+)
+
+
+def test_findings_have_the_bytes_that_they_always_had() -> None:
+    assert encode_findings(FOUND).hex() == GOLDEN
+    assert decode_findings(bytes.fromhex(GOLDEN), "here") == FOUND
+    assert decode_findings(bytes.fromhex(WITHOUT_AGE), "here") == FOUND
+    assert decode_findings(bytes.fromhex(WITHOUT_LEVEL), "here") == FOUND
+
+
+def test_no_changed_byte_goes_unnoticed() -> None:
+    for at in range(len(GOLDEN) // 2):
+        content = bytearray.fromhex(GOLDEN)
+        content[at] ^= 1
+        with pytest.raises((Corrupt, UnknownFormat)):
+            decode_findings(bytes(content), "here")
+
+
+def test_the_page_names_every_field() -> None:
+    page = PAGE.read_text()
+    assert f"Findings, version {findings.VERSION}" in page
+    for kind in (FoundNode, FoundDisk, FoundNote):
+        [row] = re.findall(rf"^\| {kind.__name__} \| (.*) \|$", page, re.MULTILINE)
+        for field in kind.__struct_fields__:
+            assert field in row, f"{kind.__name__}.{field}"

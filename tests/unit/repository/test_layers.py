@@ -1,0 +1,187 @@
+"""Reads every import there is and checks the order of the layers (docs/design/overview.md)."""
+
+from __future__ import annotations
+
+import ast
+from collections.abc import Iterator
+from functools import cache
+from graphlib import CycleError, TopologicalSorter
+from pathlib import Path
+
+import pytest
+
+from tests.support.paths import ROOT
+
+LAYERS = (
+    "errors", "ids", "config", "version", "metrics", "recent",
+    "schedules",
+    "runtime", "runtime.machine", "runtime.loop", "runtime.disk", "runtime.net", "runtime.sim",
+    "codec", "codec.files",
+    "placement",
+    "consensus",
+    "control.state", "control.health", "control",
+    "node.disk", "node",
+    "chunk",
+    "volume.lsm", "volume.chunks", "volume.journal", "volume.upkeep", "volume.serving", "volume",
+    "kinds",
+    "daemon.setup", "daemon",
+    "client",
+    "api.advice", "api.volumes", "api.devices", "api.objects", "api.trees", "api.copying",
+    "api.datasets", "api",
+    "backup",
+    "gateway.fuse.known", "gateway.fuse", "gateway.fsspec",
+    "gateway.http", "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway",
+)  # fmt: skip
+"""Folders and single modules, lowest first: a module imports from its own folder and from those before it."""
+
+MODULES_MAX = 20
+"""In a folder: more cannot be taken in at one look."""
+
+FACADES = {"blockstore/__init__.py", "blockstore/aio.py", "blockstore/asyncio.py"}
+"""They name what programs use: the classes of api/, and the values that these return."""
+
+FACADES_NAME = {
+    "aio",
+    "api",
+    "api.advice",
+    "api.copying",
+    "api.devices",
+    "api.objects",
+    "api.trees",
+    "api.volumes",
+    "client",
+    "errors",
+    "kinds",
+    "codec",
+}
+FACADES_NAME |= {"runtime.machine"}
+
+FINDS_WHAT_IS_ABOVE = {"blockstore/api/blocking.py"}
+"""When it is called, and never when it is imported: a store's method that `backup` carries out."""
+
+TRIO_LAYERS = {"runtime", "daemon", "client", "api"}
+"""Elsewhere only `*_shell.py` may know trio: what decides is pure."""
+
+COMMAND_IMPORTS = {
+    "",
+    "aio",
+    "api",
+    "backup",
+    "client",
+    "errors",
+    "gateway",
+    "ids",
+    "config",
+    "daemon",
+    "schedules",
+}
+"""What the command may use of the library: the public API and its client, errors, units, and the daemons."""
+
+LIBRARY = sorted((ROOT / "blockstore").rglob("*.py"))
+COMMAND = sorted((ROOT / "cli" / "blockstore_cli").rglob("*.py"))
+
+
+@cache
+def imported(path: Path) -> list[tuple[int, str]]:
+    """Line and full name of each module that a file imports; those only for type checkers count too."""
+    return list(_imported(path))
+
+
+def _imported(path: Path) -> Iterator[tuple[int, str]]:
+    for node in ast.walk(ast.parse(path.read_text(), str(path))):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield node.lineno, alias.name
+        elif isinstance(node, ast.ImportFrom):
+            assert node.level == 0, f"{path}:{node.lineno}: a relative import; write the whole name"
+            for alias in node.names:
+                yield node.lineno, f"{node.module}.{alias.name}"
+
+
+def layer_of(name: str) -> str:
+    """`blockstore.codec.files.run_file.decode` -> `codec.files`; "" for a name of the package itself."""
+    parts = name.split(".")[1:]
+    return next((layer for n in (2, 1) if (layer := ".".join(parts[:n])) in LAYERS), ".".join(parts[:1]))
+
+
+def show(path: Path) -> str:
+    return path.relative_to(ROOT).as_posix()
+
+
+@pytest.mark.parametrize("path", LIBRARY, ids=show)
+def test_a_module_imports_only_from_lower_layers(path: Path) -> None:
+    if show(path) in FACADES:
+        allowed = FACADES_NAME
+    else:
+        mine = layer_of(".".join(path.relative_to(ROOT).with_suffix("").parts))
+        assert mine in LAYERS, f"{show(path)}: which layer is this?"
+        allowed = set(LAYERS[: LAYERS.index(mine) + 1])
+    for line, name in imported(path):
+        top = name.split(".")[0]
+        assert top not in {"blockstore_cli", "chaos", "tests"}, (
+            f"{show(path)}:{line}: the library imports {name}"
+        )
+        if top == "blockstore":
+            assert layer_of(name) in allowed, f"{show(path)}:{line}: imports {name}, which is not below it"
+
+
+def test_what_stands_above_is_found_by_name_in_few_places() -> None:
+    found = {show(path) for path in LIBRARY if "import_module(" in path.read_text()}
+    assert found - FACADES == FINDS_WHAT_IS_ABOVE
+
+
+@pytest.mark.parametrize("folder", sorted({path.parent for path in (*LIBRARY, *COMMAND)}), ids=show)
+def test_a_folder_can_be_taken_in_at_one_look(folder: Path) -> None:
+    assert len([path for path in folder.glob("*.py") if path.name != "__init__.py"]) <= MODULES_MAX
+
+
+def test_no_module_needs_itself() -> None:
+    """What is imported when a module is, over any number of others."""
+    needs: dict[str, set[str]] = {}
+    for root in (ROOT, ROOT / "cli"):
+        for path in sorted((root / ("blockstore" if root == ROOT else "blockstore_cli")).rglob("*.py")):
+            name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
+            tree = ast.parse(path.read_text())
+            needs[name] = {
+                found
+                for node in tree.body
+                if isinstance(node, ast.ImportFrom)
+                for alias in node.names
+                for found in (f"{node.module}.{alias.name}", f"{node.module}")
+            }
+    sorter = TopologicalSorter({name: found & needs.keys() for name, found in needs.items()})
+    try:
+        sorter.prepare()
+    except CycleError as error:
+        pytest.fail(" needs ".join(error.args[1]))
+
+
+@pytest.mark.parametrize("path", LIBRARY, ids=show)
+def test_only_shells_import_trio(path: Path) -> None:
+    parts = path.relative_to(ROOT / "blockstore").parts
+    if parts[0] in TRIO_LAYERS or path.name.endswith("_shell.py") or show(path) in FACADES:
+        return
+    for line, name in imported(path):
+        assert name.split(".")[0] not in {"trio", "zmq", "socket", "ssl"}, (
+            f"{show(path)}:{line}: imports {name}"
+        )
+
+
+@pytest.mark.parametrize("path", COMMAND, ids=show)
+def test_the_command_uses_only_the_public_api_and_the_daemons(path: Path) -> None:
+    for line, name in imported(path):
+        if name.split(".")[0] != "blockstore":
+            continue
+        layer = layer_of(name).split(".")[0]
+        is_name_of_api = layer not in LAYERS and not (ROOT / "blockstore" / f"{layer}.py").exists()
+        assert is_name_of_api or layer in COMMAND_IMPORTS, f"{show(path)}:{line}: imports {name}"
+
+
+def test_the_folder_of_the_command_is_not_a_package() -> None:
+    assert not (ROOT / "cli" / "__init__.py").exists()  # else it would be imported as cli.blockstore_cli
+
+
+def test_the_picture_shows_the_layers_there_are() -> None:
+    from tests.support.layers_picture import PICTURE, draw
+
+    assert PICTURE.read_text() == draw(), "run `python -m tests.support.layers_picture`"

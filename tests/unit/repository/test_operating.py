@@ -1,0 +1,89 @@
+"""What operators read is what there is: codes of facts and events, metrics.
+
+That the table of metrics is what nodes tell is checked with real ones, in `processes/test_command.py`.
+"""
+
+from __future__ import annotations
+
+import ast
+import json
+import re
+from collections.abc import Iterator
+from functools import cache
+from typing import Any
+
+from blockstore.control.health.health import CODES
+from tests.support.paths import ROOT
+
+OPERATING = ROOT / "docs" / "operating"
+HEALTH = (OPERATING / "health.md").read_text()
+METRICS = (OPERATING / "metrics.md").read_text()
+METRIC = re.compile(r"\b(?:blockstore|process)_[a-z_]+")
+CODE = re.compile(r"[a-z]+(-[a-z]+)*")
+
+
+@cache
+def calls() -> list[tuple[str, list[ast.expr]]]:
+    """Name and arguments of every call in the library."""
+    return [
+        (node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", ""), node.args)
+        for path in sorted((ROOT / "blockstore").rglob("*.py"))
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call)
+    ]
+
+
+def codes_given_to(names: str, position: int = 0) -> Iterator[str]:
+    """Texts that look like codes, where functions of such names are called with more than that."""
+    for name, arguments in calls():
+        if re.fullmatch(names, name) and len(arguments) > max(position, 1):
+            code = arguments[position]
+            if isinstance(code, ast.Constant) and CODE.fullmatch(str(code.value)):
+                yield str(code.value)
+
+
+def test_every_fact_is_explained_and_nothing_else() -> None:
+    made = set(codes_given_to("Fact"))
+    assert made == set(CODES), "blockstore/control/health/health.py lists them in CODES"
+    parts = re.split(r"^### `(.*)`$", HEALTH.partition("## Events")[0], flags=re.MULTILINE)
+    explained = dict(zip(parts[1::2], parts[2::2], strict=True))
+    assert set(explained) == made, "docs/operating/health.md"
+    for code, text in explained.items():
+        assert re.findall(r"^- \*\*(.*):\*\*", text, re.MULTILINE) == [
+            "Data",
+            "Cause",
+            "By itself",
+            "Cure",
+        ], code
+
+
+def test_every_event_is_in_the_table_and_nothing_else() -> None:
+    told = {*codes_given_to("_?event|_?tell"), *codes_given_to("Event", 3)}
+    rows = re.findall(r"^\| (`.*?) \|", HEALTH.partition("## Events")[2], re.MULTILINE)
+    assert {code for row in rows for code in re.findall(r"`(.*?)`", row)} == told
+
+
+def expressions(panel: dict[str, Any]) -> Iterator[str]:
+    for target in panel.get("targets", ()):
+        yield target["expr"]
+
+
+def test_dashboard_and_alarms_ask_only_for_metrics_that_there_are() -> None:
+    documented = set(re.findall(r"^\| `(\w+)` \|", METRICS, re.MULTILINE))
+    dashboard = json.loads((OPERATING / "grafana.json").read_text())
+    asked = [expression for panel in dashboard["panels"] for expression in expressions(panel)]
+    asked += re.findall(r"expr: (.*)", METRICS)
+    asked += [variable["query"]["query"] for variable in dashboard["templating"]["list"][1:]]
+    assert len(asked) > 20
+    for expression in asked:
+        assert {*METRIC.findall(expression)} <= documented, expression
+
+
+def test_every_panel_has_a_place_of_its_own() -> None:
+    taken = set[tuple[int, int]]()
+    for panel in json.loads((OPERATING / "grafana.json").read_text())["panels"]:
+        at = panel["gridPos"]
+        cells = {(at["x"] + x, at["y"] + y) for x in range(at["w"]) for y in range(at["h"])}
+        assert not cells & taken, panel["title"]
+        assert at["x"] + at["w"] <= 24
+        taken |= cells
