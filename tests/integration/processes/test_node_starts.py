@@ -20,7 +20,7 @@ from blockstore.daemon.setup.metrics_address import read_metrics
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.daemon.setup.start_checks import check_address, check_mounted
 from blockstore.errors import BlockStoreError, Unavailable
-from tests.integration.processes.test_making_clusters import init, refused
+from tests.integration.processes.test_making_clusters import refused
 
 NOBODY = 65_534
 START = [sys.executable, "-m", "blockstore_cli.main", "--json", "node", "start"]
@@ -104,23 +104,6 @@ def test_what_root_makes_belongs_to_the_owner_of_the_directory(machine: Path) ->
     setup.init_cluster(machine / "node", name="lab", disks=disks, credentials_out=key, metrics="[::1]:7442")
     assert [path for path in machine.rglob("*") if path.stat().st_uid != NOBODY] == [key]
     assert machine.stat().st_uid == 0
-
-
-@pytest.mark.long
-def test_where_metrics_are_served_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    port, directory = free_ports(2), tmp_path / "n"
-    first, second = f"127.0.0.1:{port + 2}", f"127.0.0.1:{port + 3}"
-    init(capsys, directory, "--listen", f"127.0.0.1:{port}", "--metrics", first)
-    written = (directory / "node.json").read_text()
-    assert "metrics" not in json.loads(written)  # older releases would refuse it
-    with started(directory) as ready:
-        assert ready["metrics"] == first
-    with started(directory, "--metrics", second) as ready:
-        assert ready["metrics"] == second
-    assert "--metrics" in not_started(75, directory, "--metrics", "192.0.2.1:7442")
-    assert read_metrics(NodeDirectory(directory)) == ("127.0.0.1", port + 3)
-    with started(directory, "--metrics", "default"):
-        assert read_metrics(NodeDirectory(directory)) == ("127.0.0.1", 0)
 
 
 @pytest.mark.parametrize("address", ["nowhere", "127.0.0.1:7441", "0.0.0.0:7440"])

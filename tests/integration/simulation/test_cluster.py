@@ -7,10 +7,9 @@ from collections import Counter
 import pytest
 
 from tests.support.simulation.kept_seeds import KEPT
-from tests.support.simulation.plan import ALL_KINDS
-from tests.support.simulation.report import Total, show
+from tests.support.simulation.report import show
 from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, Outcome
-from tests.support.simulation.shares import in_turns, run_shares
+from tests.support.simulation.shares import run_shares
 
 SEEDS = (748, 1642, 3138, 3787, 4498)
 """Among them are all kinds of faults. Each state of the source has two of them."""
@@ -42,18 +41,6 @@ def test_enough_was_asked_and_enough_went_wrong(outcomes: list[Outcome]) -> None
         assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
         assert outcome.n_checked >= N_CHECKED_MIN, show(outcome)
         assert all(outcome.seen[what] for what in ALWAYS_SEEN), outcome.seen
-
-
-@pytest.mark.long
-def test_all_kinds_of_faults_happen_and_all_is_looked_at() -> None:
-    total = Total()
-    for outcome in run_shares(in_turns(SEEDS)):
-        assert not outcome.violations, show(outcome)
-        total.add(outcome)
-    print(total.summary())
-    assert all(total.mishaps.values()), f"some never happened: {total.mishaps}"
-    assert all(total.seen.values()), f"some were never looked at: {total.seen}"
-    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
 
 
 def test_a_seed_takes_the_same_course_in_every_process(outcomes: list[Outcome]) -> None:

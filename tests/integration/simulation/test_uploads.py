@@ -296,20 +296,3 @@ def test_an_owner_takes_no_hidden_key_while_a_node_is_older(monkeypatch: pytest.
             await uploads.complete(upload, parts, with_crc)
 
     run("replicated(1)", 1, script)
-
-
-@pytest.mark.long
-def test_ten_thousand_parts_become_one_object() -> None:
-    values = [some(1 + number % 400) for number in range(10_000)]
-
-    async def script(case: Case) -> None:
-        uploads = uploads_of(case)
-        upload, parts = await upload_of(uploads, "new", *values)
-        await restart_owner(case)
-        assert await uploads.parts(upload.id) == parts
-        await uploads.complete(upload, parts, with_crc)
-        await restart_owner(case)
-        assert await case.bucket.get("new") == b"".join(values)
-        assert await hidden_keys(case) == []
-
-    run("replicated(1)", 1, script)

@@ -110,8 +110,13 @@ def test_the_fuse_export_of_qemu_survives_a_killed_door(
     assert store.block_device(name).read(0, len(data)) == data
 
 
-@pytest.mark.parametrize("n_kills", [2, pytest.param(10, marks=pytest.mark.long)])
 def test_ext4_keeps_what_was_synced_while_door_and_daemons_are_killed(
+    own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path
+) -> None:
+    check_ext4_under_kills(own_door, cluster, store, name, tmp_path, n_kills=2)
+
+
+def check_ext4_under_kills(
     own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path, n_kills: int
 ) -> None:
     """A snapshot of the mounted file system stands for a power cut: its journal must be replayed."""

@@ -6,8 +6,6 @@ import itertools
 import subprocess
 from pathlib import Path
 
-import pytest
-
 from blockstore import Store
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB
@@ -24,8 +22,13 @@ def job(number: int) -> list[str]:
     return ["--rw=randwrite", "--bs=16k", "--iodepth=16", "--verify=crc32c", "--verify_fatal=1", *where]
 
 
-@pytest.mark.parametrize("n_kills", [3, pytest.param(20, marks=pytest.mark.long)])
 def test_fio_meets_no_error_and_no_wrong_block(
+    own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path
+) -> None:
+    check_fio_under_kills(own_door, cluster, store, name, tmp_path, n_kills=3)
+
+
+def check_fio_under_kills(
     own_door: Door, cluster: LocalCluster, store: Store, name: str, tmp_path: Path, n_kills: int
 ) -> None:
     need("fio", "nbdkit")

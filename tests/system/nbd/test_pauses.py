@@ -64,8 +64,13 @@ def test_the_owner_is_frozen(writer: Writer, cluster: LocalCluster, store: Store
     writer.goes_on()
 
 
-@pytest.mark.parametrize("seconds", [2, pytest.param(34, marks=pytest.mark.long)])
 def test_two_of_three_nodes_are_dead(
+    writer: Writer, own_door: Door, cluster: LocalCluster, store: Store, name: str
+) -> None:
+    check_outage(writer, own_door, cluster, store, name, seconds=2)
+
+
+def check_outage(
     writer: Writer, own_door: Door, cluster: LocalCluster, store: Store, name: str, seconds: int
 ) -> None:
     """34 s is longer than an operation of the store waits, so the door's own patience is needed."""

@@ -65,8 +65,3 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         monkeypatch.setenv(variable, os.devnull)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
     return tmp_path / "home"
-
-
-def pytest_runtest_setup(item: pytest.Item) -> None:
-    if item.get_closest_marker("long") and "long" not in item.config.option.markexpr:
-        pytest.skip("it is long: `python -m pytest -s -m long tests/s3/clients`")

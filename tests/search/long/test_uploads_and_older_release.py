@@ -115,7 +115,6 @@ async def during_an_upload(cluster: LocalCluster, here: Path) -> None:
         await trio.to_thread.run_sync(older, cluster, "cp b:new ./new")
 
 
-@pytest.mark.long
 def test_an_older_node_refuses_uploads_and_older_programs_see_only_the_finished_object(
     tmp_path: Path,
 ) -> None:

@@ -1,4 +1,4 @@
-"""Large and many, through a gateway before three daemons: `python -m pytest -s -m long tests/s3/clients`.
+"""Large and many, through a gateway before three daemons: `python -m pytest -s tests/search/long/s3`.
 
 It needs 25 GB of disk."""
 
@@ -16,7 +16,7 @@ from tests.system.s3.gateways import Gateway, peak_memory_mb
 from tests.system.s3.programs import Aws, Rclone
 
 SECONDS = 1800
-pytestmark = [pytest.mark.long, pytest.mark.timeout(3 * SECONDS)]
+pytestmark = pytest.mark.timeout(3 * SECONDS)
 
 
 @contextmanager

@@ -1,0 +1,1 @@
+from tests.system.s3.conftest import *  # noqa: F403
