@@ -35,6 +35,7 @@ def main() -> int:
     which.add_argument("seed", type=int, nargs="?", help="one, told in words")
     which.add_argument("--seeds", metavar="A-B", help="from A to B, without words")
     which.add_argument("--minutes", type=float, help="fresh seeds for so long")
+    parser.add_argument("--first-seed", type=int, help="with --minutes: start here (default: random)")
     parser.add_argument("--walk", action="store_true", help="the seeds are of untimed walks")
     parser.add_argument("--last", type=int, default=0, help="of one seed, only so many lines")
     parser.add_argument("--processes", type=int, default=n_processes(), help="at once (default: %(default)s)")
@@ -42,7 +43,7 @@ def main() -> int:
     if asked.seed is not None:
         return _replay(asked.seed, walk=asked.walk, last=asked.last)
     if asked.minutes is not None:
-        return _run_for(asked.minutes, asked.processes)
+        return _run_for(asked.minutes, asked.processes, asked.first_seed)
     first, _, last = asked.seeds.partition("-")
     seeds = range(int(first), int(last or first) + 1)
     if asked.walk:
@@ -65,9 +66,10 @@ def _replay(seed: int, *, walk: bool, last: int) -> int:
     return 1 if failed else 0
 
 
-def _run_for(minutes: float, processes: int) -> int:
+def _run_for(minutes: float, processes: int, first: int | None) -> int:
     until = time.time() + 60 * minutes
-    first = random.SystemRandom().randrange(10**6, 10**9)
+    if first is None:
+        first = random.SystemRandom().randrange(10**6, 10**9)
     print(f"seeds and walks from {first} on, for {minutes:g} minutes", flush=True)
     timed, walks = Outcome[Report](), Outcome[WalkReport]()
     n_rounds = 0

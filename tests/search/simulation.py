@@ -30,6 +30,7 @@ def main() -> int:
     which.add_argument("--seed", type=int, help="one, told in words")
     which.add_argument("--seeds", metavar="A-B", help="from A to B, without words")
     which.add_argument("--minutes", type=float, help="fresh seeds for so long")
+    parser.add_argument("--first-seed", type=int, help="with --minutes: start here (default: random)")
     parser.add_argument("--processes", type=int, default=N_PROCESSES, help="at once (default: %(default)s)")
     options = parser.parse_args()
     if options.seed is not None:
@@ -37,13 +38,14 @@ def main() -> int:
     if options.seeds is not None:
         first, _, last = options.seeds.partition("-")
         return _run_many(range(int(first), int(last or first) + 1), options.processes)
-    return _run_many(_fresh(options.minutes), options.processes)
+    return _run_many(_fresh(options.minutes, options.first_seed), options.processes)
 
 
-def _fresh(minutes: float) -> Iterator[int]:
+def _fresh(minutes: float, first: int | None) -> Iterator[int]:
     """Seeds that were hardly ever run before, until time is over."""
     until = time.monotonic() + 60 * minutes
-    first = random.SystemRandom().randrange(10**6, 10**9)
+    if first is None:
+        first = random.SystemRandom().randrange(10**6, 10**9)
     print(f"seeds from {first} on, for {minutes:g} minutes", flush=True)
     return itertools.takewhile(lambda _: time.monotonic() < until, itertools.count(first))
 

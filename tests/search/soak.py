@@ -1,10 +1,13 @@
 """`python -m tests.search.soak --minutes 60`, or `make soak MINUTES=60`: fresh seeds of everything that has
 seeds.
 
-Two proofs at a time, in two rows that share the minutes: real daemons under chaos, then the cores and the
-decoders; beside them whole simulated clusters, then all crash states of three operations, which take as long
-as they take and are stopped when the time is over. Each proof prints its counts and its seeds, and for a
-failure the command that shows it again; all that is printed is kept in a file, and its end shown here.
+Two rows of proofs run concurrently, and the proofs of a row share the minutes. Each proof prints its counts,
+its seeds and, for a failure, the command that reproduces it. Its output is kept in a file and the last lines
+are shown here.
+
+The run prints its seed first and derives each proof's first seed from it, so `make soak SEED=N` repeats the
+same sequences of seeds. How far a proof gets in its sequence depends on the machine. The proofs "openings"
+and "crash states" make no random choices and take no seed.
 
 Exit 0: all that ran held. Exit 1: something was found, or a proof did not end. Crash states that were not all
 tried are said, and are no failure: with too few minutes there was no time for them."""
@@ -13,6 +16,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import random
 import signal
 import subprocess
 import sys
@@ -41,10 +45,16 @@ class Proof:
     share: float  # of the minutes
     n_lines: int  # of its output that sum it up
     takes_minutes: bool = True  # else it ends when all is tried, and is stopped when its share is over
+    seed_option: str | None = None  # the option that sets its first seed
 
-    def command(self, minutes: float) -> list[str]:
-        own = ("--minutes", f"{minutes * self.share:g}") if self.takes_minutes else ()
-        return [sys.executable, *self.arguments, *own]
+    def command(self, minutes: float, seed: int) -> list[str]:
+        command = [sys.executable, *self.arguments]
+        if self.takes_minutes:
+            command += ["--minutes", f"{minutes * self.share:g}"]
+        if self.seed_option:
+            first_seed = random.Random(f"{seed} {self.name}").randrange(10**6, 10**9)
+            command += [self.seed_option, str(first_seed)]
+        return command
 
     def limit_seconds(self, minutes: float) -> float:
         return 60 * (minutes * self.share + (GRACE_MINUTES if self.takes_minutes else 0))
@@ -52,19 +62,62 @@ class Proof:
 
 ROWS: tuple[tuple[Proof, ...], ...] = (
     (
-        Proof("chaos", ("-m", "chaos", "--kinds", "all", "--at-once", "2", "--busy"), share=0.45, n_lines=24),
-        Proof("cores", ("-m", "tests.search.cores", "--processes", "1"), share=0.3, n_lines=8),
-        Proof("decoders", ("-m", "tests.search.fuzz", "--processes", "1"), share=0.15, n_lines=40),
+        Proof(
+            "chaos",
+            ("-m", "chaos", "--kinds", "all", "--at-once", "2", "--busy"),
+            share=0.45,
+            n_lines=24,
+            seed_option="--seed",
+        ),
+        Proof(
+            "cores",
+            ("-m", "tests.search.cores", "--processes", "1"),
+            share=0.3,
+            n_lines=8,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "decoders",
+            ("-m", "tests.search.fuzz", "--processes", "1"),
+            share=0.15,
+            n_lines=40,
+            seed_option="--seed",
+        ),
         Proof("openings", ("-m", "tests.support.processes.openings"), share=0.1, n_lines=1),
     ),
     (
-        Proof("cluster", ("-m", "tests.search.simulation", "--processes", "1"), share=0.3, n_lines=8),
-        Proof("trees", ("-m", "tests.support.simulation.trees"), share=0.05, n_lines=1),
-        Proof("mounts", ("-m", "tests.support.simulation.mounts"), share=0.05, n_lines=1),
+        Proof(
+            "cluster",
+            ("-m", "tests.search.simulation", "--processes", "1"),
+            share=0.3,
+            n_lines=8,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "trees",
+            ("-m", "tests.support.simulation.trees"),
+            share=0.05,
+            n_lines=1,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "mounts",
+            ("-m", "tests.support.simulation.mounts"),
+            share=0.05,
+            n_lines=1,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "seeded tests",
+            ("-m", "tests.search.seeded_tests"),
+            share=0.15,
+            n_lines=4,
+            seed_option="--first-seed",
+        ),
         Proof(
             "crash states",
             ("-m", "tests.search.crash", "--operations", "3", "--processes", "1"),
-            share=0.6,
+            share=0.45,
             n_lines=8,
             takes_minutes=False,
         ),
@@ -98,20 +151,32 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--minutes", type=float, default=60.0, help="for about so long (default 60)")
-    minutes: float = parser.parse_args().minutes
-    results = trio.run(soak, ROWS, minutes, Path(tempfile.mkdtemp(prefix="blockstore-soak-")))
+    parser.add_argument("--seed", type=int, default=random.randrange(10**9), help="default: random")
+    options = parser.parse_args()
+    print(
+        f"seed {options.seed}; repeat with: make soak SEED={options.seed} MINUTES={options.minutes:g}",
+        flush=True,
+    )
+    directory = Path(tempfile.mkdtemp(prefix="blockstore-soak-"))
+    results = None
+    try:
+        results = trio.run(soak, ROWS, options.minutes, directory, options.seed)
+    except* KeyboardInterrupt:
+        print(f"\nInterrupted. The output so far is in {directory}.")
+    if results is None:
+        return 128 + signal.SIGINT
     print("\n" + verdict(results), flush=True)
     return exit_code(results)
 
 
-async def soak(rows: Sequence[Sequence[Proof]], minutes: float, directory: Path) -> list[Result]:
+async def soak(rows: Sequence[Sequence[Proof]], minutes: float, directory: Path, seed: int) -> list[Result]:
     """Run the rows side by side, each one's proofs one after the other, and tell each result as it comes."""
     results: list[Result] = []
 
     async def run_row(row: Sequence[Proof]) -> None:
         for proof in row:
-            print(f"{proof.name}: {' '.join(['python', *proof.command(minutes)[1:]])}", flush=True)
-            result = await _run(proof, minutes, directory / f"{proof.name.replace(' ', '-')}.log")
+            print(f"{proof.name}: {' '.join(['python', *proof.command(minutes, seed)[1:]])}", flush=True)
+            result = await _run(proof, minutes, seed, directory / f"{proof.name.replace(' ', '-')}.log")
             print("\n".join(["", *result.lines(), ""]), flush=True)
             results.append(result)
 
@@ -135,12 +200,12 @@ def exit_code(results: Sequence[Result]) -> int:
     return int(not results or any(result.state == "failed" for result in results))
 
 
-async def _run(proof: Proof, minutes: float, output: Path) -> Result:
+async def _run(proof: Proof, minutes: float, seed: int, output: Path) -> Result:
     began = time.monotonic()
     returned: int | None = None
     with output.open("wb") as file, trio.move_on_after(proof.limit_seconds(minutes)):
         done = await trio.run_process(
-            proof.command(minutes),
+            proof.command(minutes, seed),
             stdout=file,
             stderr=subprocess.STDOUT,
             check=False,

@@ -23,8 +23,16 @@ def test_the_proofs_of_a_row_share_its_minutes() -> None:
 
 def test_those_that_have_seeds_are_told_their_minutes() -> None:
     one = Proof("p", ("-m", "x"), share=0.25, n_lines=1)
-    assert one.command(60)[1:] == ["-m", "x", "--minutes", "15"]
-    assert proof("p", "pass", takes_minutes=False).command(60)[1:] == ["-c", "pass"]
+    assert one.command(60, 7)[1:] == ["-m", "x", "--minutes", "15"]
+    assert proof("p", "pass", takes_minutes=False).command(60, 7)[1:] == ["-c", "pass"]
+
+
+def test_first_seeds_are_derived_from_the_seed_of_the_run() -> None:
+    proofs = [proof for row in ROWS for proof in row]
+    assert {proof.name for proof in proofs if not proof.seed_option} == {"openings", "crash states"}
+    for proof in proofs:
+        assert proof.command(60, 7) == proof.command(60, 7)
+        assert (proof.command(60, 7) != proof.command(60, 8)) == bool(proof.seed_option)
 
 
 async def test_a_failure_is_told_with_the_end_of_its_output(
@@ -32,7 +40,7 @@ async def test_a_failure_is_told_with_the_end_of_its_output(
 ) -> None:
     good = proof("good", "print('one'); print('two'); print('three')")
     bad = proof("bad", "print('seed 7'); raise SystemExit(1)")
-    results = await soak([[good], [bad]], 1.0, tmp_path)
+    results = await soak([[good], [bad]], 1.0, tmp_path, 7)
     told = capsys.readouterr().out
     assert "   two\n   three" in told
     assert "one" not in told.replace("python -c print('one')", "")
@@ -56,7 +64,7 @@ async def test_what_has_no_time_to_try_all_is_stopped_and_said(
         f"import subprocess, sys; print(subprocess.Popen([sys.executable, '-c', {pause!r}]).pid, flush=True)"
     )
     forever = f"{begin}; {pause}"
-    results = await soak([[proof("states", forever, takes_minutes=False, share=0.002)]], 10.0, tmp_path)
+    results = await soak([[proof("states", forever, takes_minutes=False, share=0.002)]], 10.0, tmp_path, 7)
     started = int((tmp_path / "states.log").read_text())
     with trio.fail_after(60):
         while _runs(started):  # its parent is gone; whoever inherits it buries it in a moment
@@ -70,7 +78,7 @@ async def test_a_proof_that_does_not_end_by_itself_has_failed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr("tests.search.soak.GRACE_MINUTES", 0.005)
-    results = await soak([[proof("hangs", "import signal; signal.pause()", share=0.0)]], 1.0, tmp_path)
+    results = await soak([[proof("hangs", "import signal; signal.pause()", share=0.0)]], 1.0, tmp_path, 7)
     assert verdict(results) == "0 of 1 proofs held; FAILED: hangs."
     assert exit_code(results) == 1
 

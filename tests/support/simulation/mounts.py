@@ -349,9 +349,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.simulation.mounts", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, help="this one alone")
+    parser.add_argument("--first-seed", type=int, default=random.randrange(10**9), help="default: random")
     asked = parser.parse_args()
     until, n_seeds, n_taken = time.monotonic() + 60 * asked.minutes, 0, 0
-    seed = random.randrange(10**9) if asked.seed is None else asked.seed
+    seed = asked.first_seed if asked.seed is None else asked.seed
     while (asked.seed is None or not n_seeds) and time.monotonic() < until:
         try:
             n_taken += try_seed(seed + n_seeds)

@@ -263,9 +263,10 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.support.simulation.trees", description=__doc__)
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, help="this one alone")
+    parser.add_argument("--first-seed", type=int, default=random.randrange(10**9), help="default: random")
     asked = parser.parse_args()
     until, n_seeds, totals = time.monotonic() + 60 * asked.minutes, 0, [0, 0]
-    seed = random.randrange(10**9) if asked.seed is None else asked.seed
+    seed = asked.first_seed if asked.seed is None else asked.seed
     while asked.seed is None or not n_seeds:
         if time.monotonic() >= until:
             break
