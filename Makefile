@@ -30,8 +30,8 @@ help:
 	@echo "make pythons  set up the other Pythons that are installed, for the tests that fork"
 	@echo "make bench   put, get and read_many beside the raw disk and the raw loopback"
 	@echo "make chaos   kill and freeze daemons under load, then check every acknowledged write"
-	@echo "make mutants plant bugs in a copy of the source, and see which check notices each"
-	@echo "make soak    fresh seeds of everything for MINUTES=60: simulations, crash states, decoders, chaos"
+	@echo "make mutants plant bugs in a copy of the source, and see which check notices each (SEED=...)"
+	@echo "make soak    fresh seeds of everything for MINUTES=60: simulations, crash states, decoders, chaos (SEED=...)"
 	@echo "make reference  the Python API, from its docstrings, into build/reference/"
 	@echo "make wheel   build the wheel into dist/"
 	@echo "make deb     build the package blockstore-node into dist/ (on a Debian; COMMIT=... builds that commit)"
@@ -49,10 +49,10 @@ chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
 
 mutants: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.search.mutants
+	@$(BIN)/python -m tests.search.mutants $(if $(SEED),--seed $(SEED))
 
 soak: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.search.soak --minutes $(MINUTES)
+	@$(BIN)/python -m tests.search.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 # --- tests: the folder decides which target runs a test (CONTRIBUTING.md)
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 
 SEED_VARIABLE = "BLOCKSTORE_TEST_SEED"
-FIRST_SEED = int(os.environ.get(SEED_VARIABLE, "1000"))
+FIXED_SEED = 1000
+FIRST_SEED = int(os.environ.get(SEED_VARIABLE, FIXED_SEED))
 
 
 def seeds(count: int) -> range:

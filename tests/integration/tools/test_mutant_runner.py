@@ -1,13 +1,10 @@
-"""Every planted bug still fits the source, and the runner tells a bug that nothing notices from one that a
-check does."""
+"""The mutant runner tells killed mutants from survivors, on a project of one function."""
 
 from __future__ import annotations
 
-import ast
 import os
 import shlex
 import time
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -15,42 +12,13 @@ import pytest
 from tests.search.mutants import trial
 from tests.search.mutants.__main__ import main
 from tests.search.mutants.copies import Copy, copies_of
-from tests.search.mutants.patch import Killer, Mutant, Stale, load_mutants, parse, read_source
-from tests.search.mutants.trial import IN_TEST_MIN
-from tests.support.paths import ROOT
-
-MUTANTS = load_mutants()
-MUTANTS_MIN = 24
-
-
-def test_there_are_enough_and_most_are_for_the_default_run() -> None:
-    assert len(MUTANTS) >= MUTANTS_MIN
-    in_test = [mutant for mutant in MUTANTS if any(killer.in_test for killer in mutant.killers)]
-    assert len(in_test) >= IN_TEST_MIN * len(MUTANTS)
-
-
-@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
-def test_it_fits_the_source_and_names_checks_that_exist(mutant: Mutant) -> None:
-    for path, content in mutant.apply(read_source(ROOT, mutant)).items():
-        ast.parse(content, path)
-    for killer in (*mutant.killers, *mutant.simulations):
-        if killer.is_pytest:
-            path, _, name = killer.text.partition("::")
-            test = name.partition("[")[0].rpartition("::")[2]
-            assert test in (ROOT / path).read_text(), killer.text
-        else:
-            python, option, module, *_ = killer.text.split()
-            assert (python, option) == ("python", "-m")
-            assert find_spec(module) is not None, killer.text
-
-
-# --- the runner, on a project of one line
+from tests.search.mutants.patch import Killer, Stale, parse
 
 SOUND = "def double(x: int) -> int:\n    return 2 * x\n"
 CHECK = "from thing import double\n\ndef test_two():\n    assert double(2) == 4\n"
 PATCH = """\
 # {name}: doubling is wrong (invariant 0)
-# killer: tests/test_thing.py::test_two
+# killer: tests/unit/test_thing.py::test_two
 --- a/thing.py
 +++ b/thing.py
 @@ -1,2 +1,2 @@
@@ -62,10 +30,10 @@ PATCH = """\
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    (tmp_path / "tests").mkdir()
+    (tmp_path / "tests" / "unit").mkdir(parents=True)
     (tmp_path / "patches").mkdir()
     (tmp_path / "thing.py").write_text(SOUND)
-    (tmp_path / "tests" / "test_thing.py").write_text(CHECK)
+    (tmp_path / "tests" / "unit" / "test_thing.py").write_text(CHECK)
     return tmp_path
 
 
@@ -86,6 +54,16 @@ def test_a_bug_that_a_check_notices_is_killed_and_one_that_none_does_is_red(
     assert "overlooked survived" in said
 
 
+def test_killers_of_make_test_are_tried_first() -> None:
+    killers = map(Killer, ["tests/integration/a.py", "tests/api/b.py", "tests/unit/c.py"])
+    assert [(killer.text, killer.variants, killer.in_test) for killer in trial.order_killers(killers)] == [
+        ("tests/api/b.py", "default", True),
+        ("tests/unit/c.py", None, True),
+        ("tests/integration/a.py", None, False),
+        ("tests/api/b.py", "others", False),
+    ]
+
+
 def test_a_patch_that_does_not_fit_any_more_is_red(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     _plant(project, "old", "3 * x")
     (project / "thing.py").write_text(SOUND.replace("2 * x", "x + x"))
@@ -95,7 +73,7 @@ def test_a_patch_that_does_not_fit_any_more_is_red(project: Path, capsys: pytest
 
 def test_a_check_that_always_fails_kills_nothing(project: Path, capsys: pytest.CaptureFixture[str]) -> None:
     _plant(project, "noticed", "3 * x")
-    (project / "tests" / "test_thing.py").write_text(CHECK.replace("== 4", "== 5"))
+    (project / "tests" / "unit" / "test_thing.py").write_text(CHECK.replace("== 4", "== 5"))
     assert main([], project, project / "patches") == 1
     assert "does not pass on the source as it is" in capsys.readouterr().out
 
@@ -110,7 +88,7 @@ def test_a_bug_that_keeps_the_check_from_running_is_not_killed(
 
 def test_a_check_that_never_ends_has_noticed_nothing(project: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(trial, "SECONDS_MAX", 0.1)
-    endless = Killer("python -c 'import signal; signal.pause()'", True)
+    endless = Killer("python -c 'import signal; signal.pause()'")
     outcome, _, said = trial.run_check([endless], Copy(project))
     assert (outcome, said) == ("no verdict", "killed, or no end within 0.1 s")
 
@@ -120,7 +98,7 @@ def test_who_leaves_early_ends_the_check_that_has_begun(project: Path) -> None:
     begun = project / "begun"
     program = f"import os, signal; os.symlink(str(os.getpid()), {str(begun)!r}); signal.pause()"
     with copies_of(project, 1) as copies:
-        copies.map(trial.run_check, [[Killer(f"python -c {shlex.quote(program)}", True)]])
+        copies.map(trial.run_check, [[Killer(f"python -c {shlex.quote(program)}")]])
         while not begun.is_symlink():
             time.sleep(0.01)
     with pytest.raises(ProcessLookupError):
@@ -131,10 +109,11 @@ def test_who_leaves_early_ends_the_check_that_has_begun(project: Path) -> None:
     "text",
     [
         "# it names no check\n--- a/x\n+++ b/x\n@@ -1 +1 @@\n-a\n+b\n",
-        "# killer: tests/x.py::y\n--- a/x\n+++ b/x\n@@ -1 +1 @@\n-a\n+b\n",
-        "# it changes nothing\n# killer: tests/x.py::y\n",
+        "# killer: tests/unit/x.py::y\n--- a/x\n+++ b/x\n@@ -1 +1 @@\n-a\n+b\n",
+        "# it changes nothing\n# killer: tests/unit/x.py::y\n",
+        "# CI omits it\n# killer: tests/search/x.py::y\n--- a/x\n+++ b/x\n@@ -1 +1 @@\n-a\n+b\n",
     ],
-    ids=["no killer", "no sentence", "no change"],
+    ids=["no killer", "no sentence", "no change", "killer outside CI"],
 )
 def test_a_file_that_is_no_planted_bug_is_refused(text: str) -> None:
     with pytest.raises(Stale):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import signal
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -21,12 +22,13 @@ from tests.search.mutants.trial import (
     try_mutant,
 )
 from tests.support.paths import ROOT
+from tests.support.seeds import FIXED_SEED
 
 
 def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.search.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="a file in patches/; default: all of them")
-    parser.add_argument("--all", action="store_true", help="try the whole default suite on survivors")
+    parser.add_argument("--all", action="store_true", help="try all fast tiers on survivors")
     parser.add_argument("--jobs", type=int, default=2, help="how many checks run at a time; default: 2")
     parser.add_argument("--table", action="store_true", help="print a table for docs/design/proof.md as well")
     parser.add_argument(
@@ -34,7 +36,9 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
         action="store_true",
         help="instead of the cheapest check, the simulated seeds that a bug names",
     )
+    parser.add_argument("--seed", type=int, default=FIXED_SEED, help="default: %(default)s, as in CI")
     asked = parser.parse_args(arguments)
+    print(f"seed {asked.seed}", flush=True)
     try:
         mutants = load_mutants(patches)
     except Stale as stale:
@@ -49,19 +53,21 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
         chosen = [replace(mutant, killers=mutant.simulations) for mutant in chosen if mutant.simulations]
     with copies_of(root, max(1, min(asked.jobs, len(chosen)))) as copies:
         batches = in_batches(killer for mutant in chosen for killer in mutant.killers)
-        for number, wrong in enumerate(copies.map(failing_without_a_bug, batches), start=1):
+        for number, wrong in enumerate(
+            copies.map(partial(failing_without_a_bug, seed=asked.seed), batches), start=1
+        ):
             if wrong:
                 print(f"A check does not pass on the source as it is:\n{wrong}")
                 return 1
             print(f"checks pass without a bug: batch {number} of {len(batches)}", flush=True)
         trials: list[Trial] = []
-        for trial in copies.map(partial(try_mutant, whole_suite=asked.all), chosen):
+        for trial in copies.map(partial(try_mutant, whole_suite=asked.all, seed=asked.seed), chosen):
             trials.append(trial)
             print(_line(trial), flush=True)
     print(_summary(trials))
     if asked.table:
         print(_table(trials))
-    problems = survivors(trials) if asked.simulations else failures(trials)
+    problems = survivors(trials) if asked.simulations or asked.names else failures(trials)
     for problem in problems:
         print(problem)
     return 1 if problems else 0
@@ -69,6 +75,8 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
 
 def _line(trial: Trial) -> str:
     how = f"killed by {trial.killer.text}" if trial.killer is not None else "SURVIVED"
+    if trial.killer is not None and trial.killer.variants == "others":
+        how += " (--variants=others)"
     return f"{trial.seconds:6.1f} s  {trial.mutant.name:<36} {how}"
 
 
@@ -76,7 +84,7 @@ def _summary(trials: Sequence[Trial]) -> str:
     killers = [trial.killer for trial in trials if trial.killer is not None]
     in_test = sum(killer.in_test for killer in killers)
     return (
-        f"{len(killers)} of {len(trials)} planted bugs killed, {in_test} of them by what `make test` runs; "
+        f"{len(killers)} of {len(trials)} planted bugs killed, {in_test} of them by `make test` alone; "
         f"median {median_seconds(trials):.1f} CPU seconds"
     )
 
@@ -90,4 +98,8 @@ def _table(trials: Sequence[Trial]) -> str:
 
 
 if __name__ == "__main__":
-    sys.exit(main(sys.argv[1:]))
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        print("\nInterrupted.")
+        sys.exit(128 + signal.SIGINT)

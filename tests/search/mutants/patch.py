@@ -5,9 +5,7 @@ long as the rest is in one place and no other: so most edits to a file leave the
 fails the patch is stale, and a stale patch is an error, never a bug that is passed over.
 
     # <what the bug is, and the invariant that it breaks>
-    # killer: tests/unit/...py::test_...            a check of the default run
-    # killer: python -m tests.search.cores ...  the same as a command
-    # soak killer: ...                              one that only the long runs make
+    # killer: tests/unit/...py::test_...    a test in a tier that CI runs
     # simulation: python -m tests.search.simulation ...    seeds that find it as well, if there are some
     --- a/blockstore/...
     +++ b/blockstore/...
@@ -20,11 +18,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import product, takewhile
 from pathlib import Path
+from typing import Literal
 
 PATCHES = Path(__file__).parent / "patches"
 _KILLER = "# killer: "
-_SOAK_KILLER = "# soak killer: "
 _SIMULATION = "# simulation: "
+FAST_TIERS = ("tests/unit/", "tests/api/", "tests/regression/", "tests/smoke/")
+"""The folders that `make test` runs."""
+CI_TIERS = (*FAST_TIERS, "tests/integration/", "tests/system/")
 
 
 class Stale(Exception):
@@ -36,7 +37,12 @@ class Killer:
     """A check that is expected to fail when the bug is there."""
 
     text: str
-    in_test: bool  # `make test` runs it
+    variants: Literal["default", "others"] | None = None  # pytest's --variants, for tests/api
+
+    @property
+    def in_test(self) -> bool:
+        """Whether `make test` runs it."""
+        return self.text.startswith(FAST_TIERS) and self.variants != "others"
 
     @property
     def is_pytest(self) -> bool:
@@ -107,17 +113,20 @@ def parse(name: str, text: str) -> Mutant:
     """Raises Stale."""
     lines = text.splitlines(keepends=True)
     comments = [line.rstrip("\n") for line in lines if line.startswith("# ")]
-    killers = _named(comments, _KILLER, True) + _named(comments, _SOAK_KILLER, False)
-    simulations = _named(comments, _SIMULATION, True)
-    if not comments or comments[0].startswith((_KILLER, _SOAK_KILLER, _SIMULATION)) or not killers:
+    killers = _named(comments, _KILLER)
+    simulations = _named(comments, _SIMULATION)
+    if not comments or comments[0].startswith((_KILLER, _SIMULATION)) or not killers:
         raise Stale(f"{name}: its first comment says what the bug is, the next ones what kills it")
+    for killer in killers:
+        if not killer.text.startswith(CI_TIERS):
+            raise Stale(f"{name}: CI does not run {killer.text}; name a test in {', '.join(CI_TIERS)}")
     hunks = _hunks(name, lines)
     return Mutant(name, comments[0].removeprefix("# "), killers, simulations, hunks)
 
 
-def _named(comments: list[str], start: str, in_test: bool) -> tuple[Killer, ...]:
+def _named(comments: list[str], start: str) -> tuple[Killer, ...]:
     checks = [comment.removeprefix(start) for comment in comments if comment.startswith(start)]
-    return tuple(Killer(check, in_test) for check in checks)
+    return tuple(Killer(check) for check in checks)
 
 
 def _hunks(name: str, lines: list[str]) -> tuple[Hunk, ...]:

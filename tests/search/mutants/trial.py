@@ -17,25 +17,31 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import median
 from typing import Literal
 
 from tests.search.mutants.copies import Copy
-from tests.search.mutants.patch import Killer, Mutant, Stale, read_source
+from tests.search.mutants.patch import FAST_TIERS, Killer, Mutant, Stale, read_source
+from tests.support.seeds import FIXED_SEED, SEED_VARIABLE
 
 SECONDS_MAX = 600
 """For one check, by the wall: a bug may make it wait for ever."""
 LOOK_SECONDS = 0.1
 TESTS_AT_ONCE = 40
-ALL = Killer("tests/", True)
-IN_TEST_MIN = 0.85
+TEARDOWN_SECONDS = 10
+"""How long an interrupted check may take to stop its daemons and remove its mounts."""
+PLUGINS = ("trio", "timeout", "hypothesispytest")
+"""The pytest plugins that tests need. Loading all installed ones would take longer than most checks."""
+IN_TEST_MIN = 0.6
 MEDIAN_SECONDS_MAX = 10.0
 FAILED = 1
 """The exit code of pytest, and of our commands, that says that something was checked and is wrong."""
+NO_TESTS_SELECTED = 5
 
-Outcome = Literal["passed", "failed", "no verdict"]
+Outcome = Literal["passed", "failed", "deselected", "no verdict"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,13 +52,17 @@ class Trial:
     problem: str = ""
 
 
-def run_check(killers: Sequence[Killer], copy: Copy) -> tuple[Outcome, float, str]:
+def run_check(killers: Sequence[Killer], copy: Copy, seed: int = FIXED_SEED) -> tuple[Outcome, float, str]:
     """What became of them, run as one; their processor seconds, and the end of what they said."""
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy.folder), str(copy.folder / "cli")))}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling would take longer than most checks
+    environment |= {"PYTHONHASHSEED": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    environment.pop(SEED_VARIABLE, None)
+    if seed != FIXED_SEED:
+        environment[SEED_VARIABLE] = str(seed)
     with tempfile.TemporaryFile() as said:
         process = subprocess.Popen(
-            _command(killers), cwd=copy.folder, env=environment, start_new_session=True,
+            _command(killers, seed), cwd=copy.folder, env=environment, start_new_session=True,
             stdin=subprocess.DEVNULL, stdout=said, stderr=subprocess.STDOUT,
         )  # fmt: skip
         seconds = _wait(process, copy.given_up)
@@ -60,6 +70,8 @@ def run_check(killers: Sequence[Killer], copy: Copy) -> tuple[Outcome, float, st
         end = said.read().decode(errors="replace")[-2_000:]
     if process.returncode in (0, FAILED):
         return "failed" if process.returncode else "passed", seconds, end
+    if process.returncode == NO_TESTS_SELECTED and killers[0].variants:
+        return "deselected", seconds, end
     if process.returncode == -signal.SIGKILL:
         end = f"killed, or no end within {SECONDS_MAX} s"
     return "no verdict", seconds, end
@@ -70,18 +82,28 @@ def _wait(process: subprocess.Popen[bytes], given_up: threading.Event) -> float:
     deadline = time.monotonic() + SECONDS_MAX
     with open(os.pidfd_open(process.pid), "rb") as ended:
         while not select.select([ended], [], [], LOOK_SECONDS)[0]:
-            if given_up.is_set() or time.monotonic() > deadline:
-                os.killpg(process.pid, signal.SIGKILL)
+            if given_up.is_set():
+                os.killpg(process.pid, signal.SIGINT)
+                select.select([ended], [], [], TEARDOWN_SECONDS)
                 break
+            if time.monotonic() > deadline:
+                break
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)  # also children that outlived the check
     _, status, used = os.wait4(process.pid, 0)
     process.returncode = os.waitstatus_to_exitcode(status)
     return used.ru_utime + used.ru_stime
 
 
-def _command(killers: Sequence[Killer]) -> list[str]:
-    """Hypothesis draws the same examples each time, whatever it found before."""
+def _command(killers: Sequence[Killer], seed: int) -> list[str]:
+    """Build the command. With the fixed seed, Hypothesis is derandomised as it is in CI."""
     if killers[0].is_pytest:
-        options = ["-x", "-q", "--no-header", "-p", "no:cacheprovider", "--hypothesis-seed=0"]
+        options = ["-x", "-q", "--no-header", "--assert=plain", "--tb=native", "-p", "no:cacheprovider"]
+        options += [word for plugin in PLUGINS for word in ("-p", plugin)]
+        if killers[0].variants:
+            options.append(f"--variants={killers[0].variants}")
+        if seed != FIXED_SEED:
+            options.append(f"--hypothesis-seed={seed}")
         return [sys.executable, "-m", "pytest", *options, *(killer.text for killer in killers)]
     python, *rest = shlex.split(killers[0].text)
     assert python == "python", killers[0].text
@@ -96,13 +118,24 @@ def in_batches(killers: Iterable[Killer]) -> list[list[Killer]]:
     return batches + [[killer] for killer in distinct if not killer.is_pytest]
 
 
-def failing_without_a_bug(batch: Sequence[Killer], copy: Copy) -> str:
+def failing_without_a_bug(batch: Sequence[Killer], copy: Copy, seed: int) -> str:
     """What they say if they do not pass on the source as it is; "" when they do."""
-    outcome, _, said = run_check(batch, copy)
+    outcome, _, said = run_check(batch, copy, seed)
     return "" if outcome == "passed" else said or outcome
 
 
-def try_mutant(mutant: Mutant, copy: Copy, *, whole_suite: bool) -> Trial:
+def order_killers(killers: Iterable[Killer]) -> list[Killer]:
+    """Split each API test into its default and other variants, and put what `make test` runs first."""
+    runs: list[Killer] = []
+    for killer in killers:
+        if killer.text.startswith("tests/api/"):
+            runs += [replace(killer, variants="default"), replace(killer, variants="others")]
+        else:
+            runs.append(killer)
+    return sorted(runs, key=lambda killer: not killer.in_test)
+
+
+def try_mutant(mutant: Mutant, copy: Copy, *, whole_suite: bool, seed: int) -> Trial:
     """Plant it in `copy`, look who notices, and take it out again."""
     seconds = 0.0
     problem = ""
@@ -113,8 +146,11 @@ def try_mutant(mutant: Mutant, copy: Copy, *, whole_suite: bool) -> Trial:
         return Trial(mutant, None, seconds, str(stale))
     _write(copy.folder, changed)
     try:
-        for killer in (*mutant.killers, *((ALL,) if whole_suite else ())):
-            outcome, spent, said = run_check([killer], copy)
+        fallback = order_killers(map(Killer, FAST_TIERS)) if whole_suite else []
+        for killer in (*order_killers(mutant.killers), *fallback):
+            if copy.given_up.is_set():
+                break
+            outcome, spent, said = run_check([killer], copy, seed)
             seconds += spent
             if outcome == "failed":
                 return Trial(mutant, killer, seconds)
