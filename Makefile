@@ -104,7 +104,7 @@ unit: $(VENV)/installed-dev
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
 	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
-	  tests/integration/backup/test_s3.py tests/integration/backup/test_s3_answers.py tests/integration/backup/test_s3_import.py \
+	  tests/api/backup/test_s3_cycle.py \
 	  tests/api/fsspec/test_fsspec.py tests/api/fsspec/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
 	  tests/api/fsspec/test_fsspec_safety.py tests/api/fsspec/test_fsspec_differential.py \

@@ -1,0 +1,73 @@
+"""One backup cycle whose repository is a bucket behind our own S3 gateway."""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.ids import KiB
+from tests.support.backup.s3_server import Server
+from tests.support.embedded_cli import read_files
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+from tests.support.s3 import door
+
+__all__ = ["command", "directory", "store"]
+
+REPOSITORY = "s3://backups/nightly"
+
+
+@pytest.fixture
+def target(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[blockstore.Bucket]:
+    """The bucket that holds the repository, in a second store. The environment points to its gateway."""
+    with blockstore.open(tmp_path / "target") as remote, door.gateway(tmp_path / "target") as port:
+        key = remote.create_access_key("backup", "write")
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            monkeypatch.delenv(name)
+        credentials = {"AWS_ACCESS_KEY_ID": key.name, "AWS_SECRET_ACCESS_KEY": key.secret}
+        for name, value in (Server(port).settings() | credentials).items():
+            monkeypatch.setenv(name, value)
+        yield remote.create_bucket("backups")
+
+
+def test_backup_cycle(
+    command: Command,
+    store: blockstore.Store,
+    target: blockstore.Bucket,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+    rng = random.Random(1)
+    first = {"kept": b"same", "changed": rng.randbytes(300 * KiB), "a/deleted": rng.randbytes(300 * KiB)}
+    second = {"kept": b"same", "changed": rng.randbytes(20 * KiB), "a/ü added": b""}
+    photos = store.create_bucket("photos")
+
+    def back_up(objects: dict[str, bytes]) -> str:
+        for name, content in objects.items():
+            photos.put(name, content)
+        return command("backup", "run", REPOSITORY, "photos", "--json").json()["version"]
+
+    def restore(version: str, folder: str) -> dict[str, bytes]:
+        command("backup", "restore", REPOSITORY, "photos:", tmp_path / folder, "--at", version)
+        return read_files(str(tmp_path / folder))
+
+    command("backup", "init", REPOSITORY)
+    first_version = back_up(first)
+    photos.delete("a/deleted")
+    second_version = back_up({name: second[name] for name in ("changed", "a/ü added")})
+    assert restore(first_version, "first") == first
+    assert restore(second_version, "second") == second
+    assert not command("backup", "verify", REPOSITORY, "--read-data", "--json").json()["damaged"]
+
+    size_before = sum(entry.size for entry in target.list())
+    command("backup", "prune", REPOSITORY, "--keep", "last=1", "--now", "--yes")
+    assert sum(entry.size for entry in target.list()) < size_before
+    versions = command("backup", "list", REPOSITORY, "--json").json()["versions"]
+    assert [entry["version"] for entry in versions] == [second_version]
+    assert restore(second_version, "pruned") == second
