@@ -22,7 +22,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import KiB, MiB
 from blockstore_cli.dev import wait_until_settled
-from tests.support.backup.s3_server import serving
+from tests.support.backup.s3_server import WEED, WEED_MISSING, serving
 from tests.system.s3.bare_client import Connection, head
 from tests.system.s3.gateways import LIMIT_SECONDS, Door, Gateway, Served, peak_memory_mb, processor_seconds
 
@@ -35,6 +35,9 @@ N_NAMES, N_PAGE_REQUESTS = 100_000, 20
 
 def requests(cluster: LocalCluster, served: Served, n_turns: int) -> None:
     """Every put makes a new object, and every object is got once."""
+    if WEED is None:
+        print(f"Skipped `requests`: it {WEED_MISSING}.")
+        return
     (served.logs / "weed").mkdir()
     with Gateway(served) as gateway, serving(served.logs / "weed", volume_mb=1024) as weed:
         served.command("bucket", "create", "backups", "--policy", "replicated(1)")

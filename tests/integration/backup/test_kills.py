@@ -24,7 +24,7 @@ from blockstore.backup.verifying import verify_files
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
 from tests.support.backup.fixtures import content_of
-from tests.support.backup.s3_server import WEED
+from tests.support.backup.s3_server import needs_server
 
 N_KILLS = int(os.environ.get("BACKUP_KILLS", "12"))
 SECONDS_MAX = 1.6
@@ -37,7 +37,7 @@ def digests(content: Mapping[str, bytes]) -> dict[str, bytes]:
     return {name: hashlib.sha256(value).digest() for name, value in content.items()}
 
 
-@pytest.fixture(params=["directory", "s3"] if WEED.exists() else ["directory"])
+@pytest.fixture(params=["directory", pytest.param("s3", marks=needs_server)])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """Where the repository is."""
     if request.param == "s3":
