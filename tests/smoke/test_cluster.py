@@ -1,0 +1,123 @@
+"""Each main interface once, on one shared cluster of three real daemons with TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import blockstore
+import blockstore.asyncio
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from blockstore.ids import KiB, MiB
+from tests.support.embedded_cli import read_files, write_files
+from tests.support.processes.command import Command, command
+from tests.support.processes.fixtures import cluster, configured
+from tests.support.s3 import door
+
+__all__ = ["cluster", "command", "configured"]
+
+pytestmark = pytest.mark.usefixtures("configured")
+
+
+@pytest.fixture(scope="module")
+def store(cluster: LocalCluster) -> Iterator[blockstore.Store]:
+    with blockstore.connect(cluster.location, credentials=cluster.credentials) as connected:
+        yield connected
+
+
+def make_objects(seed: int) -> dict[str, bytes]:
+    rng = random.Random(seed)
+    return {f"{seed}/{size}": rng.randbytes(size) for size in (0, 100, 70 * KiB, MiB + 1)}
+
+
+def read_objects(bucket: blockstore.Bucket) -> dict[str, bytes]:
+    return {entry.name: bucket.get(entry.name) for entry in bucket.list()}
+
+
+def test_commands_copy_snapshot_and_restore(command: Command, tmp_path: Path) -> None:
+    files = make_objects(1)
+    write_files(str(tmp_path / "in"), files)
+    command("bucket", "create", "manual")
+    command("cp", "-r", tmp_path / "in", "manual:docs")
+    command("snapshot", "create", "manual", "before")
+    command("rm", "manual:docs/1/100")
+    assert command("restore", "manual:docs/1/100", "--at", "before", "--yes", "--json").json()["added"] == 1
+    command("cp", "-r", "manual:docs", tmp_path / "out")
+    assert read_files(str(tmp_path / "out")) == files
+    command.until_whole()
+
+
+def test_s3_gateway_process_shares_objects_with_the_api(store: blockstore.Store) -> None:
+    bucket, key = store.create_bucket("web"), store.create_access_key("smoke", "write")
+    content, port = random.Random(2).randbytes(300 * KiB), free_ports(1)
+    serve = ["s3", "serve", "--listen", f"127.0.0.1:{port}", "--json"]
+    with (
+        subprocess.Popen(
+            [sys.executable, "-m", "blockstore_cli.main", *serve], stdout=subprocess.PIPE
+        ) as gateway,
+        closing(door.client(port, key)) as s3,
+    ):
+        try:
+            assert json.loads(gateway.stdout.readline())["endpoint"] == f"http://127.0.0.1:{port}"
+            s3.put_object(Bucket="web", Key="from-s3", Body=content)
+            assert bucket.get("from-s3") == content
+            bucket.put("from-api", content[::-1])
+            assert s3.get_object(Bucket="web", Key="from-api")["Body"].read() == content[::-1]
+        finally:
+            gateway.terminate()
+
+
+def test_asyncio_api_writes_concurrently(cluster: LocalCluster) -> None:
+    objects = make_objects(3)
+
+    async def write_and_read() -> dict[str, bytes]:
+        async with blockstore.asyncio.connect(cluster.location, credentials=cluster.credentials) as store:
+            bucket = await store.create_bucket("tasks")
+            await asyncio.gather(*(bucket.put(name, content) for name, content in objects.items()))
+            return {entry.name: await bucket.get(entry.name) async for entry in bucket.list()}
+
+    assert asyncio.run(write_and_read()) == objects
+
+
+def test_bucket_tree_and_device_survive_kill_and_restart(
+    cluster: LocalCluster, store: blockstore.Store, command: Command
+) -> None:
+    bucket, tree = store.create_bucket("photos"), store.create_file_tree("home")
+    device = store.create_block_device("disk", 4 * MiB)
+    objects, files, image = {}, {}, bytearray(4 * MiB)
+
+    def write(seed: int) -> None:
+        objects.update(make_objects(seed))
+        for name, content in make_objects(seed).items():
+            bucket.put(name, content)
+        content, offset = random.Random(seed).randbytes(200 * KiB), seed * 100_000
+        files[str(seed)] = image[offset : offset + len(content)] = content
+        tree.write(f"/{seed}", content)
+        device.write(offset, content)
+        device.flush()
+
+    def verify() -> None:
+        assert read_objects(bucket) == objects
+        assert {name: tree.read(f"/{name}") for name in tree.listdir("/")} == files
+        assert device.read(0, len(image)) == image
+
+    write(4)
+    owner_id = next(volume.owner for volume in store.buckets() if volume.name == "photos")
+    owner = next(node for node in cluster.nodes if node.node == owner_id)
+    owner.kill()
+    try:
+        verify()
+        write(5)
+    finally:
+        owner.start()
+    command.until_whole()
+    write(6)
+    verify()
