@@ -6,6 +6,7 @@ import gc
 import os
 import signal
 import time
+from collections.abc import Generator
 
 import hypothesis
 import pytest
@@ -15,6 +16,7 @@ from blockstore.daemon.main import OBJECTS_BEFORE_COLLECTION
 from blockstore.runtime.machine.freed_memory import keep_freed_memory
 from tests.support.forked_daemons import Forks
 from tests.support.seeds import SEED_VARIABLE
+from tests.support.watchdog import Watchdog
 
 N_WORKERS_MAX = 8
 ZONE = "America/St_Johns"
@@ -24,6 +26,7 @@ DEFAULT_VARIANTS = ("blocking", "blocking embedded")
 """Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
 
 FORKS = Forks()
+WATCHDOG = pytest.StashKey[Watchdog]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -35,7 +38,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
-def pytest_configure() -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    if hasattr(config, "workerinput"):
+        _detach_from_terminal()
+    else:
+        config.stash[WATCHDOG] = Watchdog()
     # A shell makes background jobs ignore Ctrl-C, and their children with them. Tests send it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -58,8 +65,40 @@ def pytest_configure() -> None:
     local_cluster.subprocess = FORKS  # type: ignore[assignment]
 
 
-def pytest_unconfigure() -> None:
+def _detach_from_terminal() -> None:
+    """Keep Ctrl-C from this xdist worker and its children. The controller alone handles it."""
+    os.setsid()
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # discards a pending one
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_sessionstart(session: pytest.Session) -> Generator[None]:
+    """Start xdist's workers with SIGINT blocked, so that it cannot interrupt their imports."""
+    if not session.config.pluginmanager.has_plugin("dsession"):
+        return (yield)
+    session.config.pluginmanager.register(_KillWorkersOnInterrupt(session.config.stash[WATCHDOG]))
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    try:
+        return (yield)
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class _KillWorkersOnInterrupt:
+    """Ends the workers immediately. xdist would let them run on for ten seconds."""
+
+    def __init__(self, watchdog: Watchdog) -> None:
+        self._watchdog = watchdog
+
+    def pytest_keyboard_interrupt(self) -> None:
+        self._watchdog.kill_processes()
+
+
+def pytest_unconfigure(config: pytest.Config) -> None:
     FORKS.close()
+    if WATCHDOG in config.stash:
+        config.stash[WATCHDOG].kill_processes()
 
 
 def _take_own_ports() -> None:
