@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from blockstore.api import location
 from blockstore.api.advice.node_plan import parse_digest
+from blockstore.api.copying.name_list import parse_name_list
 from blockstore.api.objects.selection import parse_rule
 from blockstore.client.history import choose_snapshot
 from blockstore.codec.exposition import parse_request
@@ -16,6 +17,7 @@ from blockstore.daemon import local_cluster
 from blockstore.daemon.setup.moving import parse_node_address, read_moved
 from blockstore.daemon.setup.node_directory import NodeDirectory, parse_listen
 from blockstore.errors import BlockStoreError
+from blockstore.gateway.s3.conditions import _parse_date
 from blockstore.kinds import bucket, tree
 from blockstore.kinds.tree_blocks import decode_bits, encode_bits
 from blockstore.placement.policy import Policy
@@ -262,7 +264,34 @@ def _mtime() -> Decoder:
     return Decoder(lambda data: parse_mtime({MTIME: _text(data)}), corpus, tokens=TEXT)
 
 
+def _name_list() -> Decoder:
+    def decode(data: bytes) -> object:
+        try:
+            return parse_name_list(data)
+        except ValueError:  # the documented refusal
+            return None
+
+    corpus = [
+        b"a.txt\ndocs/b.txt\n",
+        b"./a.txt\0./docs/b.txt\0",
+        b"\xef\xbb\xbfa.txt\r\n\x1a",
+        "a.txt\r\n".encode("utf-16"),
+    ]
+    return Decoder(decode, corpus, tokens=TEXT)
+
+
+def _http_date() -> Decoder:
+    corpus = [
+        b"Sun, 06 Nov 1994 08:49:37 GMT",
+        b"Sunday, 06-Nov-94 08:49:37 GMT",
+        b"Sun Nov  6 08:49:37 1994",
+    ]
+    return Decoder(lambda data: _parse_date(data.decode("latin-1")), corpus, tokens=TEXT)
+
+
 TEXTS = {
+    "name-list": _name_list(),
+    "http-date": _http_date(),
     "rule": _rule(),
     "mtime": _mtime(),
     "plan": _plan(),

@@ -1,0 +1,64 @@
+"""Every function that decodes or parses input is reached by a fuzz decoder, or has a stated exemption."""
+
+from __future__ import annotations
+
+import ast
+import sys
+from types import FrameType
+
+from tests.support.fuzz.decoders import DECODERS
+from tests.support.paths import ROOT
+from tests.support.sources import assert_no_offenders, checked_nodes
+
+_VERBS = ("decode", "parse", "unpack", "unframe", "scan")
+
+_FUZZED_ELSEWHERE = {
+    "runtime/interfaces.py": "says what there is, and does nothing",
+    "codec/matrix.py": "takes no bytes: which shards there are",
+    "runtime/net/lane_socket.py:_parse": "hands what a socket brought to Inbox.parse",
+    "api/objects/file_mode.py:parse_mode": "knows the letters of a file's mode, and refuses all others",
+    "files/source_tree.py:scan": "lists a directory",
+    "api/blocking_tree.py:scandir": "lists a directory of the store",
+    "api/copying/inward.py:scandir": "says that there is such a method",
+    "api/copying/outward.py:scandir": "says that there is such a method",
+    "volumes/block.py:_parse_device": "hands a text to parse_place",
+    "daemon/setup/metrics_address.py:parse_metrics": "hands a text to parse_listen",
+    "files/selecting.py:parse_args": "keeps the order in which click found options",
+    "kinds/tree.py:decode_watermark": "unpacks two fixed-size integers; every value is valid",
+    "control/state/views.py:_decode": "hands a value to decode_record",
+    "consensus/raft_log.py:_scan_segments": "reads files for scan_segment",
+}
+
+
+def test_every_decoder_there_is_gets_mutated_encodings() -> None:
+    called = _functions_called()
+    left_out = list[str]()
+    for package in (ROOT / "blockstore", ROOT / "cli" / "blockstore_cli"):
+        for path in sorted(package.rglob("*.py")):
+            place = path.relative_to(package).as_posix()
+            for node in checked_nodes(path):
+                if not isinstance(node, ast.FunctionDef) or not node.name.lstrip("_").startswith(_VERBS):
+                    continue
+                if {place, f"{place}:{node.name}"} & _FUZZED_ELSEWHERE.keys():
+                    continue
+                if (str(path), node.name) not in called:
+                    left_out.append(f"{place}:{node.name}")
+    assert_no_offenders(left_out, "give each a Decoder in tests/support/fuzz, or say here why it needs none")
+
+
+def _functions_called() -> set[tuple[str, str]]:
+    called = set[tuple[str, str]]()
+
+    def on_event(frame: FrameType, event: str, _: object) -> None:
+        if event == "call":
+            called.add((frame.f_code.co_filename, frame.f_code.co_name))
+
+    before = sys.getprofile()
+    sys.setprofile(on_event)
+    try:
+        for decoder in DECODERS.values():
+            for valid in decoder.corpus:
+                decoder.decode(valid)
+    finally:
+        sys.setprofile(before)
+    return called
