@@ -5,13 +5,11 @@ from __future__ import annotations
 import ast
 import importlib.metadata
 import re
-from pathlib import Path
-
-import pytest
 
 from blockstore.version import RELEASE
 from blockstore_cli.main import COMMANDS
 from tests.support.paths import ROOT
+from tests.support.sources import assert_no_offenders, checked_nodes, show
 
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 SOURCES = sorted(path for folder in ("blockstore", "cli", "chaos") for path in (ROOT / folder).rglob("*.py"))
@@ -20,44 +18,47 @@ INSTALLING = re.compile(r"\b(?:pip3?|pipx|uv)\b[^`\n]*? (?:install|add|download|
 BARE_NAME = re.compile(r"(?<![\w./-])blockstore(?![\w/-]|\.\w)", re.IGNORECASE)
 
 
-def show(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
+def test_links_lead_somewhere() -> None:
+    assert_no_offenders(
+        [
+            f"{show(document)} points to {target}"
+            for document in DOCUMENTS
+            for target in LINK.findall(document.read_text())
+            if "://" not in target and not (document.parent / target).exists()
+        ]
+    )
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=show)
-def test_links_lead_somewhere(document: Path) -> None:
-    for target in LINK.findall(document.read_text()):
-        if "://" not in target:
-            assert (document.parent / target).exists(), f"{show(document)} points to {target}"
-
-
-@pytest.mark.parametrize("document", DOCUMENTS, ids=show)
-def test_no_table_is_torn(document: Path) -> None:
+def test_no_table_is_torn() -> None:
     """An empty line ends a table: the rows after it would be shown as text."""
-    lines = document.read_text().splitlines()
-    for before, empty, row, after in zip(lines, lines[1:], lines[2:], [*lines[3:], ""], strict=False):
-        if before.startswith("|") and not empty and row.startswith("|"):
-            assert after.startswith("| ---"), row
+    offenders = list[str]()
+    for document in DOCUMENTS:
+        lines = document.read_text().splitlines()
+        for before, empty, row, after in zip(lines, lines[1:], lines[2:], [*lines[3:], ""], strict=False):
+            if before.startswith("|") and not empty and row.startswith("|") and not after.startswith("| ---"):
+                offenders.append(f"{show(document)}: {row}")
+    assert_no_offenders(offenders)
 
 
 def test_the_reference_names_every_command() -> None:
     text = (ROOT / "docs" / "reference" / "cli.md").read_text()
-    for command in COMMANDS:
-        assert f"`{command}" in text or f"blockstore {command}" in text, (
-            f"docs/reference/cli.md lacks {command}"
-        )
+    missing = [name for name in COMMANDS if f"`{name}" not in text and f"blockstore {name}" not in text]
+    assert_no_offenders(missing, "docs/reference/cli.md lacks:")
 
 
 def test_nobody_is_told_to_install_a_strangers_package() -> None:
     """`blockstore` on PyPI is somebody else's project. Ours is installed from a clone or a wheel."""
     assert BARE_NAME.search(" --upgrade 'blockstore[s3]>=0.2'")
     assert not BARE_NAME.search(" ./blockstore-0.2.0-py3-none-any.whl ../blockstore obstore")
-    n_told = 0
-    for path in [*DOCUMENTS, *SOURCES]:
-        for arguments in INSTALLING.findall(path.read_text()):
-            n_told += 1
-            assert not BARE_NAME.search(arguments), f"{show(path)}: install{arguments}"
-    assert n_told > 3
+    installs = [
+        (path, arguments)
+        for path in [*DOCUMENTS, *SOURCES]
+        for arguments in INSTALLING.findall(path.read_text())
+    ]
+    assert len(installs) > 3
+    assert_no_offenders(
+        [f"{show(path)}: install{arguments}" for path, arguments in installs if BARE_NAME.search(arguments)]
+    )
 
 
 def test_one_release_has_one_number() -> None:
@@ -72,8 +73,13 @@ def test_decisions_are_numbered_without_gaps() -> None:
 
 def test_docstrings_begin_at_the_beginning() -> None:
     """Whoever reads one has not read what it goes on from."""
-    for path in SOURCES:
-        for node in ast.walk(ast.parse(path.read_text())):
-            if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
-                told = str(node.value.value)
-                assert not re.match(r"(Of|That|So|And)\b", told), f"{path}:{node.lineno}: {told[:60]!r}"
+    assert_no_offenders(
+        [
+            f"{show(path)}:{node.lineno}: {str(node.value.value)[:60]!r}"
+            for path in SOURCES
+            for node in checked_nodes(path)
+            if isinstance(node, ast.Expr)
+            and isinstance(node.value, ast.Constant)
+            and re.match(r"(Of|That|So|And)\b", str(node.value.value))
+        ]
+    )

@@ -8,6 +8,7 @@ from functools import cache
 from pathlib import Path
 
 from tests.support.paths import ROOT
+from tests.support.sources import assert_no_offenders, parse
 
 TESTS = ROOT / "tests"
 PAGE = ROOT / "docs" / "design" / "killers.md"
@@ -18,7 +19,7 @@ N_SCENES = 44
 
 @cache
 def names_in(path: Path) -> frozenset[str]:
-    tree = ast.parse(path.read_text())
+    tree = parse(path)
     functions = (node for node in tree.body if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
     return frozenset(function.name for function in functions)
 
@@ -26,8 +27,13 @@ def names_in(path: Path) -> frozenset[str]:
 def test_every_test_that_the_page_names_is_there() -> None:
     named = NAMED.findall(PAGE.read_text())
     assert len(named) > 100
-    for path, name in named:
-        assert name in names_in(TESTS / path), f"{path}::{name}"
+    assert_no_offenders(
+        [
+            f"{path}::{name}"
+            for path, name in named
+            if not (TESTS / path).exists() or name not in names_in(TESTS / path)
+        ]
+    )
 
 
 def test_every_scene_has_a_row_and_a_test_or_a_reason() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+from collections import Counter
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -11,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, checked_nodes, parse, show
 
 LAYERS = (
     "errors", "ids", "config", "version", "metrics", "recent",
@@ -77,9 +79,6 @@ COMMAND_IMPORTS = {
 }
 """What the command may use of the library: the public API and its client, errors, units, and the daemons."""
 
-LIBRARY = sorted((ROOT / "blockstore").rglob("*.py"))
-COMMAND = sorted((ROOT / "cli" / "blockstore_cli").rglob("*.py"))
-
 
 @cache
 def imported(path: Path) -> list[tuple[int, str]]:
@@ -88,12 +87,11 @@ def imported(path: Path) -> list[tuple[int, str]]:
 
 
 def _imported(path: Path) -> Iterator[tuple[int, str]]:
-    for node in ast.walk(ast.parse(path.read_text(), str(path))):
+    for node in checked_nodes(path):
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
         elif isinstance(node, ast.ImportFrom):
-            assert node.level == 0, f"{path}:{node.lineno}: a relative import; write the whole name"
             for alias in node.names:
                 yield node.lineno, f"{node.module}.{alias.name}"
 
@@ -104,25 +102,36 @@ def layer_of(name: str) -> str:
     return next((layer for n in (2, 1) if (layer := ".".join(parts[:n])) in LAYERS), ".".join(parts[:1]))
 
 
-def show(path: Path) -> str:
-    return path.relative_to(ROOT).as_posix()
+def test_imports_are_absolute() -> None:
+    assert_no_offenders(
+        [
+            f"{show(path)}:{node.lineno}"
+            for path in (*LIBRARY, *COMMAND)
+            for node in checked_nodes(path)
+            if isinstance(node, ast.ImportFrom) and node.level
+        ]
+    )
 
 
-@pytest.mark.parametrize("path", LIBRARY, ids=show)
-def test_a_module_imports_only_from_lower_layers(path: Path) -> None:
+def test_a_module_imports_only_from_lower_layers() -> None:
+    assert_no_offenders([offence for path in LIBRARY for offence in _layer_violations(path)])
+
+
+def _layer_violations(path: Path) -> Iterator[str]:
+    layer = layer_of(".".join(path.relative_to(ROOT).with_suffix("").parts))
     if show(path) in FACADES:
         allowed = FACADES_NAME
+    elif layer in LAYERS:
+        allowed = set(LAYERS[: LAYERS.index(layer) + 1])
     else:
-        mine = layer_of(".".join(path.relative_to(ROOT).with_suffix("").parts))
-        assert mine in LAYERS, f"{show(path)}: which layer is this?"
-        allowed = set(LAYERS[: LAYERS.index(mine) + 1])
+        yield f"{show(path)}: belongs to no layer"
+        return
     for line, name in imported(path):
         top = name.split(".")[0]
-        assert top not in {"blockstore_cli", "chaos", "tests"}, (
-            f"{show(path)}:{line}: the library imports {name}"
-        )
-        if top == "blockstore":
-            assert layer_of(name) in allowed, f"{show(path)}:{line}: imports {name}, which is not below it"
+        if top in {"blockstore_cli", "chaos", "tests"}:
+            yield f"{show(path)}:{line}: the library imports {name}"
+        elif top == "blockstore" and layer_of(name) not in allowed:
+            yield f"{show(path)}:{line}: imports {name}, which is not below it"
 
 
 def test_what_stands_above_is_found_by_name_in_few_places() -> None:
@@ -130,9 +139,11 @@ def test_what_stands_above_is_found_by_name_in_few_places() -> None:
     assert found - FACADES == FINDS_WHAT_IS_ABOVE
 
 
-@pytest.mark.parametrize("folder", sorted({path.parent for path in (*LIBRARY, *COMMAND)}), ids=show)
-def test_a_folder_can_be_taken_in_at_one_look(folder: Path) -> None:
-    assert len([path for path in folder.glob("*.py") if path.name != "__init__.py"]) <= MODULES_MAX
+def test_a_folder_can_be_taken_in_at_one_look() -> None:
+    counts = Counter(path.parent for path in (*LIBRARY, *COMMAND) if path.name != "__init__.py")
+    assert_no_offenders(
+        [f"{show(folder)}: {count} modules" for folder, count in counts.items() if count > MODULES_MAX]
+    )
 
 
 def test_no_module_needs_itself() -> None:
@@ -141,7 +152,7 @@ def test_no_module_needs_itself() -> None:
     for root in (ROOT, ROOT / "cli"):
         for path in sorted((root / ("blockstore" if root == ROOT else "blockstore_cli")).rglob("*.py")):
             name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-            tree = ast.parse(path.read_text())
+            tree = parse(path)
             needs[name] = {
                 found
                 for node in tree.body
@@ -156,25 +167,38 @@ def test_no_module_needs_itself() -> None:
         pytest.fail(" needs ".join(error.args[1]))
 
 
-@pytest.mark.parametrize("path", LIBRARY, ids=show)
-def test_only_shells_import_trio(path: Path) -> None:
-    parts = path.relative_to(ROOT / "blockstore").parts
-    if parts[0] in TRIO_LAYERS or path.name.endswith("_shell.py") or show(path) in FACADES:
-        return
-    for line, name in imported(path):
-        assert name.split(".")[0] not in {"trio", "zmq", "socket", "ssl"}, (
+def test_only_shells_import_trio() -> None:
+    assert_no_offenders(
+        [
             f"{show(path)}:{line}: imports {name}"
-        )
+            for path in LIBRARY
+            if not _may_do_io(path)
+            for line, name in imported(path)
+            if name.split(".")[0] in {"trio", "zmq", "socket", "ssl"}
+        ]
+    )
 
 
-@pytest.mark.parametrize("path", COMMAND, ids=show)
-def test_the_command_uses_only_the_public_api_and_the_daemons(path: Path) -> None:
-    for line, name in imported(path):
-        if name.split(".")[0] != "blockstore":
-            continue
-        layer = layer_of(name).split(".")[0]
-        is_name_of_api = layer not in LAYERS and not (ROOT / "blockstore" / f"{layer}.py").exists()
-        assert is_name_of_api or layer in COMMAND_IMPORTS, f"{show(path)}:{line}: imports {name}"
+def _may_do_io(path: Path) -> bool:
+    layer = path.relative_to(ROOT / "blockstore").parts[0]
+    return layer in TRIO_LAYERS or path.name.endswith("_shell.py") or show(path) in FACADES
+
+
+def test_the_command_uses_only_the_public_api_and_the_daemons() -> None:
+    assert_no_offenders(
+        [
+            f"{show(path)}:{line}: imports {name}"
+            for path in COMMAND
+            for line, name in imported(path)
+            if name.split(".")[0] == "blockstore" and not _command_may_import(name)
+        ]
+    )
+
+
+def _command_may_import(name: str) -> bool:
+    layer = layer_of(name).split(".")[0]
+    is_name_of_api = layer not in LAYERS and not (ROOT / "blockstore" / f"{layer}.py").exists()
+    return is_name_of_api or layer in COMMAND_IMPORTS
 
 
 def test_the_folder_of_the_command_is_not_a_package() -> None:

@@ -14,6 +14,7 @@ from typing import Any
 
 from blockstore.control.health.health import CODES
 from tests.support.paths import ROOT
+from tests.support.sources import LIBRARY, assert_no_offenders, checked_nodes
 
 OPERATING = ROOT / "docs" / "operating"
 HEALTH = (OPERATING / "health.md").read_text()
@@ -27,8 +28,8 @@ def calls() -> list[tuple[str, list[ast.expr]]]:
     """Name and arguments of every call in the library."""
     return [
         (node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", ""), node.args)
-        for path in sorted((ROOT / "blockstore").rglob("*.py"))
-        for node in ast.walk(ast.parse(path.read_text()))
+        for path in LIBRARY
+        for node in checked_nodes(path)
         if isinstance(node, ast.Call)
     ]
 
@@ -48,13 +49,13 @@ def test_every_fact_is_explained_and_nothing_else() -> None:
     parts = re.split(r"^### `(.*)`$", HEALTH.partition("## Events")[0], flags=re.MULTILINE)
     explained = dict(zip(parts[1::2], parts[2::2], strict=True))
     assert set(explained) == made, "docs/operating/health.md"
-    for code, text in explained.items():
-        assert re.findall(r"^- \*\*(.*):\*\*", text, re.MULTILINE) == [
-            "Data",
-            "Cause",
-            "By itself",
-            "Cure",
-        ], code
+    headings = ["Data", "Cause", "By itself", "Cure"]
+    incomplete = [
+        code
+        for code, text in explained.items()
+        if re.findall(r"^- \*\*(.*):\*\*", text, re.MULTILINE) != headings
+    ]
+    assert_no_offenders(incomplete, f"These facts need the items {headings}:")
 
 
 def test_every_event_is_in_the_table_and_nothing_else() -> None:
@@ -75,8 +76,7 @@ def test_dashboard_and_alarms_ask_only_for_metrics_that_there_are() -> None:
     asked += re.findall(r"expr: (.*)", METRICS)
     asked += [variable["query"]["query"] for variable in dashboard["templating"]["list"][1:]]
     assert len(asked) > 20
-    for expression in asked:
-        assert {*METRIC.findall(expression)} <= documented, expression
+    assert_no_offenders([expression for expression in asked if {*METRIC.findall(expression)} - documented])
 
 
 def test_every_panel_has_a_place_of_its_own() -> None:
