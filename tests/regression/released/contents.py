@@ -9,7 +9,7 @@ from __future__ import annotations
 import hashlib
 import random
 from collections.abc import Sequence
-from typing import TypedDict
+from typing import NotRequired, TypedDict
 
 import blockstore
 
@@ -28,6 +28,8 @@ OWN = ("written by", "before the kill")
 class Manifest(TypedDict):
     buckets: dict[str, dict[str, dict[str, str]]]  # bucket, view, object
     devices: dict[str, dict[str, str]]  # device, view
+    trees: NotRequired[dict[str, dict[str, dict[str, str]]]]  # tree, view, path
+    schedules: NotRequired[list[str]]  # volumes that have one
 
 
 def _sha(data: bytes | bytearray) -> str:
@@ -132,3 +134,15 @@ def check(store: blockstore.Store, manifest: Manifest) -> None:
         for view, sha in images.items():
             image = (device.at(view) if view else device).read(0, DEVICE_BYTES)
             assert _sha(image) == sha, f"{name}@{view}"
+    for name, views in manifest.get("trees", {}).items():
+        _check_tree(store.file_tree(name), views)
+    assert [schedule.name for schedule in store.schedules()] == manifest.get("schedules", [])
+
+
+def _check_tree(tree: blockstore.FileTree, views: dict[str, dict[str, str]]) -> None:
+    for view, expected in views.items():
+        at = tree.at(view) if view else tree
+        assert {path: _sha(at.read(path)) for path in expected} == expected, view
+    assert tree.readlink("/d0/sub ö/link") == "f0.bin"
+    assert tree.stat("/d0/sub ö/f0.bin").st_mode & 0o777 == 0o640
+    assert tree.stat("/d1/hard").st_nlink == 2

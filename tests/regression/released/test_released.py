@@ -20,13 +20,11 @@ from blockstore.daemon.local_cluster import LocalCluster, free_ports
 from tests.regression.released.contents import DURABLE, Manifest, check, durable
 from tests.support.processes.waiting import wait_until
 
-RELEASES = sorted(path.parent for path in Path(__file__).parent.glob("*/cluster.json"))
 
-
-@pytest.fixture(params=RELEASES, ids=lambda path: path.name)
-def release(request: pytest.FixtureRequest) -> Path:
-    place: Path = request.param
-    return place
+def with_each(name: str) -> pytest.MarkDecorator:
+    """Run a test for every release that has an archive of this name."""
+    releases = sorted(path.parent for path in Path(__file__).parent.glob(f"*/{name}.tar.xz"))
+    return pytest.mark.parametrize("release", releases, ids=lambda path: path.name)
 
 
 def unpack(archive: Path, directory: Path) -> Path:
@@ -49,6 +47,7 @@ def write_more(store: blockstore.Store, times: int) -> None:
         assert bucket.get(f"written by a later release/{number}") == b"%d" % number
 
 
+@with_each("embedded")
 def test_a_store_of_a_release_is_opened_read_and_written(release: Path, tmp_path: Path) -> None:
     place = unpack(release / "embedded.tar.xz", tmp_path / "store")
     for times in range(2):
@@ -57,6 +56,7 @@ def test_a_store_of_a_release_is_opened_read_and_written(release: Path, tmp_path
             write_more(store, times)
 
 
+@with_each("killed")
 def test_what_was_acknowledged_before_a_kill_is_there(release: Path, tmp_path: Path) -> None:
     place = unpack(release / "killed.tar.xz", tmp_path / "store")
     for times in range(2):
@@ -67,6 +67,7 @@ def test_what_was_acknowledged_before_a_kill_is_there(release: Path, tmp_path: P
             write_more(store, times)
 
 
+@with_each("cluster")
 def test_a_cluster_of_a_release_is_started_read_and_written(release: Path, tmp_path: Path) -> None:
     cluster = LocalCluster.open(unpack(release / "cluster.tar.xz", tmp_path / "lab"))
     with its_ports(cluster), cluster:
