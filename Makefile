@@ -108,7 +108,7 @@ lowest: $(VENV)-lowest/installed
 	  tests/api/fsspec/test_fsspec.py tests/api/fsspec/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
 	  tests/api/fsspec/test_fsspec_safety.py tests/api/fsspec/test_fsspec_differential.py \
-	  "tests/integration/processes/test_readme.py::test_a_newcomer_can_type_what_is_written[README.md]"
+	  tests/smoke
 
 programs: $(VENV)/installed-programs $(VENV)-clients/installed
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"

@@ -20,7 +20,12 @@ from tests.support.bare_debian import NAMESPACES, bootstrap, check_root_on_debia
 from tests.support.pages import follow, terminals
 from tests.support.paths import ROOT
 
-PAGES = ("README.md", "docs/quickstart.md")
+PAGES = {
+    "README.md": ("index.md", "docs/index.md"),
+    "docs/quickstart.md": ("pages-again/health.md", "docs/operating/health.md"),
+}
+"""For each page, a file that its last commands bring back, and the original."""
+
 DEBIAN = ROOT / "build" / "debian"
 NAME = "newcomer"
 CLONE = f"/home/{NAME}/blockstore"
@@ -81,10 +86,11 @@ def come() -> None:
     run("git", "clone", "--quiet", "--no-hardlinks", ROOT, f"{DEBIAN}{CLONE}")
     run("chroot", DEBIAN, "chown", "-R", f"{NAME}:{NAME}", CLONE)
     print(f"== a bare Debian is there after {time.monotonic() - began:.0f} s", flush=True)
-    for page in PAGES:
+    for page, (copy, original) in PAGES.items():
         began = time.monotonic()
         print(f"== {page}", flush=True)
         follow(*terminals(page), shell=SHELL)
+        run("chroot", DEBIAN, "cmp", f"{CLONE}/{copy}", f"{CLONE}/{original}")
         print(f"== {page} can be typed as it stands, in {time.monotonic() - began:.0f} s", flush=True)
 
 

@@ -249,7 +249,9 @@ def test_many_are_compared_and_deleted_as_few_are(
     assert (again["objects"], again["equal"], again["deleted"]) == (0, 10, 0)
     for number in range(1, 10):
         (tmp_path / f"{number}").unlink()
+    assert "- x/1" in command("cp", "-r", tmp_path, "b:x", "--delete", "--dry-run").out
     asked = command("cp", "-r", tmp_path, "b:x", "--delete", code=64).err
+    assert len(contents(bucket)) == 11
     assert asked.startswith(
         "Delete 'x/1', 'x/2', 'x/3', 'x/4', 'x/5' and 4 more, which the source does not have? "
     )

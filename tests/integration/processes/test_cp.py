@@ -10,11 +10,13 @@ from pathlib import Path
 import pytest
 
 from blockstore_cli.files import tree_copy
-from tests.integration.processes.test_command import tree_of
+from tests.support.folder_digests import tree_of
 from tests.support.processes.command import Command
-from tests.support.processes.embedded_command import command, directory
+from tests.support.processes.embedded_command import command, directory, store
 
-__all__ = ["command", "directory"]
+__all__ = ["command", "directory", "store"]
+
+pytestmark = pytest.mark.usefixtures("store")
 
 
 @pytest.fixture
@@ -74,23 +76,6 @@ def test_what_has_no_time_is_compared_by_its_content(command: Command, source: P
     assert (copied["objects"], copied["equal"]) == (2, 1)
     assert command("get", "r2:d/1", tmp_path / "got").code == 0
     assert (tmp_path / "got").read_bytes() == (source / "d" / "1").read_bytes()
-
-
-def test_what_the_source_lacks_is_deleted_when_asked(command: Command, source: Path, tmp_path: Path) -> None:
-    command("bucket", "create", "r3")
-    command("cp", "-r", source, "r3:x")
-    command("cp", "-r", "r3:x", tmp_path / "back")
-    command("put", __file__, "r3:beside")
-    (source / "d" / "1").unlink()
-    (source / "d" / "2").unlink()
-    assert "- x/d/1" in command("cp", "-r", source, "r3:x", "--delete", "--dry-run").out
-    refused = command("cp", "-r", source, "r3:x", "--delete", code=64).err
-    assert "Delete 'x/d/1', 'x/d/2', which the source does not have?" in refused
-    assert command("ls", "-r", "r3").out.split() == ["beside", "x/a", "x/d/1", "x/d/2"]
-    assert command("cp", "-r", source, "r3:x", "--delete", "--yes", "--json").json()["deleted"] == 2
-    assert command("ls", "-r", "r3").out.split() == ["beside", "x/a"]
-    command("cp", "-r", "r3:x", tmp_path / "back", "--delete", "--yes")
-    assert [path.name for path in (tmp_path / "back").rglob("*")] == ["a"]
 
 
 def test_nothing_is_deleted_where_the_source_cannot_be_seen(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.processes.test_command import tree_of
+from tests.support.folder_digests import tree_of
 from tests.support.processes.command import Command
 from tests.support.processes.embedded_command import command, directory, store
 

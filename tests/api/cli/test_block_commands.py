@@ -1,0 +1,89 @@
+"""`blockstore block` on an embedded store: streams, sparse files and refusals."""
+
+from __future__ import annotations
+
+import io
+import random
+import sys
+from pathlib import Path
+
+import pytest
+
+from blockstore.ids import GiB, KiB, MiB
+from tests.support.processes.command import Command
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+pytestmark = pytest.mark.usefixtures("store")
+
+
+def test_standard_input_goes_in_and_output_comes_out(
+    command: Command, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    command("block", "create", "vm2", "100")
+    monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b"hello\n")))
+    command("block", "write", "vm2", "-", "--offset", "10")
+    assert command("block", "read", "vm2", "--offset", "10", "--length", "6").out == "hello\n"
+
+
+def test_holes_cost_nothing_in_and_out(command: Command, tmp_path: Path) -> None:
+    data = random.Random(2).randbytes(MiB)
+    source, target = tmp_path / "sparse", tmp_path / "out"
+    with source.open("wb") as file:
+        file.seek(3 * GiB + 5)
+        file.write(data)
+        file.truncate(6 * GiB)
+    command("block", "create", "vm4", "8GiB")
+    command("block", "write", "vm4", source, "--offset", "1M")
+    assert command("block", "show", "vm4", "--json").json()["allocated_bytes"] < 3 * MiB
+    command("block", "read", "vm4", target, "--offset", "1M")
+    assert target.stat().st_size == 8 * GiB - MiB
+    assert target.stat().st_blocks * 512 < 2 * MiB
+    with target.open("rb") as file:
+        file.seek(3 * GiB)
+        assert file.read(MiB + 10) == bytes(5) + data + bytes(5)
+    source.write_bytes(bytes(5 * MiB))
+    command("block", "write", "vm4", source, "--offset", "3G")
+    assert command("block", "show", "vm4", "--json").json()["allocated_bytes"] < KiB
+    command("block", "delete", "vm4", "--yes")
+
+
+def test_what_cannot_be_is_refused(command: Command, tmp_path: Path) -> None:
+    command("block", "create", "vm3", "1M")
+    command("bucket", "create", "b3")
+    (tmp_path / "large").write_bytes(bytes(2 * MiB))
+    kept = str(tmp_path / "kept")
+    (tmp_path / "kept").write_bytes(b"mine")
+    for arguments, code, said in (
+        (("create", "vm4", "65T"), 64, "1 byte to 64 TiB"),
+        (("create", "vm4", "1.5G"), 64, "no number of bytes"),
+        (("create", "UPPER", "1G"), 64, "cannot name a block device"),
+        (("create", "b3", "1G"), 73, "already a bucket 'b3'"),
+        (("show", "b3"), 64, "'b3' is a bucket, not a block device"),
+        (("show", "none"), 66, "no block device 'none'"),
+        (("write", "vm3", str(tmp_path / "large")), 64, "do not fit"),
+        (("write", "vm3", str(tmp_path / "missing")), 64, "No such file"),
+        (("read", "vm3", kept, "--length", "2M"), 64, "vm3 has 1,048,576 bytes"),
+        (("read", "vm3", kept, "--offset", "2M"), 64, "past the end of vm3"),
+        (("discard", "vm3", "--offset", "1M", "--length", "1"), 64, "vm3 has 1,048,576 bytes"),
+        (("read", "vm3@gone"), 66, "no snapshot 'gone' of block device 'vm3'"),
+        (("read", "vm3:x"), 64, "names an object"),
+        (("resize", "vm3", "1K"), 64, "--yes"),
+        (("resize", "vm3", "0"), 64, "block delete vm3"),
+        (("discard", "vm3", "--offset", "0", "--length", "1K"), 64, "--yes"),
+        (("delete", "vm3"), 64, "--yes"),
+        (("diff", "vm3"), 64, "begins at a snapshot"),
+        (("diff", "vm3@a", "vm1@b"), 64, "within one device"),
+        (("snapshot", "delete", "vm3", "x", "--yes"), 66, "no snapshot 'x'"),
+        (("read", "vm3", str(tmp_path)), 64, "Is a directory"),
+    ):
+        assert said in command("block", *arguments, code=code).err, arguments
+    assert (tmp_path / "kept").read_bytes() == b"mine"
+    said = command("bucket", "show", "vm3", code=64).err
+    assert said == "'vm3' is a block device, not a bucket.\nUse `blockstore block`.\n"
+    assert (
+        "already a block device 'vm3', which is no bucket"
+        in command("bucket", "create", "vm3", "--exist-ok", code=73).err
+    )
+    assert "already a block device 'vm3'" in command("bucket", "create", "vm3", code=73).err
