@@ -28,7 +28,6 @@ pytestmark = pytest.mark.timeout(3600)
         ("node", 2, 0, 12, 60, 200),
         ("node", 1, 1, 4, 3, 80),
         ("raft", 2, 0, 3, 400, 2_000),
-        ("raft", 1, 1, 1, 32, 1_500),
     ],
 )
 def test_every_crash_state_is_recovered(

@@ -6,15 +6,13 @@ from collections import Counter
 
 import pytest
 
-from tests.support.simulation.kept_seeds import KEPT
-from tests.support.simulation.report import show
+from tests.support.simulation.plan import ALL_KINDS
+from tests.support.simulation.report import Total, show
 from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, Outcome
 from tests.support.simulation.shares import run_shares
 
 SEEDS = (748, 1642, 3138, 3787, 4498)
-"""Among them are all kinds of faults. Each state of the source has two of them."""
-OTHERS = sorted({*range(1, 9), *KEPT} - {*SEEDS})
-"""And one of these; `python -m tests.search.simulation --seed` tries any."""
+"""Together they inject every kind of fault."""
 
 N_CHECKED_MIN = 200
 """In each seed."""
@@ -26,8 +24,7 @@ pytestmark = pytest.mark.timeout(3600)
 @pytest.fixture(scope="module")
 def outcomes() -> list[Outcome]:
     """The first seed runs in both processes, whose hashes differ, and once after other seeds."""
-    seeds = [*SEEDS[:2], OTHERS[0]]
-    return list(run_shares([seeds[0::2], [*seeds[1::2], seeds[0]]]))
+    return list(run_shares([SEEDS[0::2], [*SEEDS[1::2], SEEDS[0]]]))
 
 
 def test_nothing_is_wrong_in_any_seed(outcomes: list[Outcome]) -> None:
@@ -41,6 +38,17 @@ def test_enough_was_asked_and_enough_went_wrong(outcomes: list[Outcome]) -> None
         assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
         assert outcome.n_checked >= N_CHECKED_MIN, show(outcome)
         assert all(outcome.seen[what] for what in ALWAYS_SEEN), outcome.seen
+
+
+@pytest.mark.timeout(3600)
+def test_all_kinds_of_faults_happen_and_all_is_looked_at(outcomes: list[Outcome]) -> None:
+    total = Total()
+    for outcome in outcomes:
+        total.add(outcome)
+    print(total.summary())
+    assert all(total.mishaps.values()), f"some never happened: {total.mishaps}"
+    assert all(total.seen.values()), f"some were never looked at: {total.seen}"
+    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
 
 
 def test_a_seed_takes_the_same_course_in_every_process(outcomes: list[Outcome]) -> None:

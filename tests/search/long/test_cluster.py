@@ -1,22 +1,15 @@
-"""The fixed seeds of the cluster simulation cover every kind of fault and every checker."""
+"""The recorded cluster seeds that are too expensive for CI. `make soak` runs them."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.integration.simulation.test_cluster import SEEDS
-from tests.support.simulation.plan import ALL_KINDS
-from tests.support.simulation.report import Total, show
-from tests.support.simulation.shares import in_turns, run_shares
+from tests.support.simulation.kept_seeds import KEPT, REGRESSION_SEED
+from tests.support.simulation.report import show
+from tests.support.simulation.seed import run_seed
 
 
-@pytest.mark.timeout(3600)
-def test_all_kinds_of_faults_happen_and_all_is_looked_at() -> None:
-    total = Total()
-    for outcome in run_shares(in_turns(SEEDS)):
-        assert not outcome.violations, show(outcome)
-        total.add(outcome)
-    print(total.summary())
-    assert all(total.mishaps.values()), f"some never happened: {total.mishaps}"
-    assert all(total.seen.values()), f"some were never looked at: {total.seen}"
-    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
+@pytest.mark.parametrize("seed", [seed for seed in KEPT if seed != REGRESSION_SEED])
+def test_recorded_seed(seed: int) -> None:
+    outcome = run_seed(seed)
+    assert not outcome.violations, show(outcome)

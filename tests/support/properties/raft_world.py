@@ -641,3 +641,10 @@ class World:
             and node.applied >= leader.applied - 5
             for node in everybody
         )
+
+
+def run_seed(seed: int) -> None:
+    """Run a group under faults, then let it recover. The seed also chooses the number of voters."""
+    world = World(seed, n_voters=(1, 2, 3, 3, 3, 5)[seed % 6])
+    world.run(6.0)
+    world.recover(20.0)

@@ -19,3 +19,6 @@ KEPT: dict[int, str] = {
     10000: "a fragment whose seal was on its way to a slow disk was called damaged by scrubbing",
 }
 """And what went wrong in it."""
+
+REGRESSION_SEED = 12
+"""The one that `make test` runs. A seed costs over ten CPU seconds, so `make soak` runs the others."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 import pytest
 
 from tests.support.seeds import FIRST_SEED, seeds
-from tests.support.simulation.cores import kept_seeds
 from tests.support.simulation.cores.pool import run_seeds, tell
 from tests.support.simulation.cores.timed import ACKNOWLEDGED_MIN, FAULTS_MIN, run_timed
 from tests.support.simulation.cores.walk import STEPS, run_walk
@@ -19,7 +18,7 @@ N_WALKS = 60
 
 @pytest.mark.timeout(3600)
 def test_timed_seeds() -> None:
-    chosen = dict.fromkeys([*kept_seeds.TIMED, *seeds(N_TIMED)])
+    chosen = seeds(N_TIMED)
     outcome = run_seeds(run_timed, chosen)
     assert not outcome.failures, tell(outcome, "")
     reports = outcome.reports
@@ -40,7 +39,7 @@ def test_timed_seeds() -> None:
 
 @pytest.mark.timeout(3600)
 def test_untimed_walks() -> None:
-    chosen = dict.fromkeys([*kept_seeds.WALKS, *seeds(N_WALKS)])
+    chosen = seeds(N_WALKS)
     outcome = run_seeds(run_walk, chosen)
     assert not outcome.failures, tell(outcome, " --walk")
     reports = outcome.reports

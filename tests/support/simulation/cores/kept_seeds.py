@@ -1,4 +1,4 @@
-"""Seeds that once failed, each with a sentence. They are run first, and stay.
+"""Seeds that once failed, each with a sentence. `tests/regression` runs them.
 
 A seed draws its world anew when settings change, so what each found is a test of its own as well, named here.
 """

@@ -1,0 +1,53 @@
+"""Recorded seeds that once found a bug, and at least one fixed seed of each simulator.
+
+Each simulator checks its own invariants. `tests/integration` runs other seeds.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.properties import raft_world
+from tests.support.simulation import mounts, trees
+from tests.support.simulation.cores import kept_seeds
+from tests.support.simulation.cores.timed import ACKNOWLEDGED_MIN, FAULTS_MIN, run_timed
+from tests.support.simulation.cores.walk import STEPS, run_walk
+from tests.support.simulation.kept_seeds import REGRESSION_SEED
+from tests.support.simulation.report import show
+from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, run_seed
+
+RAFT_SEEDS = (*range(30), 2_981_232)
+"""Add every Raft seed that fails."""
+
+
+def test_cluster() -> None:
+    outcome = run_seed(REGRESSION_SEED)
+    assert not outcome.violations, show(outcome)
+    assert outcome.n_faults == N_FAULTS, show(outcome)
+    assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
+
+
+@pytest.mark.parametrize("seed", kept_seeds.TIMED)
+def test_cores_timed(seed: int) -> None:
+    report = run_timed(seed)
+    assert report.n_faults >= FAULTS_MIN
+    assert report.n_acknowledged >= ACKNOWLEDGED_MIN
+
+
+@pytest.mark.parametrize("seed", kept_seeds.WALKS)
+def test_cores_walk(seed: int) -> None:
+    assert run_walk(seed).n_steps >= STEPS
+
+
+@pytest.mark.parametrize("seed", RAFT_SEEDS)
+def test_raft(seed: int) -> None:
+    raft_world.run_seed(seed)
+
+
+def test_trees() -> None:
+    n_changes, _ = trees.try_seed(1)
+    assert n_changes > 3
+
+
+def test_mounts() -> None:
+    assert mounts.try_seed(1) > 10
