@@ -115,16 +115,9 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
             seed_option="--first-seed",
         ),
         Proof(
-            "recorded seeds",
-            ("-m", "pytest", "tests/search/long/test_cluster.py"),
-            share=0.05,
-            n_lines=1,
-            takes_minutes=False,
-        ),
-        Proof(
             "crash states",
             ("-m", "tests.search.crash", "--operations", "3", "--processes", "1"),
-            share=0.4,
+            share=0.45,
             n_lines=8,
             takes_minutes=False,
         ),

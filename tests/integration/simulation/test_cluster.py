@@ -6,10 +6,11 @@ from collections import Counter
 
 import pytest
 
+from tests.support.simulation.kept_seeds import KEPT, REGRESSION_SEED
 from tests.support.simulation.plan import ALL_KINDS
 from tests.support.simulation.report import Total, show
 from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, Outcome
-from tests.support.simulation.shares import run_shares
+from tests.support.simulation.shares import in_turns, run_shares
 
 SEEDS = (748, 1642, 3138, 3787, 4498)
 """Together they inject every kind of fault."""
@@ -55,3 +56,9 @@ def test_a_seed_takes_the_same_course_in_every_process(outcomes: list[Outcome]) 
     [(seed, _)] = Counter(one.seed for one in outcomes).most_common(1)
     first, second = [(one.trace_sum, one.n_events) for one in outcomes if one.seed == seed]
     assert first == second, f"seed {seed}"
+
+
+def test_recorded_seeds() -> None:
+    seeds = [seed for seed in KEPT if seed != REGRESSION_SEED]
+    failed = [show(outcome) for outcome in run_shares(in_turns(seeds)) if outcome.violations]
+    assert not failed, "\n".join(failed)

@@ -29,11 +29,7 @@ def test_those_that_have_seeds_are_told_their_minutes() -> None:
 
 def test_first_seeds_are_derived_from_the_seed_of_the_run() -> None:
     proofs = [proof for row in ROWS for proof in row]
-    assert {proof.name for proof in proofs if not proof.seed_option} == {
-        "openings",
-        "recorded seeds",
-        "crash states",
-    }
+    assert {proof.name for proof in proofs if not proof.seed_option} == {"openings", "crash states"}
     for proof in proofs:
         assert proof.command(60, 7) == proof.command(60, 7)
         assert (proof.command(60, 7) != proof.command(60, 8)) == bool(proof.seed_option)

@@ -21,4 +21,4 @@ KEPT: dict[int, str] = {
 """And what went wrong in it."""
 
 REGRESSION_SEED = 12
-"""The one that `make test` runs. A seed costs over ten CPU seconds, so `make soak` runs the others."""
+"""The one that `make test` runs. Each costs several CPU seconds, so the others are integration tests."""
