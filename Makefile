@@ -64,7 +64,7 @@ PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 # Collecting every tier finds broken imports early, and compiles the tests once for all workers.
 test: lint
-	@$(PYTEST) --collect-only >$(VENV)/collected.log 2>&1 & collecting=$$!; \
+	@$(PYTEST) --collect-only tests >$(VENV)/collected.log 2>&1 & collecting=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collecting || { cat $(VENV)/collected.log; exit 1; }
 	@echo "== pytest: unit, api, regression, smoke"
@@ -105,7 +105,7 @@ lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
 	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
 	  tests/api/backup/test_s3_cycle.py \
-	  tests/api/fsspec/test_fsspec.py tests/api/fsspec/test_file_objects.py \
+	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
 	  tests/api/fsspec/test_fsspec_safety.py tests/api/fsspec/test_fsspec_differential.py \
 	  tests/smoke

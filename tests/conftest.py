@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import ctypes
 import gc
+import mmap
 import os
 import signal
 import time
 from collections.abc import Generator
+from pathlib import Path
 
 import hypothesis
 import pytest
 
 from blockstore.daemon import local_cluster
 from blockstore.daemon.main import OBJECTS_BEFORE_COLLECTION
+from blockstore.ids import MiB
 from blockstore.runtime.machine.freed_memory import keep_freed_memory
 from tests.support.forked_daemons import Forks
 from tests.support.seeds import SEED_VARIABLE
@@ -24,6 +28,9 @@ ZONE = "America/St_Johns"
 
 DEFAULT_VARIANTS = ("blocking", "blocking embedded")
 """Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
+
+GARBAGE_BYTES_MAX = 48 * MiB
+_resident_after_collection = 0
 
 FORKS = Forks()
 WATCHDOG = pytest.StashKey[Watchdog]()
@@ -125,6 +132,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def _is_default_variant(item: pytest.Item) -> bool:
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     return "way" not in parameters or parameters["way"] in DEFAULT_VARIANTS
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol() -> Generator[object, object, object]:
+    """Collect garbage after a test that left a lot: cycles that hold large buffers count as few objects."""
+    global _resident_after_collection
+    try:
+        return (yield)
+    finally:
+        if _read_resident_bytes() > _resident_after_collection + GARBAGE_BYTES_MAX:
+            gc.collect()
+            ctypes.CDLL(None).malloc_trim(0)
+            _resident_after_collection = _read_resident_bytes()
+
+
+def _read_resident_bytes() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[1]) * mmap.PAGESIZE
 
 
 def pytest_collection_finish() -> None:

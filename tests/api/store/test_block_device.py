@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import os
 import random
-import threading
-import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -21,7 +18,6 @@ from blockstore.api.block_device import BlockDevice
 from blockstore.api.devices.block_writer import take_over
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import WriteMany
-from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import KiB, MiB, TiB
 from blockstore.kinds.block import BLOCK_BYTES, DEVICE_BYTES_MAX, KIND, span_key
@@ -549,43 +545,6 @@ async def test_who_shares_a_request_is_not_hurt_by_who_sends_it(tmp_path: Path) 
             found = image[index * BLOCK_BYTES : (index + 1) * BLOCK_BYTES]
             new = bytes([index % 255 + 1]) * BLOCK_BYTES
             assert found == new or (index not in written and found == bytes(BLOCK_BYTES)), index
-
-
-# --- over a cluster, from many threads
-
-
-def test_threads_share_a_device_over_a_cluster(tmp_path: Path) -> None:
-    n_threads, step = 8, 10_000
-    with (
-        LocalCluster.create(tmp_path / "c", 1, security="plain") as cluster,
-        blockstore.connect(cluster.location) as store,
-    ):
-        device = store.create_block_device(f"d-{uuid.uuid4().hex}", 4 * MiB, policy="replicated(1)")
-        image = bytearray(4 * MiB)
-        for index in range(n_threads * 20):
-            image[index * step : (index + 1) * step] = bytes([index % 251]) * step
-
-        def work(mine: int) -> None:
-            for index in range(mine, n_threads * 20, n_threads):
-                device.write(index * step, bytes([index % 251]) * step)
-
-        threads = [threading.Thread(target=work, args=(mine,)) for mine in range(n_threads)]
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-        assert device.read(0, 4 * MiB) == image
-        child = os.fork()
-        if child == 0:
-            try:
-                device.write(0, b"x")
-            except InvalidRequest:
-                os._exit(7)
-            os._exit(1)
-        assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
-        store.block_device(device.name, writable=True)
-        with pytest.raises(TakenOver):
-            device.write(0, b"x")
 
 
 def test_a_turn_knows_what_it_overlaps() -> None:

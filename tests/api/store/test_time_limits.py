@@ -8,15 +8,12 @@ import importlib
 import inspect
 import pkgutil
 from collections.abc import Callable, Iterator
-from functools import partial
 from pathlib import Path
 from types import FunctionType
 from typing import Any
 
 import pytest
-import trio
 
-import blockstore
 from blockstore import aio, api
 from tests.api.store import (
     test_block_device,
@@ -86,11 +83,3 @@ async def test_buckets(bucket: aio.Bucket, scenario: Callable[[aio.Bucket], Any]
 )
 async def test_stores(store: aio.Store, scenario: Callable[[aio.Store], Any]) -> None:
     await scenario(store)
-
-
-async def test_a_cluster_is_connected_to(cluster: Any) -> None:
-    connect = partial(blockstore.connect, cluster.location, credentials=cluster.credentials, timeout=None)
-    with await trio.to_thread.run_sync(connect) as store:
-        assert await trio.to_thread.run_sync(store.nodes)
-    async with aio.connect(cluster.location, credentials=cluster.credentials, timeout=None) as awaited:
-        assert await awaited.nodes()

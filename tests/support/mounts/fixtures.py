@@ -4,6 +4,7 @@ fails."""
 from __future__ import annotations
 
 import ctypes
+import functools
 import itertools
 import os
 import signal
@@ -21,14 +22,21 @@ CLONE_NEWNS, MS_REC, MS_PRIVATE = 0x20000, 1 << 14, 1 << 18
 NUMBERS = itertools.count(1)
 
 
-@pytest.fixture(scope="session")
-def namespace() -> None:
-    """Of mounts, for this process and those it starts."""
-    if os.geteuid() or not os.path.exists("/dev/fuse"):
-        pytest.skip("needs root and /dev/fuse")
+@functools.cache
+def enter_mount_namespace() -> str:
+    """Give this thread and its future children a private mount namespace. Return why that failed, or ""."""
     libc = ctypes.CDLL(None, use_errno=True)
     if libc.unshare(CLONE_NEWNS) or libc.mount(b"none", b"/", None, MS_REC | MS_PRIVATE, None):
-        pytest.skip(f"no mount namespace: {os.strerror(ctypes.get_errno())}")
+        return os.strerror(ctypes.get_errno())
+    return ""
+
+
+@pytest.fixture(scope="session")
+def namespace() -> None:
+    if os.geteuid() or not os.path.exists("/dev/fuse"):
+        pytest.skip("needs root and /dev/fuse")
+    if reason := enter_mount_namespace():
+        pytest.skip(f"no mount namespace: {reason}")
 
 
 class Mounted:

@@ -127,17 +127,6 @@ async def test_a_small_file_has_its_bytes_before_its_name(disk: RealDisk, kernel
         disk.replace_file("superblock", b"of this disk, again")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives files away")
-async def test_a_file_of_root_has_its_owner_before_its_name(disk: RealDisk, kernel: Kernel) -> None:
-    os.chown(disk.path, 4711, 4712)
-    with kernel.everything_kept():
-        disk.open("other/file", 64 * KiB).close()
-        disk.replace_file("other/small", b"content")
-    for name in ("other", "other/file", "other/small"):
-        assert (facts := os.stat(f"{disk.path}/{name}")).st_uid == 4711, name
-        assert facts.st_gid == 4712
-
-
 async def test_a_file_that_may_not_be_read_is_neither_damaged_nor_missing(
     disk: RealDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -1,0 +1,1 @@
+from tests.support.fsspec.fixtures import *  # noqa: F403
