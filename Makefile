@@ -20,6 +20,7 @@ help:
 	@echo "make test    ruff, mypy and the fast tests: unit, api, regression, smoke"
 	@echo "make test-all  make test, then make test-integration: real processes, mounts, simulations, all API variants"
 	@echo "make test-system  make lowest, newcomer, machines, programs and containers (as root on a Debian)"
+	@echo "make coverage  line and branch coverage of make test-all, subprocesses included"
 	@echo "make lint    ruff check and ruff format --check"
 	@echo "make types   mypy, strict, on the source"
 	@echo "make unit    the unit tests only"
@@ -61,6 +62,7 @@ PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # Tests with stores and daemons wait often, so three workers keep two cores busy.
 WORKERS ?= 3
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+FAST_TIERS := tests/regression tests/smoke tests/api tests/unit
 
 # Collecting every tier finds broken imports early, and compiles the tests once for all workers.
 test: lint
@@ -68,13 +70,20 @@ test: lint
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collecting || { cat $(VENV)/collected.log; exit 1; }
 	@echo "== pytest: unit, api, regression, smoke"
-	@$(PYTEST) $(PARALLEL) --variants=default tests/regression tests/smoke tests/api tests/unit
+	@$(PYTEST) $(PARALLEL) --variants=default $(FAST_TIERS)
 
 test-integration: $(VENV)/installed-dev
 	@echo "== pytest: integration, and the other variants of api"
 	@$(PYTEST) $(PARALLEL) -rfEs --variants=others tests/integration tests/api
 
 test-all: test test-integration
+
+# Measuring slows the tests, so a time limit may fail one: the report is written all the same.
+coverage: $(VENV)/installed-dev
+	@rm -rf build/coverage && mkdir -p build/coverage
+	@PYTHONHASHSEED=0 $(BIN)/coverage run -m pytest $(PARALLEL) tests/integration $(FAST_TIERS); status=$$?; \
+	  $(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && \
+	  echo "open build/coverage/html/index.html" && exit $$status
 
 test-system: lowest newcomer machines programs containers
 
