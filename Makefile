@@ -62,15 +62,18 @@ PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # Tests with stores and daemons wait often, so three workers keep two cores busy.
 WORKERS ?= 3
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
-FAST_TIERS := tests/regression tests/smoke tests/api tests/unit
+STORE_TIERS := tests/regression tests/smoke tests/api
 
-# Collecting every tier finds broken imports early, and compiles the tests once for all workers.
+# Collecting every tier finds broken imports early, and compiles the tests once for all workers. Two runs of
+# pytest keep the workers small.
 test: lint
 	@$(PYTEST) --collect-only tests >$(VENV)/collected.log 2>&1 & collecting=$$!; \
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collecting || { cat $(VENV)/collected.log; exit 1; }
-	@echo "== pytest: unit, api, regression, smoke"
-	@$(PYTEST) $(PARALLEL) --variants=default $(FAST_TIERS)
+	@echo "== pytest: unit"
+	@$(PYTEST) $(PARALLEL) tests/unit
+	@echo "== pytest: regression, smoke, api"
+	@$(PYTEST) $(PARALLEL) --variants=default $(STORE_TIERS)
 
 test-integration: $(VENV)/installed-dev
 	@echo "== pytest: integration, and the other variants of api"
@@ -81,7 +84,7 @@ test-all: test test-integration
 # Measuring slows the tests, so a time limit may fail one: the report is written all the same.
 coverage: $(VENV)/installed-dev
 	@rm -rf build/coverage && mkdir -p build/coverage
-	@PYTHONHASHSEED=0 $(BIN)/coverage run -m pytest $(PARALLEL) tests/integration $(FAST_TIERS); status=$$?; \
+	@PYTHONHASHSEED=0 $(BIN)/coverage run -m pytest $(PARALLEL) tests/integration $(STORE_TIERS) tests/unit; status=$$?; \
 	  $(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && \
 	  echo "open build/coverage/html/index.html" && exit $$status
 
@@ -116,7 +119,7 @@ lowest: $(VENV)-lowest/installed
 	  tests/api/backup/test_s3_cycle.py \
 	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
-	  tests/api/fsspec/test_fsspec_safety.py tests/api/fsspec/test_fsspec_differential.py \
+	  tests/api/fsspec/test_fsspec_safety.py tests/integration/fsspec/test_fsspec_differential.py \
 	  tests/smoke
 
 programs: $(VENV)/installed-programs $(VENV)-clients/installed

@@ -9,7 +9,7 @@ import pytest
 
 import blockstore
 from blockstore.api.copying.protected import protect_credentials
-from tests.support.embedded_cli import read_files, run, write_files
+from tests.support.embedded_cli import run, write_files
 
 
 @pytest.fixture
@@ -45,7 +45,7 @@ def test_python_copy_spares_every_disk_and_named_files(inner: blockstore.Store) 
         pytest.warns(match="in use|credentials"),
     ):
         inner.file_tree("t").copy_out("/", ".", delete=True)
-    assert {"one/node.json", "two/disk/superblock", "me.pem", "f"} <= read_files(".").keys()
+    assert all(Path(name).is_file() for name in ("one/node.json", "two/disk/superblock", "me.pem", "f"))
     assert not Path("old").exists()
 
 

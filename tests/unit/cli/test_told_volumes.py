@@ -310,6 +310,7 @@ def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: Speaker
     done = Restored("one", 1, 2, 3, "before-restore")
     volume = SimpleNamespace(name="b", snapshots=InTurn([SimpleNamespace(name="one")]), restore=InTurn(done))
     volume.rollback = volume.restore
+    volume.at = lambda moment: SimpleNamespace(list=lambda prefix: [f"{prefix}x"])
     say.to(ToldStore(bucket=InTurn(volume)))
     mine = "--store tcp://10.0.0.1:7440 --credentials my.pem"
     for line, undo in (

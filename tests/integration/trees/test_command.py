@@ -15,7 +15,7 @@ from blockstore.api import store as store_module
 from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.gateway.fuse.mount_options import flags_of
 from blockstore_cli.mount_helper import words_of
-from tests.api.trees.test_blocks import older_tree
+from tests.integration.trees.test_blocks import older_tree
 from tests.support.paths import ROOT
 from tests.support.processes.command import Command
 from tests.support.processes.embedded_command import command, directory, store

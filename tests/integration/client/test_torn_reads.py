@@ -11,8 +11,8 @@ from blockstore.api.copying.steady import copy_steadily as copy_to_tree
 from blockstore.client import steady_file
 from blockstore.client.steady_file import Look
 from blockstore.ids import MiB
+from tests.integration.client.test_changing_files import rewrite
 from tests.support.embedded_cli import with_own_crc
-from tests.unit.api.test_changing_files import rewrite
 
 OLD, NEW = (with_own_crc(byte * (MiB - 4)) * 2 for byte in (b"o", b"n"))
 """Pages that end in their own CRC, as in a database: every mixture of pages has the same CRC."""

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from tests.api.trees.test_blocks import write_blocks
 from tests.api.trees.test_copying import facts, fill
+from tests.integration.trees.test_blocks import write_blocks
 from tests.support.processes.command import Command
 from tests.support.processes.embedded_command import command, directory, store
 

@@ -1,0 +1,42 @@
+"""Clusters that released commits wrote start, and can be read and written."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from tests.regression.released.contents import check
+from tests.regression.released.test_released import read_manifest, unpack, with_each, write_more
+from tests.support.processes.waiting import wait_until
+
+
+@with_each("cluster")
+def test_a_cluster_of_a_release_is_started_read_and_written(release: Path, tmp_path: Path) -> None:
+    cluster = LocalCluster.open(unpack(release / "cluster.tar.xz", tmp_path / "lab"))
+    with its_ports(cluster), cluster:
+        for times in range(2):
+            cluster.start()
+            with blockstore.connect(cluster.location) as store:
+                check(store, read_manifest(release / "cluster.json"))
+                write_more(store, times)
+            cluster.stop()
+
+
+@contextmanager
+def its_ports(cluster: LocalCluster) -> Generator[None]:
+    """Nodes have each other's addresses in their disks, so whoever else runs this test has to wait: the port
+    below them belongs to who may use them."""
+    first = int(cluster.nodes[0].address.rpartition(":")[2])
+    with socket.socket() as turn:
+
+        def is_ours() -> bool:
+            with suppress(OSError):
+                turn.bind(("127.0.0.1", first - 1))
+            return turn.getsockname()[1] == first - 1 and free_ports(len(cluster.nodes), first) == first
+
+        wait_until(is_ours)
+        yield
