@@ -29,8 +29,8 @@ ZONE = "America/St_Johns"
 DEFAULT_VARIANTS = ("blocking", "blocking embedded")
 """Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
 
-GARBAGE_BYTES_MAX = 48 * MiB
-_resident_after_collection = 0
+GARBAGE_BYTES_MAX = 32 * MiB
+_lowest_resident = 0  # bytes, since the last collection
 
 FORKS = Forks()
 WATCHDOG = pytest.StashKey[Watchdog]()
@@ -137,14 +137,16 @@ def _is_default_variant(item: pytest.Item) -> bool:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol() -> Generator[object, object, object]:
     """Collect garbage after a test that left a lot: cycles that hold large buffers count as few objects."""
-    global _resident_after_collection
+    global _lowest_resident
     try:
         return (yield)
     finally:
-        if _read_resident_bytes() > _resident_after_collection + GARBAGE_BYTES_MAX:
+        resident = _read_resident_bytes()
+        _lowest_resident = min(_lowest_resident, resident)
+        if resident > _lowest_resident + GARBAGE_BYTES_MAX:
             gc.collect()
             ctypes.CDLL(None).malloc_trim(0)
-            _resident_after_collection = _read_resident_bytes()
+            _lowest_resident = _read_resident_bytes()
 
 
 def _read_resident_bytes() -> int:

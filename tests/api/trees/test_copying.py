@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import filecmp
 import io
 import itertools
 import os
@@ -263,7 +264,7 @@ def test_holes_take_neither_time_nor_room(tree, tmp_path: Path) -> None:
     tree.unlink("/in/disk")
     tree.copy_out("/in", tmp_path / "back")
     back = tmp_path / "back" / "small"
-    assert back.read_bytes() == (tmp_path / "small").read_bytes()
+    assert filecmp.cmp(back, tmp_path / "small", shallow=False)
     assert back.stat().st_blocks * 512 <= 2 * MiB
 
 

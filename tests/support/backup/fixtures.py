@@ -19,7 +19,7 @@ from blockstore.runtime.object_store import DirectoryStore, ObjectStore
 from tests.support.backup.s3_proxy import proxy
 from tests.support.backup.s3_server import s3
 
-__all__ = ["proxy", "s3"]
+__all__ = ["bench", "guesses_are_cheap", "proxy", "s3"]
 
 SECRET = "correct horse"
 

@@ -9,7 +9,7 @@ import random
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import partial
 
 import trio
 
@@ -457,6 +457,5 @@ async def opened_store(
             yield fake, store
 
 
-@cache
 def some_bytes(size: int) -> bytes:
     return random.Random(size).randbytes(size)

@@ -75,8 +75,11 @@ async def test_what_is_not_there_is_named(opened: tuple[FakeStore, Store], bucke
         await bucket.delete_snapshot("x")
 
 
-@pytest.mark.parametrize("size", [0, 10, 300 * KiB, 20 * MiB])
-async def test_paths_and_file_objects_are_streamed(bucket: Bucket, tmp_path: Path, size: int) -> None:
+@pytest.mark.parametrize("size", [0, 10, 300 * KiB, 17 * MiB])
+async def test_paths_and_file_objects_are_streamed(
+    opened: tuple[FakeStore, Store], tmp_path: Path, size: int
+) -> None:
+    bucket = await opened[1].create_bucket("streamed", policy="replicated(1)")
     data = some_bytes(size)
     path = tmp_path / "file"
     path.write_bytes(data)

@@ -59,6 +59,6 @@ def test_it_is_written_anew_for_as_long_as_there_is_time() -> None:
     volume = Session(nodes)
     volume.refused = None
     with pytest.raises(Unavailable, match=r"Bucket 'a bucket' refused what was written, \d+ times"):
-        drive(volume.put(b"key", b"", BytesSource(memoryview(bytes(MiB))), ANY, 0.05))
+        drive(volume.put(b"key", b"", BytesSource(memoryview(bytes(MiB // 4))), ANY, 0.05))
     assert nodes.now() >= 0.05
     assert nodes.n_grants > session.REWRITES_MIN

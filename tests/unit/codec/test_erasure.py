@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import random
 from itertools import combinations
 from typing import Any
@@ -73,10 +74,11 @@ def test_any_k_shards_give_the_others(k: int, m: int, kernel: Kernel) -> None:
     code = ErasureCode(k, m, kernel)
     data = random_shards(k, 97)
     shards: list[Buffer] = [*data, *code.encode(data)]
-    patterns = list(combinations(range(k + m), m))
-    if len(patterns) > 300:
-        patterns = random.Random(5).sample(patterns, 60)
     rng = random.Random(6)
+    if math.comb(k + m, m) > 300:
+        patterns = [tuple(sorted(rng.sample(range(k + m), m))) for _ in range(60)]
+    else:
+        patterns = list(combinations(range(k + m), m))
     for lost in patterns:
         came = [index for index in range(k + m) if index not in lost]
         rng.shuffle(came)  # answers come in any order
