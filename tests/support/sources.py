@@ -1,8 +1,9 @@
-"""The product's source files and their syntax trees, for checks of the whole repository."""
+"""The product's source files and what they contain, for checks of the whole repository."""
 
 from __future__ import annotations
 
 import ast
+from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 
@@ -11,18 +12,41 @@ from tests.support.paths import ROOT
 LIBRARY = sorted((ROOT / "blockstore").rglob("*.py"))
 COMMAND = sorted((ROOT / "cli" / "blockstore_cli").rglob("*.py"))
 
-_CHECKED_NODES = (ast.Import, ast.ImportFrom, ast.FunctionDef, ast.Call, ast.Expr)
+
+@dataclass
+class Outline:
+    """The parts of a file that the checks read. Complete syntax trees would take about 180 MB."""
+
+    imports: list[ast.Import | ast.ImportFrom] = field(default_factory=list)
+    top_level_imports: list[ast.ImportFrom] = field(default_factory=list)
+    functions: list[str] = field(default_factory=list)
+    """Names of the synchronous functions and methods."""
+    docstrings: list[tuple[int, str]] = field(default_factory=list)
+    """Line and text."""
+    calls: list[tuple[str, list[str | None]]] = field(default_factory=list)
+    """Function name and positional arguments; None stands for an argument that is not a constant."""
 
 
-@cache
 def parse(path: Path) -> ast.Module:
     return ast.parse(path.read_text(), str(path))
 
 
 @cache
-def checked_nodes(path: Path) -> list[ast.AST]:
-    """Return the imports, functions, calls and expression statements of a file, at any depth."""
-    return [node for node in ast.walk(parse(path)) if isinstance(node, _CHECKED_NODES)]
+def outline(path: Path) -> Outline:
+    tree = parse(path)
+    found = Outline(top_level_imports=[node for node in tree.body if isinstance(node, ast.ImportFrom)])
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Call):
+            name = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
+            constants = [str(arg.value) if isinstance(arg, ast.Constant) else None for arg in node.args]
+            found.calls.append((name, constants))
+        elif isinstance(node, (ast.Import, ast.ImportFrom)):
+            found.imports.append(node)
+        elif isinstance(node, ast.FunctionDef):
+            found.functions.append(node.name)
+        elif isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
+            found.docstrings.append((node.lineno, str(node.value.value)))
+    return found
 
 
 def show(path: Path) -> str:

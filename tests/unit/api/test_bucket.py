@@ -76,25 +76,28 @@ async def test_what_is_not_there_is_named(opened: tuple[FakeStore, Store], bucke
 
 
 @pytest.mark.parametrize("size", [0, 10, 300 * KiB, 17 * MiB])
+@pytest.mark.parametrize("source", ["path", "file", "pipe"])
 async def test_paths_and_file_objects_are_streamed(
-    opened: tuple[FakeStore, Store], tmp_path: Path, size: int
+    opened: tuple[FakeStore, Store], tmp_path: Path, source: str, size: int
 ) -> None:
     bucket = await opened[1].create_bucket("streamed", policy="replicated(1)")
     data = some_bytes(size)
     path = tmp_path / "file"
     path.write_bytes(data)
-    await bucket.put("path", path)
-    with path.open("rb") as file:
-        file.seek(min(size, 5))
-        await bucket.put("file", file)
-    reader, writer = os.pipe()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(trio.to_thread.run_sync, _write_all, writer, data)
-        with os.fdopen(reader, "rb", buffering=0) as pipe:
-            await bucket.put("pipe", pipe)
-    assert await bucket.get("path") == data
-    assert await bucket.get("file") == data[5:]
-    assert await bucket.get("pipe") == data
+    if source == "path":
+        await bucket.put("key", path)
+    elif source == "file":
+        with path.open("rb") as file:
+            file.seek(min(size, 5))
+            await bucket.put("key", file)
+        data = data[5:]
+    else:
+        reader, writer = os.pipe()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(trio.to_thread.run_sync, _write_all, writer, data)
+            with os.fdopen(reader, "rb", buffering=0) as pipe:
+                await bucket.put("key", pipe)
+    assert await bucket.get("key") == data
 
 
 async def test_a_file_is_repeated_from_where_it_stood(

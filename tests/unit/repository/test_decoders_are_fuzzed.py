@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import ast
 import sys
 from types import FrameType
 
 from tests.support.fuzz.decoders import DECODERS
 from tests.support.paths import ROOT
-from tests.support.sources import assert_no_offenders, checked_nodes
+from tests.support.sources import assert_no_offenders, outline
 
 _VERBS = ("decode", "parse", "unpack", "unframe", "scan")
 
@@ -36,13 +35,13 @@ def test_every_decoder_there_is_gets_mutated_encodings() -> None:
     for package in (ROOT / "blockstore", ROOT / "cli" / "blockstore_cli"):
         for path in sorted(package.rglob("*.py")):
             place = path.relative_to(package).as_posix()
-            for node in checked_nodes(path):
-                if not isinstance(node, ast.FunctionDef) or not node.name.lstrip("_").startswith(_VERBS):
+            for name in outline(path).functions:
+                if not name.lstrip("_").startswith(_VERBS):
                     continue
-                if {place, f"{place}:{node.name}"} & _FUZZED_ELSEWHERE.keys():
+                if {place, f"{place}:{name}"} & _FUZZED_ELSEWHERE.keys():
                     continue
-                if (str(path), node.name) not in called:
-                    left_out.append(f"{place}:{node.name}")
+                if (str(path), name) not in called:
+                    left_out.append(f"{place}:{name}")
     assert_no_offenders(left_out, "give each a Decoder in tests/support/fuzz, or say here why it needs none")
 
 

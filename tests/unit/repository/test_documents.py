@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import ast
 import importlib.metadata
 import re
 
 from blockstore.version import RELEASE
 from blockstore_cli.main import COMMANDS
 from tests.support.paths import ROOT
-from tests.support.sources import assert_no_offenders, checked_nodes, show
+from tests.support.sources import assert_no_offenders, outline, show
 
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md")])
 SOURCES = sorted(path for folder in ("blockstore", "cli", "chaos") for path in (ROOT / folder).rglob("*.py"))
@@ -75,11 +74,9 @@ def test_docstrings_begin_at_the_beginning() -> None:
     """Whoever reads one has not read what it goes on from."""
     assert_no_offenders(
         [
-            f"{show(path)}:{node.lineno}: {str(node.value.value)[:60]!r}"
+            f"{show(path)}:{line}: {text[:60]!r}"
             for path in SOURCES
-            for node in checked_nodes(path)
-            if isinstance(node, ast.Expr)
-            and isinstance(node.value, ast.Constant)
-            and re.match(r"(Of|That|So|And)\b", str(node.value.value))
+            for line, text in outline(path).docstrings
+            if re.match(r"(Of|That|So|And)\b", text)
         ]
     )

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
-from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, checked_nodes, parse, show
+from tests.support.sources import COMMAND, LIBRARY, assert_no_offenders, outline, show
 
 LAYERS = (
     "errors", "ids", "config", "version", "metrics", "recent",
@@ -87,7 +87,7 @@ def imported(path: Path) -> list[tuple[int, str]]:
 
 
 def _imported(path: Path) -> Iterator[tuple[int, str]]:
-    for node in checked_nodes(path):
+    for node in outline(path).imports:
         if isinstance(node, ast.Import):
             for alias in node.names:
                 yield node.lineno, alias.name
@@ -107,7 +107,7 @@ def test_imports_are_absolute() -> None:
         [
             f"{show(path)}:{node.lineno}"
             for path in (*LIBRARY, *COMMAND)
-            for node in checked_nodes(path)
+            for node in outline(path).imports
             if isinstance(node, ast.ImportFrom) and node.level
         ]
     )
@@ -152,11 +152,9 @@ def test_no_module_needs_itself() -> None:
     for root in (ROOT, ROOT / "cli"):
         for path in sorted((root / ("blockstore" if root == ROOT else "blockstore_cli")).rglob("*.py")):
             name = ".".join(path.relative_to(root).with_suffix("").parts).removesuffix(".__init__")
-            tree = parse(path)
             needs[name] = {
                 found
-                for node in tree.body
-                if isinstance(node, ast.ImportFrom)
+                for node in outline(path).top_level_imports
                 for alias in node.names
                 for found in (f"{node.module}.{alias.name}", f"{node.module}")
             }

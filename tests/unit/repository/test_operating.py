@@ -5,16 +5,14 @@ That the table of metrics is what nodes tell is checked with real ones, in `proc
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 from collections.abc import Iterator
-from functools import cache
 from typing import Any
 
 from blockstore.control.health.health import CODES
 from tests.support.paths import ROOT
-from tests.support.sources import LIBRARY, assert_no_offenders, checked_nodes
+from tests.support.sources import LIBRARY, assert_no_offenders, outline
 
 OPERATING = ROOT / "docs" / "operating"
 HEALTH = (OPERATING / "health.md").read_text()
@@ -23,24 +21,13 @@ METRIC = re.compile(r"\b(?:blockstore|process)_[a-z_]+")
 CODE = re.compile(r"[a-z]+(-[a-z]+)*")
 
 
-@cache
-def calls() -> list[tuple[str, list[ast.expr]]]:
-    """Name and arguments of every call in the library."""
-    return [
-        (node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", ""), node.args)
-        for path in LIBRARY
-        for node in checked_nodes(path)
-        if isinstance(node, ast.Call)
-    ]
-
-
 def codes_given_to(names: str, position: int = 0) -> Iterator[str]:
     """Texts that look like codes, where functions of such names are called with more than that."""
-    for name, arguments in calls():
+    for name, arguments in (call for path in LIBRARY for call in outline(path).calls):
         if re.fullmatch(names, name) and len(arguments) > max(position, 1):
             code = arguments[position]
-            if isinstance(code, ast.Constant) and CODE.fullmatch(str(code.value)):
-                yield str(code.value)
+            if code is not None and CODE.fullmatch(code):
+                yield code
 
 
 def test_every_fact_is_explained_and_nothing_else() -> None:
