@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.codec.checksum import crc32c
 from blockstore_cli import main
 
 
@@ -46,8 +45,3 @@ def write_files(root: str, files: dict[str, bytes]) -> None:
 def read_files(root: str) -> dict[str, bytes]:
     paths = (path for path in Path(root).rglob("*") if path.is_file())
     return {str(path.relative_to(root)): path.read_bytes() for path in paths}
-
-
-def with_own_crc(data: bytes) -> bytes:
-    """Append the CRC-32C of `data`. All results have the same CRC-32C."""
-    return data + crc32c(data).to_bytes(4, "little")

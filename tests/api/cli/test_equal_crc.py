@@ -10,7 +10,8 @@ import pytest
 
 import blockstore
 from blockstore_cli.files.copying import PIECE_BYTES
-from tests.support.embedded_cli import read_files, run, shared_store, store, with_own_crc, write_files
+from tests.support.embedded_cli import read_files, run, shared_store, store, write_files
+from tests.support.equal_checksums import with_own_crc
 
 __all__ = ["shared_store", "store"]
 

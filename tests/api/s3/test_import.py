@@ -8,9 +8,9 @@ import hashlib
 import pytest
 
 from blockstore.api.objects import s3_import
-from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound
 from blockstore.runtime.bucket_reader import BucketReader
+from tests.support.equal_checksums import with_own_crc
 
 HEADERS = {
     "ContentType": "text/csv; charset=utf-8",
@@ -48,11 +48,6 @@ def one_second(monkeypatch):
     monkeypatch.setattr(
         BucketReader, "list", lambda self: [entry._replace(modified=1e9) for entry in list_objects(self)]
     )
-
-
-def with_own_crc(data):
-    """All values of one length that end in their own CRC-32C have the same CRC-32C."""
-    return data + crc32c(data).to_bytes(4, "little")
 
 
 @pytest.mark.parametrize("data", [gzip.compress(b"a,b\n", mtime=0), b""], ids=["gzip", "empty"])

@@ -13,6 +13,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.errors import Unavailable
 from blockstore.gateway.objects import buckets
 from blockstore.ids import KiB, MiB
+from tests.support.equal_checksums import with_own_crc
 from tests.support.s3.door import refused, send, signed
 
 NAMES = ["a b+c%20d", "über/ß//x", "../up", "/lead", "line\nbreak", "<&>\"'", "?#=;", "dir/", "é" * 512]
@@ -99,8 +100,6 @@ def test_an_md5_does_not_outlive_its_bytes(s3, bucket):
 
 @pytest.mark.parametrize("mode", ["r+b", "ab"])
 def test_an_edit_that_keeps_the_crc_changes_the_etag(s3, bucket, mode):
-    def with_own_crc(data):
-        return data + crc32c(data).to_bytes(4, "little")
 
     old = with_own_crc(b"old")
     etag = s3.put_object(Bucket=bucket.name, Key="x", Body=old, ContentType="a/b")["ETag"]

@@ -12,7 +12,7 @@ from blockstore.client import steady_file
 from blockstore.client.steady_file import Look
 from blockstore.ids import MiB
 from tests.integration.client.test_changing_files import rewrite
-from tests.support.embedded_cli import with_own_crc
+from tests.support.equal_checksums import with_own_crc
 
 OLD, NEW = (with_own_crc(byte * (MiB - 4)) * 2 for byte in (b"o", b"n"))
 """Pages that end in their own CRC, as in a database: every mixture of pages has the same CRC."""

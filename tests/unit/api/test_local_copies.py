@@ -5,7 +5,7 @@ import pytest
 import blockstore
 from blockstore.api.datasets.local_copies import LocalCopies
 from blockstore.errors import InvalidRequest, NoAccess
-from tests.support.embedded_cli import with_own_crc
+from tests.support.equal_checksums import with_own_crc
 
 NAMES = [f"{number:02}" for number in range(20)]
 BLOCK = 4_096
