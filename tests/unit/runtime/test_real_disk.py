@@ -91,9 +91,10 @@ def file(disk: RealDisk) -> Iterator[File]:
 
 
 @pytest.fixture
-def kernel(disk: RealDisk, monkeypatch: pytest.MonkeyPatch) -> Kernel:
+def kernel(disk: RealDisk) -> Iterator[Kernel]:
     """Watches from when the disk is open: its lock need not be durable."""
-    return Kernel(monkeypatch)
+    with pytest.MonkeyPatch.context() as monkeypatch:  # undone before pytest removes the disk's directory
+        yield Kernel(monkeypatch)
 
 
 async def test_what_was_submitted_is_on_the_disk_when_it_is_answered(file: File, kernel: Kernel) -> None:
