@@ -54,7 +54,7 @@ def step(rng: random.Random):
         ("rename", lambda tree: tree.rename(path, other)),
         ("link", lambda tree: tree.link(path, other)),
         ("symlink", lambda tree: tree.symlink(link, path)),
-        ("chmod", lambda tree: tree.chmod(path, 0o640)),
+        ("chmod", lambda tree: tree.chmod(path, 0o750)),
         ("list", lambda tree: tree.listdir(path)),
         ("read", lambda tree: tree.read(path)),
         ("stat", lambda tree: facts(tree, path)),
