@@ -40,6 +40,7 @@ def test_who_interrupts_an_opening_does_not_wait_for_a_store_that_nobody_wants()
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
+    threads = set(threading.enumerate())
     former = signal.signal(signal.SIGALRM, interrupt)
     signal.setitimer(signal.ITIMER_REAL, 0.1)
     try:
@@ -48,4 +49,4 @@ def test_who_interrupts_an_opening_does_not_wait_for_a_store_that_nobody_wants()
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
         signal.signal(signal.SIGALRM, former)
-    assert not [thread for thread in threading.enumerate() if thread.name == "blockstore"]
+    assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "blockstore"]
