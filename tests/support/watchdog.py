@@ -16,6 +16,8 @@ import time
 from contextlib import suppress
 
 KILL_SECONDS_MAX = 10
+EMPTY_SCANS = 4
+SCAN_PAUSE_SECONDS = 0.02
 
 
 class Watchdog:
@@ -57,8 +59,11 @@ def _kill_marked(variable: str, deadline: float) -> int:
 def main() -> None:
     os.read(0, 1)
     deadline = time.monotonic() + KILL_SECONDS_MAX
-    while _kill_marked(sys.argv[1], deadline) and time.monotonic() < deadline:
-        pass  # a process may have forked during the scan
+    # One scan can miss a process that forks, or whose environment is unreadable during an exec.
+    empty_scans = 0
+    while empty_scans < EMPTY_SCANS and time.monotonic() < deadline:
+        empty_scans = 0 if _kill_marked(sys.argv[1], deadline) else empty_scans + 1
+        time.sleep(SCAN_PAUSE_SECONDS)
 
 
 if __name__ == "__main__":
