@@ -61,7 +61,7 @@ soak: $(VENV)/installed-dev
 PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest
 # Tests with stores and daemons wait often, so three workers keep two cores busy.
 WORKERS ?= 3
-PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 STORE_TIERS := tests/regression tests/smoke tests/api
 
 # Collecting every tier finds broken imports early, and compiles the tests once for all workers. Two runs of
@@ -115,7 +115,8 @@ unit: $(VENV)/installed-dev
 # Each dependency once, and a small cluster. Also pandas 2, which treats file objects differently from pandas 3.
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
-	@$(VENV)-lowest/bin/python -m pytest tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
+	@PYTHONHASHSEED=0 $(VENV)-lowest/bin/python -m pytest --numprocesses 2 --dist loadfile \
+	  tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
 	  tests/api/backup/test_s3_cycle.py \
 	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
