@@ -18,6 +18,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import IO, Any
 
+from tests.support.pidfd import pidfd_open, pidfd_send_signal
+
 REQUEST_BYTES_MAX = 1 << 20
 
 
@@ -29,7 +31,7 @@ class Daemon:
         self.returncode: int | None = None
         self._file: int | None = None
         with suppress(ProcessLookupError):  # it has ended already
-            self._file = os.pidfd_open(pid)
+            self._file = pidfd_open(pid)
         if self._file is None:
             self.returncode = 0
 
@@ -51,7 +53,7 @@ class Daemon:
     def send_signal(self, what: int) -> None:
         if self.poll() is None and self._file is not None:
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(self._file, what)
+                pidfd_send_signal(self._file, what)
 
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)

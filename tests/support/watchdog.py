@@ -15,6 +15,9 @@ import sys
 import time
 from contextlib import suppress
 
+from tests.support.paths import ROOT
+from tests.support.pidfd import pidfd_open, pidfd_send_signal
+
 KILL_SECONDS_MAX = 10
 EMPTY_SCANS = 4
 SCAN_PAUSE_SECONDS = 0.02
@@ -26,7 +29,10 @@ class Watchdog:
     def __init__(self) -> None:
         variable = f"TEST_RUN_{os.urandom(16).hex()}"
         self._process = subprocess.Popen(
-            [sys.executable, "-I", "-S", __file__, variable], stdin=subprocess.PIPE, start_new_session=True
+            [sys.executable, "-E", "-S", "-m", __name__, variable],
+            cwd=ROOT,
+            stdin=subprocess.PIPE,
+            start_new_session=True,
         )
         os.environ[variable] = "1"
 
@@ -42,11 +48,11 @@ def _kill_marked(variable: str, deadline: float) -> int:
     killed = []
     for pid in filter(str.isdigit, os.listdir("/proc")):
         with suppress(OSError):  # the process has ended, or belongs to another user
-            pidfd = os.pidfd_open(int(pid))  # opened first, so that a reused pid is never signalled
+            pidfd = pidfd_open(int(pid))  # opened first, so that a reused pid is never signalled
             try:
                 with open(f"/proc/{pid}/environ", "rb") as environment:
                     if entry in environment.read().split(b"\0"):
-                        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                        pidfd_send_signal(pidfd, signal.SIGKILL)
                         killed.append(os.dup(pidfd))
             finally:
                 os.close(pidfd)

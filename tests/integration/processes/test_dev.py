@@ -19,6 +19,7 @@ import pytest
 import blockstore
 from blockstore.daemon.local_cluster import free_ports
 from blockstore_cli import main
+from tests.support.pidfd import pidfd_open
 
 SECONDS = 30.0
 
@@ -40,7 +41,7 @@ def dev(*arguments: str) -> Generator[tuple[subprocess.Popen[str], dict[str, Any
 def wait_until_gone(pids: list[int]) -> None:
     for pid in pids:
         try:
-            descriptor = os.pidfd_open(pid)
+            descriptor = pidfd_open(pid)
         except ProcessLookupError:
             continue
         with os.fdopen(descriptor):

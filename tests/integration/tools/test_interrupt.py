@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pidfd import pidfd_open, pidfd_send_signal
 from tests.support.processes.waiting import wait_until
 
 REPOSITORY = Path(__file__).parents[3]
@@ -44,7 +45,7 @@ def test_interrupted_run_leaves_no_process(tmp_path: Path, signal_number: int) -
         try:
             wait_until(lambda: pids.exists() or run.poll() is not None)
             assert pids.exists(), run.communicate()[0]
-            pidfds = [os.pidfd_open(int(pid)) for pid in pids.read_text().split()]
+            pidfds = [pidfd_open(int(pid)) for pid in pids.read_text().split()]
             os.killpg(run.pid, signal_number)
             output = run.communicate(timeout=60)[0]  # the watchdog holds the pipe until it has finished
             assert select.select(pidfds, [], [], 0)[0] == pidfds
@@ -52,7 +53,7 @@ def test_interrupted_run_leaves_no_process(tmp_path: Path, signal_number: int) -
             run.kill()
             for pidfd in pidfds:
                 with suppress(ProcessLookupError):
-                    signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+                    pidfd_send_signal(pidfd, signal.SIGKILL)
                 os.close(pidfd)
     assert "Traceback" not in output
     assert run.returncode == (

@@ -25,6 +25,7 @@ from typing import Literal
 
 from tests.search.mutants.copies import Copy
 from tests.search.mutants.patch import FAST_TIERS, Killer, Mutant, Stale, read_source
+from tests.support.pidfd import pidfd_open
 from tests.support.seeds import FIXED_SEED, SEED_VARIABLE
 
 SECONDS_MAX = 600
@@ -80,7 +81,7 @@ def run_check(killers: Sequence[Killer], copy: Copy, seed: int = FIXED_SEED) -> 
 def _wait(process: subprocess.Popen[bytes], given_up: threading.Event) -> float:
     """Its processor seconds, and those of its children; not those of checks that run beside it."""
     deadline = time.monotonic() + SECONDS_MAX
-    with open(os.pidfd_open(process.pid), "rb") as ended:
+    with open(pidfd_open(process.pid), "rb") as ended:
         while not select.select([ended], [], [], LOOK_SECONDS)[0]:
             if given_up.is_set():
                 os.killpg(process.pid, signal.SIGINT)

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Self
 
 from blockstore.daemon.local_cluster import LocalCluster, free_ports
+from tests.support.pidfd import pidfd_open, pidfd_send_signal
 
 LIMIT_SECONDS = 240
 """For each thing that a test waits for. The machine may be very busy."""
@@ -144,7 +145,7 @@ def watching(pids: list[int]) -> Iterator[list[int]]:
     try:
         for pid in pids:
             with suppress(ProcessLookupError):
-                files.append(os.pidfd_open(pid))
+                files.append(pidfd_open(pid))
         yield files
     finally:
         for file in files:
@@ -154,7 +155,7 @@ def watching(pids: list[int]) -> Iterator[list[int]]:
 def kill_all(files: list[int]) -> None:
     for file in files:
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(file, signal.SIGKILL)
+            pidfd_send_signal(file, signal.SIGKILL)
 
 
 def wait_for_ends(files: list[int]) -> None:
