@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 
 from blockstore.errors import of_path
+from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.interfaces import EMBEDDED, Address
 
 
@@ -28,7 +29,8 @@ class RealNearFiles:
             raise of_path(error, path) from error
         try:
             for offset, into in parts:
-                if os.preadv(fd, (into,), offset, 0 if may_wait else os.RWF_NOWAIT) != len(into):
+                n_read = os.preadv(fd, (into,), offset) if may_wait else read_cached(fd, into, offset)
+                if n_read != len(into):
                     return False
         except OSError:  # it would wait, or the file system cannot say; or the disk fails: its node will tell
             return False

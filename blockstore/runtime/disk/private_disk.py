@@ -20,6 +20,7 @@ from typing import TypeVar
 import trio
 
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NoSpace, NotFound
+from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.disk_limits import OF_PROCESS
 from blockstore.runtime.disk.real_disk import OnDone, RealDisk, translated
@@ -236,7 +237,7 @@ class PrivateFile:
         if self._fd is None:
             return False
         try:
-            return os.preadv(self._fd, (into,), offset, os.RWF_NOWAIT) == len(into)
+            return read_cached(self._fd, into, offset) == len(into)
         except OSError:  # it is not in memory, or this file system cannot say
             return False
 

@@ -41,6 +41,7 @@ from blockstore.errors import (
     of_store_file,
 )
 from blockstore.runtime.access_times import AccessTimes
+from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.disk.direct_access import IOV_MAX, DirectAccess, cut
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.disk_limits import OF_PROCESS, RefusedRoom
@@ -486,7 +487,7 @@ class RealFile:
         if not self._no_wait:
             return False
         try:
-            return os.preadv(self._fd, (into,), offset, os.RWF_NOWAIT) == len(into)
+            return read_cached(self._fd, into, offset) == len(into)
         except BlockingIOError:
             return False
         except OSError as error:
