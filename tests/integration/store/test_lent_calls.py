@@ -83,6 +83,7 @@ class TooLate(Exception):
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")  # those that were about to begin
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.timeout(120, method="thread")  # the test takes SIGALRM, and a deadlock must fail it
 def test_handlers_that_raise_and_handlers_that_call(store: blockstore.Store) -> None:
     """A timer interrupts every other call: with an exception, or with a put of its own."""
     bucket = store.create_bucket(f"b-{uuid.uuid4().hex}")
