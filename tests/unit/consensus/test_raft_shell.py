@@ -181,7 +181,7 @@ async def eventually(condition: Callable[[], bool]) -> None:
 
 async def test_who_is_elected_leads_until_something_happens(autojump_clock: trio.testing.MockClock) -> None:
     async with group_of(3) as group:
-        for _ in range(8):
+        for _ in range(40):
             before = (await group.leader()).node.me
             group.stop(before)
             elected = await group.leader()
