@@ -50,13 +50,16 @@ def _ranges_with_data(descriptor: int, size: int) -> Iterator[tuple[int, int]]:
     """All of the file where the file system does not say."""
     at = 0
     while at < size:
+        position = os.lseek(descriptor, 0, os.SEEK_CUR)
         try:
             start = os.lseek(descriptor, at, os.SEEK_DATA)
             end = os.lseek(descriptor, start, os.SEEK_HOLE)
         except OSError as error:
-            if error.errno != errno.ENXIO:  # that is: only a hole is left
-                yield at, size
-            return
+            if error.errno == errno.ENXIO:  # only a hole is left
+                return
+            start, end = at, size
+        finally:
+            os.lseek(descriptor, position, os.SEEK_SET)  # a buffered file relies on this position
         yield min(start, size), min(end, size)
         at = end
 

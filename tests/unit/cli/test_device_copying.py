@@ -167,8 +167,9 @@ def sparse_file(path: Path, size: int, *data: tuple[int, bytes]) -> None:
         (300 * KiB, [0, 128 * KiB]),
     ],
 )
+@pytest.mark.parametrize("buffering", [4 * KiB, 128 * KiB])  # depends on the file system and on Python
 def test_holes_of_a_file_become_zeros_where_they_belong(
-    size: int, places: list[int], offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    buffering: int, size: int, places: list[int], offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(steady_file, "STEP_NS", -1)
     monkeypatch.setattr(steady_file, "LONG_STEP_NS", -1)
@@ -187,7 +188,7 @@ def test_holes_of_a_file_become_zeros_where_they_belong(
         assert n_bytes >= 0
         image[at : at + n_bytes] = bytes(n_bytes)
 
-    with (tmp_path / "in").open("rb") as file:
+    with (tmp_path / "in").open("rb", buffering) as file:
         assert copy_data(file, write, write_zeroes, offset, 32 * KiB) == size
     assert image == expected
     assert sum(written) <= 64 * KiB * len(places), "holes are not read"
@@ -197,7 +198,11 @@ def test_holes_of_a_file_become_zeros_where_they_belong(
 def test_where_nobody_says_what_is_a_hole_all_is_read(
     reason: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: int) -> int:
+    lseek = os.lseek
+
+    def refuse(descriptor: int, position: int, whence: int) -> int:
+        if whence not in (os.SEEK_DATA, os.SEEK_HOLE):
+            return lseek(descriptor, position, whence)
         raise OSError(reason, "no holes here")
 
     monkeypatch.setattr(steady_file, "STEP_NS", -1)
