@@ -32,7 +32,7 @@ _OPTION_REPLY = struct.Struct(">QIII")
 _SIMPLE, _CHUNK, _DATA = struct.Struct(">IIQ"), struct.Struct(">IHHQI"), struct.Struct(">IHHQIQ")
 _OPTION_REPLY_MAGIC, _SIMPLE_MAGIC, _CHUNK_MAGIC = 0x3E889045565A9, 0x67446698, 0x668E33EF
 _LAST = 1
-_NONE, _OFFSET_DATA, _BLOCK_STATUS, _ERROR = 0, 1, 5, 2**15 + 1
+_NONE, _OFFSET_DATA, _OFFSET_HOLE, _BLOCK_STATUS, _ERROR = 0, 1, 2, 5, 2**15 + 1
 
 
 class NbdOption(IntEnum):
@@ -79,7 +79,7 @@ READ, WRITE, DISCONNECT, FLUSH, TRIM, CACHE, WRITE_ZEROES, BLOCK_STATUS = range(
 """Commands. They are plain integers because every request is compared with them."""
 FUA, NO_HOLE, DF, ONLY_ONE, FAST_ZERO = 1, 2, 4, 8, 16
 """Command flags."""
-EPERM, EIO, EINVAL, ENOSPC, ESHUTDOWN = 1, 5, 22, 28, 108
+EPERM, EIO, EINVAL, ENOSPC = 1, 5, 22, 28
 """NBD's error codes, which do not depend on the local errno values."""
 
 
@@ -113,6 +113,16 @@ def read_reply_header(cookie: int, offset: int, length: int, is_structured: bool
     if not length:  # libnbd disconnects on an empty data chunk
         return _chunk(_NONE, cookie, b"")
     return _DATA.pack(_CHUNK_MAGIC, _LAST, _OFFSET_DATA, cookie, length + 8, offset)
+
+
+def data_header(cookie: int, offset: int, length: int, is_last: bool) -> bytes:
+    """Encode the header of one data chunk in a structured read reply."""
+    return _DATA.pack(_CHUNK_MAGIC, _LAST * is_last, _OFFSET_DATA, cookie, length + 8, offset)
+
+
+def hole_chunk(cookie: int, offset: int, length: int, is_last: bool) -> bytes:
+    """Encode a chunk of a structured read reply that stands for `length` zero bytes."""
+    return _chunk(_OFFSET_HOLE, cookie, struct.pack(">QI", offset, length), _LAST * is_last)
 
 
 def block_status(cookie: int, context: int, extents: Iterable[tuple[int, int]], is_last: bool) -> bytes:

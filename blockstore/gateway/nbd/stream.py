@@ -33,7 +33,7 @@ class NbdStream:
         """Time at which the stream began to wait for the client to read a reply or complete a request."""
         self.n_queued = 0
         self._data, self._at = b"", 0
-        self._queued: list[bytes] = []
+        self._queued: list[bytes | memoryview] = []
         self._sending = trio.Lock()
 
     @property
@@ -74,12 +74,12 @@ class NbdStream:
             n_taken += n_more
         return buffer
 
-    def queue(self, *pieces: bytes) -> None:
+    def queue(self, *pieces: bytes | memoryview) -> None:
         """Queue data to be sent by the next `flush`."""
         self._queued += pieces
         self.n_queued += sum(map(len, pieces))
 
-    async def send(self, *pieces: bytes) -> None:
+    async def send(self, *pieces: bytes | memoryview) -> None:
         """Queue the pieces and flush the send queue."""
         self.queue(*pieces)
         await self.flush()
@@ -92,7 +92,7 @@ class NbdStream:
             await self._sending.acquire()
         try:
             pieces, self._queued, self.n_queued = self._queued, [], 0
-            small: list[bytes] = []
+            small: list[bytes | memoryview] = []
             for piece in pieces:
                 if len(piece) <= JOINED_BYTES_MAX:
                     small.append(piece)
@@ -113,7 +113,7 @@ class NbdStream:
             # the TLS method would continue in plaintext
             socket.socket.shutdown(self.socket, socket.SHUT_RDWR)
 
-    async def _send_all(self, data: bytes) -> None:
+    async def _send_all(self, data: bytes | memoryview) -> None:
         rest = memoryview(data)
         while rest:
             try:

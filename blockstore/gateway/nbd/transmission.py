@@ -15,15 +15,17 @@ from typing import Final
 
 import trio
 
-from blockstore.errors import BlockStoreError
+from blockstore.errors import BlockStoreError, NoSpace, NotFound, TakenOver
 from blockstore.gateway.nbd import protocol
 from blockstore.gateway.nbd.handshake import NegotiatedExport
 from blockstore.gateway.nbd.memory_budget import ConnectionMemoryBudget
-from blockstore.gateway.nbd.protocol import BLOCK_STATUS, DISCONNECT, FLUSH, READ, REQUEST, WRITE
+from blockstore.gateway.nbd.protocol import BLOCK_STATUS, DISCONNECT, FLUSH, READ, REQUEST, TRIM, WRITE
+from blockstore.gateway.nbd.read_replies import read_reply
 from blockstore.gateway.nbd.stream import RECEIVE_BYTES, NbdDisconnected, NbdStream
 from blockstore.gateway.nbd.validation import to_nbd_error, validate_request
 from blockstore.gateway.nbd.write_ordering import NbdWrite
 from blockstore.ids import KiB, MiB
+from blockstore.models.block import BLOCK_BYTES
 
 REQUESTS_MAX: Final = 128
 """Maximum requests in flight on one connection. Linux and qemu do not send more."""
@@ -34,7 +36,7 @@ QUEUED_BYTES_MAX: Final = 32 * KiB
 INLINE_READ_BYTES_MAX: Final = 1 * MiB
 FINISH_SECONDS: Final = 30.0
 
-Work = Callable[[], Awaitable[Sequence[bytes]]]
+Work = Callable[[], Awaitable[Sequence[bytes | memoryview]]]
 
 log = logging.getLogger("blockstore.nbd")
 
@@ -88,7 +90,7 @@ class NbdRequestLoop:
             if command == READ and length <= INLINE_READ_BYTES_MAX:
                 data = export.read_now(offset, offset + length)
                 if data is not None:
-                    wire.queue(protocol.read_reply_header(cookie, offset, length, is_structured), data)
+                    wire.queue(*read_reply(cookie, offset, data, flags, is_structured))
                     continue
             if wire.n_queued:  # starting the request may block
                 await wire.flush()
@@ -117,11 +119,13 @@ class NbdRequestLoop:
             raise
         work: Work
         if command == READ:
-            work = partial(self._read, cookie, offset, length)
+            work = partial(self._read, cookie, offset, length, flags)
         elif command == BLOCK_STATUS:
             work = partial(self._status, cookie, offset, length, bool(flags & protocol.ONLY_ONE))
         elif command == FLUSH:
             work = partial(self._flush, cookie)
+        elif command == TRIM and (offset | length) % BLOCK_BYTES:
+            work = partial(self._trim, cookie, self._export.changes.enter(offset, offset + length, None))
         else:
             work = partial(self._change, cookie, self._export.changes.enter(offset, offset + length, data))
         nursery.start_soon(self._handle, cookie, work, release_memory)
@@ -133,7 +137,7 @@ class NbdRequestLoop:
                 pieces = await work()
             except BlockStoreError as error:
                 number = to_nbd_error(error)
-                if number != protocol.ESHUTDOWN:
+                if not isinstance(error, (TakenOver, NotFound)):  # every later request would repeat it
                     log.warning("request_failed device=%s why=%r", self._export.session.name, str(error))
                 pieces = [protocol.error_reply(cookie, number, str(error), self._negotiated.is_structured)]
             with suppress(NbdDisconnected):
@@ -142,14 +146,24 @@ class NbdRequestLoop:
             release_memory()
             self._slots.release()
 
-    async def _read(self, cookie: int, offset: int, length: int) -> Sequence[bytes]:
-        """Read a range and return the reply header and the data."""
+    async def _read(self, cookie: int, offset: int, length: int, flags: int) -> Sequence[bytes | memoryview]:
+        """Read a range and return the pieces of the reply."""
         data = await self._export.read(offset, offset + length)
-        return protocol.read_reply_header(cookie, offset, length, self._negotiated.is_structured), data
+        return read_reply(cookie, offset, data, flags, self._negotiated.is_structured)
 
     async def _change(self, cookie: int, change: NbdWrite) -> Sequence[bytes]:
         """Execute a write through the export's queue and return the success reply."""
         await self._export.changes.execute(change)
+        return (protocol.success_reply(cookie),)
+
+    async def _trim(self, cookie: int, change: NbdWrite) -> Sequence[bytes]:
+        """Execute a trim that covers part of a block, and return the success reply.
+
+        A full store frees the whole blocks but cannot rewrite the partial ones. NBD allows a trim to leave
+        data in place, so that is not an error.
+        """
+        with suppress(NoSpace):
+            await self._export.changes.execute(change)
         return (protocol.success_reply(cookie),)
 
     async def _flush(self, cookie: int) -> Sequence[bytes]:

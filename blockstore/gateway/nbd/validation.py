@@ -6,7 +6,7 @@ from typing import Final
 
 from blockstore import errors
 from blockstore.gateway.nbd import protocol
-from blockstore.gateway.nbd.protocol import EINVAL, EIO, ENOSPC, EPERM, ESHUTDOWN, FUA
+from blockstore.gateway.nbd.protocol import EINVAL, EIO, ENOSPC, EPERM, FUA
 
 _FLAGS: Final = {
     protocol.READ: FUA | protocol.DF,
@@ -22,9 +22,9 @@ _CHANGES: Final = (protocol.WRITE, protocol.TRIM, protocol.WRITE_ZEROES)
 _ERROR_CODES: Final = (
     (errors.NoSpace, ENOSPC),  # qemu then pauses the guest
     (errors.PermissionDenied, EPERM),
-    (errors.TakenOver, ESHUTDOWN),
-    (errors.NotFound, ESHUTDOWN),
+    (errors.TakenOver, EPERM),
 )
+"""Every other error is EIO. ESHUTDOWN would tell the client that the server is stopping."""
 
 
 def validate_request(

@@ -85,6 +85,24 @@ async def test_data_and_holes(connect):
     ]
 
 
+@pytest.mark.parametrize("is_writer", [False, True])
+async def test_zeros_are_read_as_hole_chunks(connect, store, is_writer):
+    client, data = await connect("vm"), bytes(128 * KiB - 1) + b"1" + bytes(MiB)
+    writer = client if is_writer else await store.block_device("vm", writable=True)
+    await writer.write(128 * KiB - 1, b"1")
+    for start, length, holes in [
+        (0, MiB + 5, [(0, 64 * KiB), (128 * KiB, MiB + 5 - 128 * KiB)]),
+        (7, 128 * KiB - 7, [(7, 64 * KiB)]),
+        (4 * KiB, 4 * KiB, [(4 * KiB, 4 * KiB)]),
+        (124 * KiB, 4 * KiB, []),
+    ]:
+        client.holes.clear()
+        assert await client.read(start, length) == data[start : start + length]
+        unfragmented = await client.ask(READ, start, length, flags=4)
+        assert unfragmented == [start.to_bytes(8) + data[start : start + length]]
+        assert client.holes == holes
+
+
 async def test_dirty_bitmap_reports_changes_since_snapshot(connect, store):
     device = await store.create_block_device("large", 200 * MiB)
     await device.write(0, b"1" * 8 * KiB)
@@ -139,7 +157,7 @@ async def test_fenced_gateway_rejects_requests_until_forget(connect, store, tmp_
     await client.write(0, b"1")
     writer = await store.block_device("vm", writable=True)
     for command in (WRITE, READ, FLUSH, TRIM):
-        with refused(nbd.ESHUTDOWN):
+        with refused(nbd.EPERM):
             await client.ask(command, 0, 1, b"2" * (command == WRITE))
     with refused(nbd.POLICY) as caught:
         await connect("vm")
@@ -147,7 +165,7 @@ async def test_fenced_gateway_rejects_requests_until_forget(connect, store, tmp_
     await writer.write(0, b"3")
     WriterTokenStore(tmp_path / "door").forget("vm")
     await (await connect("vm")).write(1, b"4")
-    with refused(nbd.ESHUTDOWN):
+    with refused(nbd.EPERM):
         await client.write(0, b"5")
     assert await (await connect("vm")).read(0, 2) == b"34"
 
@@ -158,7 +176,7 @@ async def test_a_reader_learns_of_a_takeover(connect, store, monkeypatch):
     assert await client.read(2 * MiB, 1) == await client.read(2 * MiB, 1) == b"\0"
     await store.block_device("vm", writable=True)
     monkeypatch.setattr(fencing, "MAP_SECONDS", 0)
-    with refused(nbd.ESHUTDOWN):
+    with refused(nbd.EPERM):
         await client.read(2 * MiB, 1)
 
 
@@ -315,12 +333,12 @@ async def test_store_errors_map_to_nbd_errors(connect, monkeypatch, error, numbe
     await client.ask(TRIM, 0, MiB)
 
 
-async def test_deleted_device_returns_eshutdown(connect, store):
+async def test_deleted_device_returns_eio(connect, store):
     client = await connect("vm")
     await client.write(0, b"1")
     await store.delete_block_device("vm")
     await store.create_block_device("vm", SIZE)
-    with refused(nbd.ESHUTDOWN):
+    with refused(nbd.EIO):
         await client.write(0, b"2")
     assert await (await connect("vm")).read(0, 1) == b"\0"
 

@@ -13,7 +13,7 @@ from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.runtime.net.sockets import connect_unix
 
 READ, WRITE, DISCONNECT, FLUSH, TRIM, CACHE, ZERO, STATUS = range(8)
-EPERM, EIO, EINVAL, ENOSPC, ESHUTDOWN = 1, 5, 22, 28, 108
+EPERM, EIO, EINVAL, ENOSPC = 1, 5, 22, 28
 ACK, UNSUPPORTED, POLICY, INVALID, UNKNOWN = 1, 2**31 + 1, 2**31 + 2, 2**31 + 3, 2**31 + 6
 
 
@@ -29,6 +29,7 @@ class RawNbdClient:
     def __init__(self, stream):
         self.stream, self._cookies = stream, itertools.count(1)
         self.size = self.flags = 0
+        self.holes = []  # The offset and length of every hole chunk received.
 
     async def take(self, n_bytes):
         data = b""
@@ -90,6 +91,10 @@ class RawNbdClient:
             chunks.append(await self.take(length))
             if kind >= 2**15:
                 raise NbdRejected(int.from_bytes(chunks[-1][:4]))
+            if kind == 2:  # A hole is returned in the form of a data chunk.
+                offset, n_zeros = struct.unpack(">QI", chunks[-1])
+                self.holes.append((offset, n_zeros))
+                chunks[-1] = offset.to_bytes(8) + bytes(n_zeros)
             if is_last:
                 return chunks
 
@@ -98,7 +103,12 @@ class RawNbdClient:
         return await self.respond(length if command == READ else 0)
 
     async def read(self, offset, length):
-        return (await self.ask(READ, offset, length))[0][8:]
+        first, *others = await self.ask(READ, offset, length)
+        data = first[8:]
+        for chunk in others:
+            assert int.from_bytes(chunk[:8]) == offset + len(data)
+            data += chunk[8:]
+        return data
 
     async def write(self, offset, data):
         await self.ask(WRITE, offset, data=data)
