@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.api.devices.fencing import DeviceWriterState, fetch_mark
-from blockstore.api.devices.reading import describe_device, fetch_size
+from blockstore.api.devices.reading import fetch_size
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany

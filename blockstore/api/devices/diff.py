@@ -8,6 +8,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.models import block
 from blockstore.models.block import RangeChange
+from blockstore.models.span_merge import undo_merge
 
 SPANS_PER_DIFF = 64
 """The maximum number of spans that are compared for one page."""
@@ -66,5 +67,5 @@ class RangeCursor:
         for span in spans:
             old = await fetch_span(session, since, span, timeout)
             new = await fetch_span(session, until, span, timeout)
-            changes += block.span_changes(span, old, new)
+            changes += block.span_changes(span, undo_merge(old, new), undo_merge(new, old))
         return block.merge_changes(changes, self._size)

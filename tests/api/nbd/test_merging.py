@@ -1,0 +1,173 @@
+"""Merging on an embedded store: races at each step, injected failures, and a comparison with a model."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from blockstore import aio, errors
+from blockstore.api.devices.merging import SpanMerger
+from blockstore.codec.messages import WriteMany
+from blockstore.ids import KiB, MiB
+
+SIZE = 2 * MiB
+MOST = b"m" * (MiB - 4 * KiB)
+
+
+class FaultySession:
+    """A session that runs a hook after the upload of a merge, and lets another hook send its batch."""
+
+    def __init__(self, session, after_upload=None, commit=None):
+        self._session, self._after_upload, self._commit = session, after_upload, commit
+
+    def __getattr__(self, name):
+        return getattr(self._session, name)
+
+    async def write_extents(self, *args):
+        extents = await self._session.write_extents(*args)
+        if self._after_upload:
+            await self._after_upload()
+        return extents
+
+    async def request(self, op, *args):
+        if self._commit and isinstance(op, WriteMany) and op.conditions:
+            commit, self._commit = self._commit, None
+            return await commit(lambda: self._session.request(op, *args))
+        return await self._session.request(op, *args)
+
+
+@pytest.fixture
+async def store(tmp_path):
+    async with aio.open(tmp_path / "store") as opened:
+        yield opened
+
+
+@pytest.fixture
+async def device(store):
+    device = await store.create_block_device("vm", SIZE)
+    await device.write(0, MOST)
+    return device
+
+
+async def merge(store, device, span=0, **hooks):
+    return await SpanMerger(FaultySession(store.session("vm", "block"), **hooks), device.writer, 60).merge(
+        span
+    )
+
+
+async def changes(device, *snapshots):
+    return [(change.offset, change.length) async for change in device.diff(*snapshots)]
+
+
+async def test_snapshot_cancels_a_pending_merge(store, device):
+    assert not await merge(store, device, after_upload=lambda: device.snapshot("idle"))
+    assert not await merge(store, device)
+
+
+async def test_snapshot_just_before_the_commit_sees_no_change(store, device):
+    async def commit(send):
+        await device.snapshot("before")
+        return await send()
+
+    assert await merge(store, device, commit=commit)
+    assert await changes(device, "before") == []
+    await device.write(8 * KiB, b"x")
+    assert await changes(device, "before") == [(8 * KiB, 4 * KiB)]
+
+
+async def test_write_during_the_upload_survives(store, device):
+    assert not await merge(store, device, after_upload=lambda: device.write(0, b"new"))
+    assert await device.read(0, 4) == b"newm"
+
+
+async def test_write_waits_for_the_commit(store, device):
+    async def commit(send):
+        turn = device.writer.scheduler.enter(0, 4 * KiB)
+        is_running = turn.is_running
+        device.writer.scheduler.remove(turn, in_doubt=False)
+        assert not is_running
+        return await send()
+
+    assert await merge(store, device, commit=commit)
+
+
+async def test_takeover_rejects_the_merge(store, device):
+    async def commit(send):
+        await (await store.block_device("vm", writable=True)).write(0, b"new")
+        return await send()
+
+    with pytest.raises(errors.TakenOver):
+        await merge(store, device, commit=commit)
+    assert await (await store.block_device("vm")).read(0, 4) == b"newm"
+
+
+async def test_full_store_leaves_no_doubt(store, device):
+    async def refuse():
+        raise errors.NoSpace("the store")
+
+    with pytest.raises(errors.NoSpace):
+        await merge(store, device, after_upload=refuse)
+    assert device.writer.scheduler.is_certain
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_merges_with_failures_match_a_model(store, device, seed):
+    rng, model = random.Random(seed), bytearray(MOST.ljust(SIZE, b"\0"))
+    snapshots, delayed, n_merged = {}, [], 0
+
+    async def write(start, data):
+        await device.write(start, data)
+        model[start : start + len(data)] = data
+
+    async def disturb():
+        nonlocal device
+        start, length = rng.randrange(SIZE - 200 * KiB), rng.choice([1, 4 * KiB, 200 * KiB])
+        match rng.choice(["write", "discard", "shrink", "snapshot", "rollback", "takeover"]):
+            case "write":
+                await write(start, rng.randbytes(length))
+            case "discard":
+                await device.discard(start, length)
+                model[start : start + length] = bytes(length)
+            case "shrink":
+                await device.resize(start + 1)
+                await device.resize(SIZE)
+                model[start + 1 :] = bytes(SIZE - start - 1)
+            case "rollback" if snapshots:
+                name = rng.choice(list(snapshots))
+                await device.rollback(name)
+                model[:] = snapshots[name]
+            case "takeover":
+                device = await store.block_device("vm", writable=True)
+            case _:
+                name = f"s{len(snapshots)}"
+                await device.snapshot(name)
+                snapshots[name] = bytes(model)
+
+    async def lose_response(send):
+        await send()
+        raise errors.Unavailable("The response was lost.")
+
+    async def delay_request(send):
+        delayed.append(send)
+        raise errors.Unavailable("The request is delayed.")
+
+    faults = [{}, {"commit": lose_response}, {"commit": delay_request}, *[{"after_upload": disturb}] * 2]
+    for hooks in rng.sample(faults * 3, 15):
+        span = rng.randrange(2)
+        await write(span * MiB + rng.randrange(100 * KiB), rng.randbytes(900 * KiB))
+        with suppress(errors.Unavailable, errors.TakenOver):
+            n_merged += await merge(store, device, span, **hooks)
+        await disturb()
+        while delayed:
+            with suppress(errors.PreconditionFailed):
+                await delayed.pop()()
+        assert await device.read(0, SIZE) == model
+    assert n_merged >= 3
+    assert await (await store.block_device("vm")).read(0, SIZE) == model
+    for name, content in snapshots.items():
+        patched = bytearray(content)
+        for start, length in await changes(device, name):
+            patched[start : start + length] = model[start : start + length]
+        assert patched == model
