@@ -185,9 +185,10 @@ async def release_claim(session: VolumeSession, token: bytes, timeout: TimeLimit
 
 async def lift_fence(session: VolumeSession, fence: bytes, timeout: TimeLimit) -> None:
     """Remove the fence with this ID, if the device still has it. The current writer is not disturbed."""
-    while (use := await fetch_use(session, timeout)).fence == fence:
+    while (use := await fetch_use(session, timeout)).record is not None and use.fence == fence:
+        meta = encode_claim(replace(use.record, state=ClaimState.RELEASED))
         with suppress(PreconditionFailed):
-            await session.request(WriteMany((KeyWrite(CLAIM_KEY, None, 0, 0, use.record_sequence),)), timeout)
+            await session.request(WriteMany((KeyWrite(CLAIM_KEY, meta, 0, 0, use.record_sequence),)), timeout)
 
 
 async def _take_over(

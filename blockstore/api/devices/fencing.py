@@ -6,7 +6,7 @@ The device's `w` key holds the token of the current writer. See docs/design/bloc
 from __future__ import annotations
 
 import itertools
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 
 from blockstore.api.devices.reading import describe_device, fetch_header, fetch_size
@@ -144,26 +144,6 @@ async def take_over(
     sequence = await put_mark(session, WriterRecord(token), ANY, timeout)
     size = await fetch_size(session, 0, timeout)
     return DeviceWriterState(token, rng.getrandbits(64), sequence, size, new_wake)
-
-
-async def take_over_conditionally(
-    session: VolumeSession,
-    token: bytes,
-    agree: Callable[[bytes], Awaitable[None]],
-    new_wake: Callable[[], WakeEvent],
-    timeout: TimeLimit,
-) -> DeviceWriterState:
-    """Take over with `token`, but only if `agree` accepts the current writer's token by not raising.
-
-    The takeover is a compare-and-swap in the journal, so no other writer can intervene.
-    """
-    while True:
-        expected, mark = await fetch_mark(session, timeout)
-        await agree(mark.token)
-        with suppress(PreconditionFailed):  # The device was taken over or held in the meantime.
-            sequence = await put_mark(session, WriterRecord(token), expected, timeout)
-            size = await fetch_size(session, 0, timeout)
-            return DeviceWriterState(token, session.cluster.rng.getrandbits(64), sequence, size, new_wake)
 
 
 async def fetch_mark(session: VolumeSession, timeout: TimeLimit) -> tuple[int, WriterRecord]:

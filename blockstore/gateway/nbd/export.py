@@ -2,23 +2,22 @@
 
 An export starts as a reader and becomes the device's writer at its first write, so reading never disturbs a
 writer elsewhere. If the gateway's state holds a token at startup, the export becomes the writer immediately,
-provided that the device still has that token.
+provided that the device still has that token. It becomes a reader again when its clients have left cleanly.
 
-Once another writer has taken over, the export permanently rejects all requests. That includes reads, because
+Once another writer has taken over, the export rejects all requests. That includes reads, because
 the guest would see its file system change underneath it.
 """
 
 from __future__ import annotations
 
 import logging
-import shlex
 from contextlib import suppress
 from functools import partial
 
 import trio
 
 from blockstore.api.devices.diff import RangeCursor
-from blockstore.api.devices.fencing import DeviceWriterState, take_over_conditionally
+from blockstore.api.devices.fencing import DeviceWriterState
 from blockstore.api.devices.reading import (
     SnapshotMapProvider,
     fetch_data_runs,
@@ -28,38 +27,38 @@ from blockstore.api.devices.reading import (
 )
 from blockstore.api.devices.writing import DeviceWriter
 from blockstore.client.session import VolumeSession
-from blockstore.errors import NoSpace, PermissionDenied, TakenOver
+from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, TakenOver
+from blockstore.gateway.nbd.claim_driver import ClaimDriver
+from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient
 from blockstore.gateway.nbd.extents import DATA_AND_HOLES, DIRTY_AND_CLEAN, extents_of
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.write_ordering import NbdWriteQueue
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
-from blockstore.models.block import TOKEN_BYTES
 
 log = logging.getLogger("blockstore.nbd")
 
 
 class NbdExport:
-    def __init__(self, session: VolumeSession, at: int, tokens: WriterTokenStore) -> None:
+    def __init__(self, session: VolumeSession, at: int, tokens: WriterTokenStore, server: str = "") -> None:
         """Create an export of the snapshot with the sequence `at`, or of the live device if `at` is 0."""
         self.session, self.at, self.size = session, at, 0
         self.changes = NbdWriteQueue(self._apply)
         self.retry = NbdRetry(session.name)
-        self._tokens, self._identity = tokens, f"{session.cluster.cluster_id} {session.volume}"
+        self.clients = ClientTracker()
+        self._claims = ClaimDriver(session, tokens, server)
         self._map_provider: SnapshotMapProvider | DeviceWriterState | None = (
             SnapshotMapProvider() if at else None
         )
         self._writer: DeviceWriterState | None = None
         self._takeover_lock = trio.Lock()
-        self._token = session.cluster.rng.randbytes(TOKEN_BYTES)
-        self._is_lost = False
+        self._is_lost = self._has_logged_refusal = False
         self._diff_cache: dict[int, tuple[int, int, list[tuple[int, int]]]] = {}
 
     async def prepare(self) -> None:
         """Refresh the size for a new connection. Raise TakenOver if another writer has taken over."""
         async with self._takeover_lock:
-            if self._writer is None and not self.at and not self._is_lost and await self._read_tokens():
-                with suppress(PermissionDenied):  # the gateway now has read-only access
-                    await self._become_writer()  # fences the previous process's writes in flight
+            if not self.at:
+                await self._admit()
         self._check()
         if (writer := self._writer) is None:
             self.size = await self.retry(partial(fetch_size, self.session, self.at, None))
@@ -73,7 +72,24 @@ class NbdExport:
 
     async def is_forgotten(self) -> bool:
         """Return True if the export was taken over and the operator has since run `nbd forget`."""
-        return self._is_lost and not await self._read_tokens()
+        return self._is_lost and not (await self._claims.read_saved()).tokens
+
+    async def disconnect(self, client: NbdClient, *, is_clean: bool) -> None:
+        """Unregister a connection whose requests have ended, and release the claim if no guest remains."""
+        if not self.clients.close(client, is_clean=is_clean):
+            return
+        async with self._takeover_lock:
+            if self.clients.n_open or (writer := self._writer) is None:
+                return
+            self._writer = self._map_provider = None  # A new connection's write now waits for the lock.
+            writer.mark_taken_over(self.session.name)
+            try:
+                self._is_lost = not await self.retry(partial(self._claims.release, writer.token))
+            except BlockStoreError as error:
+                log.warning("release_failed device=%s why=%r", self.session.name, str(error))
+                return
+        if not self._is_lost:
+            log.info("released device=%s", self.session.name)
 
     def read_now(self, start: int, end: int) -> bytes | None:
         """Return the byte range if it can be read without waiting, and otherwise None."""
@@ -150,30 +166,31 @@ class NbdExport:
         except TakenOver:
             raise self._mark_taken_over() from None
 
-    async def _become_writer(self) -> None:
-        """Take over as the device's writer, after durably recording the new and the previous token."""
-        own_tokens, name = await self._read_tokens(), self.session.name
-
-        async def agree(previous: bytes) -> None:
-            if own_tokens and previous not in (*own_tokens, self._token):
-                raise self._mark_taken_over()
-            await trio.to_thread.run_sync(self._tokens.write, name, self._identity, self._token, previous)
-
+    async def _admit(self) -> None:
+        """Raise `TakenOver` unless a new connection may use the device. Resume writing after a restart."""
         try:
-            writer = await self.retry(
-                partial(take_over_conditionally, self.session, self._token, agree, trio.Event, None)
-            )
-        except PermissionDenied:
-            if not own_tokens:  # this gateway was never the writer
-                await trio.to_thread.run_sync(self._tokens.forget, name)
-            raise
+            must_resume = await self.retry(self._claims.admit)
+        except TakenOver:
+            if self._writer is not None or self.clients.n_open:
+                self._is_lost = True
+            raise self._refusal() from None
+        if self._writer is not None and not must_resume:  # The operator has run `nbd forget`.
+            self._is_lost = True
+            raise self._claims.refusal()
+        if must_resume and self._writer is None and not self._is_lost:
+            self.clients.note_restart()
+            with suppress(PermissionDenied):  # the gateway now has read-only access
+                await self._become_writer()  # fences the previous process's writes in flight
+
+    async def _become_writer(self) -> None:
+        """Claim the device and take over as its writer."""
+        try:
+            writer = await self.retry(self._claims.claim)
+        except TakenOver:
+            raise self._mark_taken_over() from None
         self._writer = self._map_provider = writer
         self.size = writer.size
-        log.info("opened_for_writing device=%s", name)
-
-    async def _read_tokens(self) -> tuple[bytes, ...]:
-        """Read the device's persisted writer tokens in a worker thread."""
-        return await trio.to_thread.run_sync(self._tokens.read, self.session.name, self._identity)
+        log.info("opened_for_writing device=%s", self.session.name)
 
     def _check(self) -> None:
         """Raise `TakenOver` if another writer has taken over the device."""
@@ -182,13 +199,13 @@ class NbdExport:
 
     def _mark_taken_over(self) -> TakenOver:
         """Record and log the takeover, and return the error to raise."""
-        name = self.session.name
-        error = TakenOver(f"Block device {name!r}")
-        state = shlex.quote(str(self._tokens.directory))
-        error.next_step = (
-            f"When the other writer has stopped, run: blockstore nbd forget {name} --state {state}"
-        )
-        if not self._is_lost:
-            self._is_lost = True
-            log.warning("taken_over device=%s next_step=%r", name, error.next_step)
+        self._is_lost = True
+        return self._refusal()
+
+    def _refusal(self) -> TakenOver:
+        """Return the error for a refused device, and log the first one."""
+        error = self._claims.refusal()
+        if not self._has_logged_refusal:
+            self._has_logged_refusal = True
+            log.warning("taken_over device=%s next_step=%r", self.session.name, error.next_step)
         return error

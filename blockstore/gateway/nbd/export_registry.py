@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Final
 
@@ -12,6 +13,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.gateway.nbd.options import ALLOCATION, CHANGED_SINCE
+from blockstore.gateway.nbd.presence_driver import ClientPresence
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.models.block import KIND
@@ -21,8 +23,9 @@ SNAPSHOTS_MAX: Final = 8
 
 
 class ExportRegistry:
-    def __init__(self, store: Store, tokens: WriterTokenStore) -> None:
-        self._store, self._tokens = store, tokens
+    def __init__(self, store: Store, tokens: WriterTokenStore, server: str = "") -> None:
+        self._store, self._tokens, self._server = store, tokens, server
+        self.presence = ClientPresence(tokens)
         self._retry = NbdRetry("")
         self._devices: dict[str, NbdExport] = {}
         self._snapshots = BoundedDict[tuple[int, int], NbdExport](SNAPSHOTS_MAX)
@@ -42,9 +45,16 @@ class ExportRegistry:
         device, is_snapshot, snapshot = name.partition("@")
         if not device:
             raise InvalidRequest("An export name is required: DEVICE or DEVICE@SNAPSHOT.")
+        attempt: AbstractContextManager[None] = nullcontext()
+        if not is_snapshot and self._tokens.is_pending(device):
+            attempt = self.presence.connected(device)
+        with attempt:
+            return await self._open(device, snapshot if is_snapshot else None)
+
+    async def _open(self, device: str, snapshot: str | None) -> NbdExport:
         view = (await self._retry(partial(self._store.block_device, device))).view
         session = self._store.session(device, KIND, view.volume)
-        if is_snapshot:
+        if snapshot is not None:
             at = (await self._retry(partial(resolve_snapshot, session, snapshot, None))).sequence
             export = self._snapshots.get((view.volume, at)) or NbdExport(session, at, self._tokens)
             self._snapshots.keep((view.volume, at), export)
@@ -53,7 +63,7 @@ class ExportRegistry:
         while True:
             cached = self._devices.get(device)
             if cached is None or cached.session.volume < view.volume:
-                cached = self._devices[device] = NbdExport(session, 0, self._tokens)
+                cached = self._devices[device] = NbdExport(session, 0, self._tokens, self._server)
             try:
                 await cached.prepare()
                 return cached

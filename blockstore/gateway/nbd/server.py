@@ -11,7 +11,7 @@ import logging
 import os
 import socket
 from collections.abc import AsyncGenerator, Generator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -46,6 +46,7 @@ log = logging.getLogger("blockstore.nbd")
 class NbdListener:
     listening: socket.socket
     authenticator: NbdAuthenticator | None = None  # None admits every client that can reach the socket
+    name: str = ""  # The socket path or address, by which a claim names the gateway
 
 
 @contextmanager
@@ -87,16 +88,18 @@ async def serve_nbd(
     store: Store, tokens: WriterTokenStore, entrances: Sequence[NbdListener], *, read_only: bool = False
 ) -> AsyncGenerator[None]:
     """Serve NBD until the `async with` block exits. The caller must hold the lock of `tokens`."""
-    server = _NbdServer(ExportRegistry(store, tokens), may_write=not read_only)
-    async with trio.open_nursery() as connections:
-        async with trio.open_nursery() as accepting:
-            accepting.start_soon(server.disconnect_stalled)
-            for listener in entrances:
-                accepting.start_soon(server.accept_all, listener, connections)
-            yield
-            accepting.cancel_scope.cancel()
-        server.stop()
-        connections.cancel_scope.relative_deadline = STOP_SECONDS
+    exports = ExportRegistry(store, tokens, " and ".join(entry.name for entry in entrances))
+    server = _NbdServer(exports, may_write=not read_only)
+    with exports.presence.running():
+        async with trio.open_nursery() as connections:
+            async with trio.open_nursery() as accepting:
+                accepting.start_soon(server.disconnect_stalled)
+                for listener in entrances:
+                    accepting.start_soon(server.accept_all, listener, connections)
+                yield
+                accepting.cancel_scope.cancel()
+            server.stop()
+            connections.cancel_scope.relative_deadline = STOP_SECONDS
 
 
 class _Connection:
@@ -174,10 +177,15 @@ class _NbdServer:
             if gate is not None and (certificate := await handshake.start_tls(gate)) is not None:
                 watching.start_soon(_disconnect_when_revoked, connection, gate, certificate)
             negotiated = await handshake.negotiate()
-        if not connection.negotiating.cancel_called:
-            await NbdRequestLoop(connection.stream, connection.budget, negotiated).serve_requests(
-                connection.receiving
-            )
+        if connection.negotiating.cancel_called:
+            return
+        export = negotiated.export
+        with nullcontext() if export.at else self._exports.presence.connected(export.session.name):
+            requests = NbdRequestLoop(connection.stream, connection.budget, negotiated)
+            try:
+                await requests.serve_requests(connection.receiving)
+            finally:
+                await export.disconnect(requests.client, is_clean=requests.has_disconnected)
 
 
 async def _disconnect_when_revoked(

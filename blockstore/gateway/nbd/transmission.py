@@ -50,6 +50,8 @@ class NbdRequestLoop:
             negotiated.export,
         )
         self._slots = trio.Semaphore(REQUESTS_MAX)
+        self.client = self._export.clients.open()
+        self.has_disconnected = False  # True once the client has sent NBD_CMD_DISC.
 
     async def serve_requests(self, receiving: trio.CancelScope) -> None:
         """Serve requests until the client disconnects or `receiving` is cancelled.
@@ -79,6 +81,7 @@ class NbdRequestLoop:
                 await trio.lowlevel.checkpoint()
             magic, flags, command, cookie, offset, length = REQUEST.unpack(await wire.take(REQUEST.size))
             if magic != protocol.REQUEST_MAGIC or command == DISCONNECT:
+                self.has_disconnected = magic == protocol.REQUEST_MAGIC
                 return
             refused = validate_request(
                 command, flags, offset, length, export.size, may_write=may_write, has_contexts=has_contexts
@@ -127,15 +130,20 @@ class NbdRequestLoop:
         elif command == TRIM and (offset | length) % BLOCK_BYTES:
             work = partial(self._trim, cookie, self._export.changes.enter(offset, offset + length, None))
         else:
+            self._export.clients.note_write(self.client)
             work = partial(self._change, cookie, self._export.changes.enter(offset, offset + length, data))
-        nursery.start_soon(self._handle, cookie, work, release_memory)
+        nursery.start_soon(self._handle, cookie, work, release_memory, command == FLUSH)
 
-    async def _handle(self, cookie: int, work: Work, release_memory: Callable[[], None]) -> None:
+    async def _handle(
+        self, cookie: int, work: Work, release_memory: Callable[[], None], is_flush: bool
+    ) -> None:
         """Run a request, send its reply or error, and release its memory and slot."""
         try:
             try:
                 pieces = await work()
             except BlockStoreError as error:
+                if isinstance(error, TakenOver) and not is_flush:  # A migrated guest may still flush.
+                    self._export.clients.note_refusal()
                 number = to_nbd_error(error)
                 if not isinstance(error, (TakenOver, NotFound)):  # every later request would repeat it
                     log.warning("request_failed device=%s why=%r", self._export.session.name, str(error))

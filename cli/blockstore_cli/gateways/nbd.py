@@ -12,11 +12,12 @@ import click
 import blockstore
 from blockstore.api.location import ClusterLocation
 from blockstore.errors import InvalidRequest, NotFound
+from blockstore.gateway.nbd.presence_driver import forget_when_idle
 from blockstore.gateway.nbd.server import NbdListener, serve_nbd, unix_socket
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore, state_directory
 from blockstore.gateway.supervisor import address_of, listen, run_gateway
 from blockstore_cli.files.transfers import open_async_store
-from blockstore_cli.output import confirm, print_result
+from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 
 SOCKET = Path("nbd.sock")
@@ -101,17 +102,14 @@ def serve(
         @asynccontextmanager
         async def serving() -> AsyncGenerator[None]:
             async with open_async_store(config) as store, AsyncExitStack() as authenticators:
-                entrances = [] if local is None else [NbdListener(local)]
+                entrances = [] if local is None else [NbdListener(local, name=str(path))]
                 if remote is not None and tls:
                     from blockstore.gateway.nbd.auth import open_authenticator  # Slow to import.
 
-                    entrances.append(
-                        NbdListener(
-                            remote, await authenticators.enter_async_context(open_authenticator(store, tls))
-                        )
-                    )
+                    gate = await authenticators.enter_async_context(open_authenticator(store, tls))
+                    entrances.append(NbdListener(remote, gate, str(bound_address)))
                 elif remote is not None:
-                    entrances.append(NbdListener(remote))
+                    entrances.append(NbdListener(remote, name=str(bound_address)))
                 async with serve_nbd(store, tokens, entrances, read_only=config.read_only):
                     yield
 
@@ -139,17 +137,36 @@ def serve(
 def forget(device: str, state: Path | None, yes: bool) -> None:
     """Let a gateway reclaim a device from another writer.
 
-    After another writer takes over a device, the gateway refuses to serve that device. This command makes the
-    gateway accept new connections to it. The first write on a new connection takes the device back from the
-    other writer. Connections that were opened before this command are still refused.
+    After a forced operation, or after another writer takes over a device, the gateway refuses to serve that
+    device. This command makes the gateway accept new connections to it. The first write on a new connection
+    takes the device back from the other writer.
+
+    Stop the device's guest first. The command watches the running gateway for 20 seconds, and fails if a
+    client is connected or tries to connect.
     """
     tokens = WriterTokenStore(state or state_directory(str(SOCKET.absolute())))
-    confirm(f"Allow the gateway to take over {device!r} from its current writer", yes)
-    if not tokens.forget(device):
+    confirm(f"Confirm that the guest of {device!r} is stopped, and allow the gateway to take it over", yes)
+    if not tokens.is_known(device):
         error = NotFound(f"record of {device!r} in {tokens.directory}", "block device", device)
-        error.next_step = "Pass the gateway's state directory with --state. The gateway's log shows the path."
+        error.next_step = (
+            "Pass the state directory of a gateway that has written to or refused the device with --state. "
+            "The gateway's log shows the path."
+        )
         raise error
-    print_result({"forgotten": device}, f"The gateway now accepts new connections to {device}.")
+
+    def show_progress(remaining: int) -> None:
+        if not remaining % 5:
+            print_notice(f"Watching for clients that try to reconnect: {remaining} s left.")
+
+    text = f"The gateway now accepts new connections to {device}."
+    if not tokens.is_pending(device):
+        text = f"The gateway has released {device} and has not refused it since, so nothing was changed."
+    elif not forget_when_idle(tokens, device, show_progress):
+        text = (
+            f"The gateway is not running. It will accept {device} unless an operation was forced or another "
+            "gateway has used the device. In those cases, repeat this command while the gateway runs."
+        )
+    print_result({"forgotten": device}, text)
 
 
 @nbd.command(cls=LocalCommand, epilog=example("blockstore nbd certificates host-7.pem /etc/pki/host-7"))

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from blockstore import aio, errors
-from blockstore.api.devices import fencing
+from blockstore.api.devices import claims, fencing
 from blockstore.api.devices.reading import fetch_span
 from blockstore.api.devices.writing import DeviceWriter
 from blockstore.gateway.nbd import retry, server
@@ -209,7 +209,7 @@ async def test_restarted_gateway_resumes_unless_fenced(store, tmp_path):
 
 @pytest.mark.parametrize("has_put", [False, True])
 async def test_gateway_recovers_from_crash_during_takeover(store, tmp_path, monkeypatch, has_put):
-    put_mark = fencing.put_mark
+    put_mark = claims._swap
 
     async def die(*args):
         if has_put:
@@ -219,7 +219,7 @@ async def test_gateway_recovers_from_crash_during_takeover(store, tmp_path, monk
     async with nbd_gateway(store, tmp_path / "door") as connect:
         await (await connect("vm")).write(0, b"1")
     with monkeypatch.context() as patched:
-        patched.setattr(fencing, "put_mark", die)
+        patched.setattr(claims, "_swap", die)
         async with nbd_gateway(store, tmp_path / "door") as connect:
             with refused(nbd.UNKNOWN):
                 await connect("vm")
@@ -231,15 +231,14 @@ async def test_gateway_recovers_from_crash_during_takeover(store, tmp_path, monk
 async def test_token_check_and_takeover_are_atomic(store, tmp_path, monkeypatch):
     async with nbd_gateway(store, tmp_path / "door") as connect:
         await (await connect("vm")).write(0, b"1")
-    fetch_mark, writers = fencing.fetch_mark, []
+    swap, writers = claims._swap, []
 
     async def overtaken(*args):
-        mark = await fetch_mark(*args)
         if not writers:
             writers.append(await store.block_device("vm", writable=True))
-        return mark
+        return await swap(*args)
 
-    monkeypatch.setattr(fencing, "fetch_mark", overtaken)
+    monkeypatch.setattr(claims, "_swap", overtaken)
     async with nbd_gateway(store, tmp_path / "door") as connect:
         with refused(nbd.POLICY):
             await connect("vm")
@@ -333,13 +332,14 @@ async def test_store_errors_map_to_nbd_errors(connect, monkeypatch, error, numbe
     await client.ask(TRIM, 0, MiB)
 
 
-async def test_deleted_device_returns_eio(connect, store):
+async def test_deleted_device_returns_eio(connect, tmp_path, store):
     client = await connect("vm")
     await client.write(0, b"1")
     await store.delete_block_device("vm")
     await store.create_block_device("vm", SIZE)
     with refused(nbd.EIO):
         await client.write(0, b"2")
+    WriterTokenStore(tmp_path / "door").forget("vm")
     assert await (await connect("vm")).read(0, 1) == b"\0"
 
 

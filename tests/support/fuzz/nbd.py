@@ -5,6 +5,7 @@ from __future__ import annotations
 from blockstore.codec.checksum import crc32c
 from blockstore.gateway.nbd.options import parse_contexts, parse_go
 from blockstore.gateway.nbd.writer_tokens import decode_tokens
+from blockstore.models.device_claim import ClaimRecord, ClaimState, decode_claim, encode_claim
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.mutator import TEXT
 
@@ -16,6 +17,10 @@ def _reseal(content: bytearray) -> None:
 
 
 NBD = {
+    "device-claim": FuzzTarget(
+        decode_claim,
+        [encode_claim(ClaimRecord(1, ClaimState.CLAIMED, "ab 7", bytes(8), "host", "a.sock", 1.0))],
+    ),
     "nbd-go": FuzzTarget(parse_go, [b"\0\0\0\4vm@a\0\1\0\3"]),
     "nbd-contexts": FuzzTarget(parse_contexts, [b"\0\0\0\2vm\0\0\0\2\0\0\0\5base:\0\0\0\1q"]),
     "nbd-tokens": FuzzTarget(

@@ -113,6 +113,16 @@ class RawNbdClient:
     async def write(self, offset, data):
         await self.ask(WRITE, offset, data=data)
 
+    async def disconnect(self):
+        """Send NBD_CMD_DISC and wait until the server closes the connection."""
+        await self.stream.send_all(self.request(DISCONNECT))
+        assert not await self.stream.receive_some()
+
+    async def break_off(self):
+        """End the connection without NBD_CMD_DISC and wait until the server closes it."""
+        await self.stream.send_eof()
+        assert not await self.stream.receive_some()
+
     async def write_together(self, *writes):
         await self.stream.send_all(
             b"".join(self.request(WRITE, offset, data=data) for offset, data in writes)
@@ -144,7 +154,10 @@ async def nbd_gateway(store, directory, **options):
     directory.mkdir(exist_ok=True)
     tokens, path = WriterTokenStore(directory), directory / "nbd.sock"
     with tokens.lock(), unix_socket(path, None) as listening:
-        async with serve_nbd(store, tokens, [NbdListener(listening)], **options), AsyncExitStack() as clients:
+        async with (
+            serve_nbd(store, tokens, [NbdListener(listening, name=str(path))], **options),
+            AsyncExitStack() as clients,
+        ):
 
             async def connect(name=None, *contexts, is_structured=True):
                 stream = trio.SocketStream(trio.socket.from_stdlib_socket(await connect_unix(str(path))))
