@@ -17,6 +17,7 @@ from blockstore.gateway.nbd.server import NbdListener, serve_nbd, unix_socket
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore, state_directory
 from blockstore.gateway.supervisor import address_of, listen, run_gateway
 from blockstore_cli.files.transfers import open_async_store
+from blockstore_cli.gateways.readiness import wait_for_store_under_systemd
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 
@@ -92,6 +93,7 @@ def serve(
             "--tls requires a cluster that uses credentials. For an embedded store or a cluster without "
             "TLS, listen on a Unix socket or on loopback."
         )
+    wait_for_store_under_systemd(config)
     with ExitStack() as stack:
         local = stack.enter_context(unix_socket(path, group)) if path else None
         remote = stack.enter_context(listen(address, "" if tls else TLS_REQUIRED_HINT)) if address else None
