@@ -11,6 +11,7 @@ from blockstore.api.location import ClusterLocation, EmbeddedLocation
 from blockstore.errors import InvalidRequest
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.gateways.attachment import Attachment, check_root, choose_attach_method
+from blockstore_cli.gateways.attachment_claim import check_fence
 from blockstore_cli.output import print_notice, print_result
 from blockstore_cli.settings import LocalCommand, StoreCommand, example, settings
 
@@ -31,13 +32,23 @@ state_option = click.option(
     epilog=example("blockstore block attach vm1", "blockstore block attach vm1@monday"),
 )
 @click.argument("name", metavar="NAME[@SNAPSHOT]")
-@click.option("--fuse", is_flag=True, help="Use FUSE and a loop device even if the kernel supports NBD.")
+@click.option(
+    "--fuse", is_flag=True, help="Fail if FUSE is unavailable, instead of using the kernel's NBD driver."
+)
+@click.option(
+    "--forget",
+    is_flag=True,
+    help="Accept the device after a forced operation, like `nbd forget`. Stop its previous user first.",
+)
 @state_option
-def attach(name: str, fuse: bool, state: Path) -> None:
+def attach(name: str, fuse: bool, forget: bool, state: Path) -> None:
     """Attach a block device as a local disk.
 
     The command requires root and prints the disk's path. If the device is already attached, it prints the
     existing path. The disk is read-only if you attach a snapshot or pass --read-only.
+
+    The disk is a loop device on FUSE, which survives a restart of its gateway. If FUSE or qemu-storage-daemon
+    is unavailable, the command uses the kernel's NBD driver, whose disk fails when the gateway dies.
 
     A device has only one writer at a time. When you first write to the disk, any other client that is writing
     to the device loses write access.
@@ -57,14 +68,26 @@ def attach(name: str, fuse: bool, state: Path) -> None:
     with attachment.locked():
         path = attachment.resume(options)
         if path is None:
-            path = attachment.attach(choose_attach_method(fuse), options, is_read_only)
+            method = choose_attach_method(fuse)
+            if not snapshot:
+                check_fence(device, options, forget=forget)
+            path = attachment.attach(method, options, is_read_only)
         else:
             print_notice(f"{name} is already attached.")
+    survives_restart = not path.startswith("/dev/nbd")
+    if not survives_restart:
+        print_notice(
+            f"{path} uses the kernel's NBD driver, which does not reconnect. If the gateway dies, the disk "
+            "fails with I/O errors until you unmount, detach and attach it. To avoid this, install "
+            "qemu-storage-daemon (Debian package qemu-system-common), run `modprobe -a fuse loop`, and then "
+            "detach and attach the device."
+        )
     if n_bytes % SECTOR_BYTES:
         print_notice(
             f"The last {n_bytes % SECTOR_BYTES} bytes are not accessible because they do not fill a sector."
         )
-    print_result({"name": name, "device": path, "read_only": is_read_only, "log": str(attachment.log)}, path)
+    report = {"name": name, "device": path, "read_only": is_read_only, "log": str(attachment.log)}
+    print_result({**report, "survives_restart": survives_restart}, path)
 
 
 @click.command(cls=LocalCommand, epilog=example("blockstore block detach vm1"))
@@ -72,7 +95,8 @@ def attach(name: str, fuse: bool, state: Path) -> None:
 @click.option(
     "--force",
     is_flag=True,
-    help="Detach without waiting for the store to respond. Writes that have not reached the store are lost.",
+    help="Detach without waiting for the store to respond. Writes that have not reached the store are lost, "
+    "and the device stays marked as in use.",
 )
 @state_option
 def detach(name: str, force: bool, state: Path) -> None:

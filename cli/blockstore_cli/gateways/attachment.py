@@ -35,6 +35,7 @@ from blockstore.errors import (
     Unavailable,
     of_path,
 )
+from blockstore_cli.gateways.attachment_claim import release_attachment_claim
 
 AttachMethod = Literal["kernel", "fuse"]
 
@@ -82,13 +83,13 @@ def check_root() -> None:
 
 
 def choose_attach_method(wants_fuse: bool) -> AttachMethod:
-    """Choose between the kernel's NBD driver and FUSE.
+    """Choose FUSE, or the kernel's NBD driver if FUSE is unavailable and `wants_fuse` is false.
+
+    Only a disk that is attached through FUSE survives a restart of its gateway.
 
     Raises:
         InvalidRequest: A required program or device is missing.
     """
-    if not wants_fuse and _find_free_nbd() and shutil.which("nbd-client"):
-        return "kernel"
     packages = {"qemu-storage-daemon": "qemu-system-common", "losetup": "mount", "umount": "mount"}
     missing = [
         f"{requirement} (Debian package {package})"
@@ -99,6 +100,8 @@ def choose_attach_method(wants_fuse: bool) -> AttachMethod:
         requirement for requirement in ("/dev/fuse", "/dev/loop-control") if not os.path.exists(requirement)
     ]
     if missing:
+        if not wants_fuse and _find_free_nbd() and shutil.which("nbd-client"):
+            return "kernel"
         alternative = (
             ""
             if wants_fuse
@@ -171,7 +174,7 @@ class Attachment:
                 self._run("nbd-client", "-unix", SOCKET, f"/dev/{record.disk}", *flags)
             else:
                 self._start_export(record, is_read_only)
-                flags = ["--find", "--show", *["--read-only"] * is_read_only]
+                flags = ["--find", "--show", "--partscan", *["--read-only"] * is_read_only]
                 record.disk = Path(self._run("losetup", *flags, str(self._file))).name
             record.mark = _read_disk_identity(method, record.disk)
             self._write(record)
@@ -206,6 +209,8 @@ class Attachment:
                 _check_unused(disk)
                 failure = "" if is_forced else self._flush(record, disk)
                 self._release(record, disk)
+            if record is not None and not is_forced:
+                self._disconnect(record)
             self._clear(record)
         if failure:
             lost = BlockStoreError(f"{self.name} was detached, but its last writes may be lost: {failure}")
@@ -315,6 +320,16 @@ class Attachment:
             raise Unavailable(
                 f"Another process has {disk} open. Stop that process and detach {self.name} again."
             )
+
+    def _disconnect(self, record: AttachmentRecord) -> None:
+        """Disconnect cleanly, stop the gateway, and make sure that its claim on the device is released.
+
+        The gateway alone would keep the claim if its client had died, or if it stopped before it read the
+        client's disconnect request.
+        """
+        self._stop(record, "export", signal.SIGTERM)
+        self._stop(record, "door", signal.SIGTERM)
+        release_attachment_claim(self.name, self.directory / "state", record.options)
 
     def _clear(self, record: AttachmentRecord | None) -> None:
         """Stop the helper processes, unmount any FUSE export and delete the state directory."""

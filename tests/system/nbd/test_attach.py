@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -11,10 +12,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 import blockstore
+from blockstore import aio
+from blockstore.api.devices.claims import fetch_claim, take_over_unclaimed
 from blockstore.daemon.local_cluster import LocalCluster
-from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.errors import InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli.gateways.attachment import Attachment, choose_attach_method
 from tests.support.processes.waiting import wait_until
@@ -26,12 +30,12 @@ class AttachHost:
     def __init__(self, cluster: LocalCluster, state: Path) -> None:
         self.cluster, self.state, self.names = cluster, state, set[str]()
 
-    def try_attach(self, name: str) -> subprocess.CompletedProcess[str]:
+    def try_attach(self, name: str, *options: str) -> subprocess.CompletedProcess[str]:
         self.names.add(name)
-        return attempt(*command(self.cluster, "block", "attach", name, "--fuse", "--state", self.state))
+        return attempt(*command(self.cluster, "block", "attach", name, "--state", self.state, *options))
 
-    def attach(self, name: str) -> str:
-        done = self.try_attach(name)
+    def attach(self, name: str, *options: str) -> str:
+        done = self.try_attach(name, *options)
         assert not done.returncode, done.stderr
         return done.stdout.strip()
 
@@ -140,3 +144,57 @@ def test_disk_can_be_detached_after_export_died(
     assert f"block detach {name}" in machine.try_attach(name).stderr
     assert disk in machine.detach(name, "--force").stdout
     assert not Attachment(machine.state, name).directory.exists()
+
+
+def is_claimed(cluster: LocalCluster, name: str, *, then_force: bool = False) -> bool:
+    async def ask() -> bool:
+        async with aio.open(cluster.location, credentials=cluster.credentials) as store:
+            session = store.session(name, "block")
+            claim = await fetch_claim(session, None)
+            if then_force:
+                await take_over_unclaimed(session, trio.Event, None, force=True)
+            return claim is not None
+
+    return trio.run(ask)
+
+
+def write_synced(disk: str, data: bytes) -> None:
+    write(disk, data)
+    run("sync", disk)
+
+
+@pytest.mark.parametrize("killed", ["", "door", "export"])
+def test_detach_releases_the_claim(
+    machine: AttachHost, store: blockstore.Store, name: str, killed: str
+) -> None:
+    store.create_block_device(name, MiB)
+    write_synced(machine.attach(name), b"first")
+    assert is_claimed(machine.cluster, name)
+    if killed:
+        os.killpg(pid := machine.pid(name, killed), signal.SIGKILL)
+        wait_until(lambda: has_ended(pid))
+    done = machine.detach(name)
+    assert killed == "export" or not done.returncode, done.stderr  # A dead export cannot be flushed.
+    assert not Attachment(machine.state, name).directory.exists()
+    assert not is_claimed(machine.cluster, name)
+
+
+def test_attach_after_lost_state_and_after_a_forced_operation(
+    machine: AttachHost, store: blockstore.Store, name: str
+) -> None:
+    store.create_block_device(name, MiB)
+    write_synced(machine.attach(name), b"first")
+    assert not machine.detach(name, "--force").returncode
+    shutil.rmtree(machine.state)  # As after a reboot, the claim remains and its gateway's state is gone.
+    assert is_claimed(machine.cluster, name)
+
+    write_synced(machine.attach(name), b"again")
+    assert is_claimed(machine.cluster, name, then_force=True)
+    machine.detach(name)
+    refused = machine.try_attach(name)
+    assert (refused.returncode, "--forget" in refused.stderr) == (TakenOver.exit_code, True)
+    assert store.block_device(name).read(0, 5) == b"again"
+
+    write(machine.attach(name, "--forget"), b"third")
+    assert not machine.detach(name).returncode
+    assert store.block_device(name).read(0, 5) == b"third"

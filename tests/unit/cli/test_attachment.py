@@ -41,6 +41,19 @@ def test_error_names_missing_tools(machine: Path) -> None:
         choose_attach_method(False)
 
 
+def test_fuse_is_preferred_to_kernel_nbd(machine: Path, monkeypatch) -> None:
+    (machine / "nbd0").mkdir()
+    for program in ("nbd-client", "qemu-storage-daemon", "losetup", "umount"):
+        (machine / program).touch(0o700)
+    exists = os.path.exists
+    monkeypatch.setattr(os.path, "exists", lambda path: str(path).startswith("/dev/") or exists(path))
+    assert choose_attach_method(False) == "fuse"
+    (machine / "qemu-storage-daemon").unlink()
+    assert choose_attach_method(False) == "kernel"
+    with pytest.raises(InvalidRequest):
+        choose_attach_method(True)
+
+
 def test_detach_of_unattached_device_raises_not_found(machine: Path) -> None:
     with pytest.raises(NotFound, match="attachment of 'vm1'"):
         Attachment(machine, "vm1").detach(False)
