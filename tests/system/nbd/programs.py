@@ -31,6 +31,7 @@ PACKAGES = {
     "qemu-storage-daemon": "qemu-system-common",
     "qemu-system-x86_64": "qemu-system-x86",
     "fio": "fio",
+    "virsh": "libvirt-clients",
     "mkfs.ext4": "e2fsprogs",
     "e2fsck": "e2fsprogs",
 }
