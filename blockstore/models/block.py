@@ -277,8 +277,15 @@ class SpanView:
         return [*([self.base.key] if self.base else ()), *(version.key for version in self.blocks.values())]
 
     def plan_zeroing(self, blocks: range) -> tuple[list[bytes], list[bytes]]:
-        """Return the keys to put with empty values and the keys to delete in order to zero `blocks`."""
-        if len(blocks) == BLOCKS_PER_SPAN:
+        """Return the keys to put with empty values and the keys to delete in order to zero `blocks`.
+
+        If no data remains, all keys of the span are deleted, so the caller must exclude other writes to the
+        entire span. The base comes first, because the block keys hide its overwritten data.
+        """
+        others = self.blocks if self.base is None else range(BLOCKS_PER_SPAN)
+        if len(blocks) == BLOCKS_PER_SPAN or all(
+            block in blocks or self.source(block) is None for block in others
+        ):
             return [], self.keys()
         if self.base is None:
             return [], [version.key for block, version in self.blocks.items() if block in blocks]

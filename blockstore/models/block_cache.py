@@ -22,6 +22,7 @@ import msgspec
 from blockstore.codec.messages import Extent, Placement
 from blockstore.ids import ChunkId
 from blockstore.models.block import BLOCK_BYTES, SpanRange
+from blockstore.models.block_survey import BlockKeySurvey, SurveyedRegion
 
 ENTRIES_MAX: Final = 128 * 1024
 """Cached bases and blocks, about 40 MB. This covers 128 GiB of whole spans or 512 MiB of single blocks."""
@@ -97,6 +98,7 @@ class BlockLocationCache:
         self._loads: set[PendingLookup] = set()
         self._placements: dict[ChunkId, Placement] = {}
         self._chunks: dict[ChunkId, ChunkId] = {}
+        self._survey = BlockKeySurvey()
 
     @property
     def n_entries(self) -> int:
@@ -123,7 +125,7 @@ class BlockLocationCache:
         with self._lock:
             cached = self._spans.get(span)
             if cached is None or not cached.is_complete:
-                return None
+                return [] if self._survey.is_free(span) else None
             return [number for number, state in cached.blocks.items() if state is not KeyState.ABSENT]
 
     def note_miss(self, span: int) -> bool:
@@ -148,6 +150,16 @@ class BlockLocationCache:
         """Unregister a pending lookup."""
         with self._lock:
             self._loads.discard(load)
+
+    def begin_survey(self, span: int) -> SurveyedRegion | None:
+        """Return the span's region for the caller to list, or None if it is already listed."""
+        with self._lock:
+            return self._survey.begin(span)
+
+    def finish_survey(self, region: SurveyedRegion, marked: Iterable[int]) -> None:
+        """Record the spans of a region that may have block keys according to its listing."""
+        with self._lock:
+            region.finish(marked)
 
     def learn(
         self,
@@ -190,6 +202,8 @@ class BlockLocationCache:
     ) -> None:
         """Record a write. If `base` is given, it replaces the whole span before `blocks` are applied."""
         with self._lock:
+            if blocks:
+                self._survey.mark(span)
             for load in self._loads:
                 if span in load.spans:
                     load.written.append((span, base, blocks))
@@ -214,6 +228,7 @@ class BlockLocationCache:
         with self._lock:
             for load in self._loads:
                 load.is_void = True
+            self._survey.clear()
             self._forget_all()
 
     def _intern_chunks(self, state: BlockLocation) -> BlockLocation:

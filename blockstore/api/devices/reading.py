@@ -8,7 +8,7 @@ values are moved or replaced during a read, the keys are looked up again until t
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from blockstore.backoff import Backoff
 from blockstore.chunk.client import ValueRange
@@ -356,34 +356,50 @@ async def find_data(session: VolumeSession, at: int, start: int, end: int, timeo
     return end
 
 
-async def fetch_data_runs(
-    session: VolumeSession, at: int, start: int, end: int, timeout: TimeLimit
-) -> tuple[list[tuple[int, int]], int]:
-    """Return the ranges that may hold nonzero data, in order, beginning with the span that contains `start`.
+class DataRuns(NamedTuple):
+    """The ranges of a device that may hold nonzero data."""
 
-    The second result is the offset up to which the list is complete. It is beyond `start` but may be before
-    `end`.
+    runs: list[tuple[int, int]]  # Sorted, and not adjacent to each other.
+    covered: range  # The offsets for which `runs` is complete.
+
+
+async def fetch_data_runs(
+    session: VolumeSession, at: int, start: int, end: int, timeout: TimeLimit, limit: int = 1_000
+) -> DataRuns:
+    """Return the ranges that may hold nonzero data, beginning with the span that contains `start`.
+
+    The result extends beyond `start`, but may stop before `end`. The first page has up to `limit` keys.
     """
-    first, last = start // block.SPAN_BYTES, -(-end // block.SPAN_BYTES)
-    key, end_key = block.span_key(first), block.span_key(last)
+    first, n_blocks = start // block.SPAN_BYTES, -(-end // block.BLOCK_BYTES)
+    last, rest = divmod(n_blocks, block.BLOCKS_PER_SPAN)
+    key, end_key = block.span_key(first), block.block_key(last, rest) if rest else block.span_key(last)
+    covered_end = n_blocks * block.BLOCK_BYTES
     versions: dict[int, list[BlockVersion]] = {}
     while key:  # A page may be empty or end within the first span.
-        page, key = await fetch_versions(session, at, key, end_key, timeout)
+        page, key = await fetch_versions(session, at, key, end_key, timeout, limit)
         for version in page:
             versions.setdefault(block.span_of(version.key), []).append(version)
         if key and block.span_of(key) > first:
-            last = block.span_of(key)
+            covered_end = block.span_of(key) * block.SPAN_BYTES
             break
+        if key and limit <= block.BLOCKS_PER_SPAN:  # One page must show the span, because a merge moves data.
+            return await fetch_data_runs(session, at, start, end, timeout, block.BLOCKS_PER_SPAN + 1)
     runs: list[tuple[int, int]] = []
-    for span in sorted(span for span in versions if span < last):
+
+    def add(offset: int, length: int) -> None:
+        if offset < covered_end:
+            begin = runs.pop()[0] if runs and runs[-1][1] == offset else offset
+            runs.append((begin, min(offset + length, covered_end)))
+
+    for span in sorted(versions):
         view, offset = SpanView(versions[span]), span * block.SPAN_BYTES
         if view.base is not None and not view.blocks:
-            runs.append((offset, offset + block.SPAN_BYTES))
+            add(offset, block.SPAN_BYTES)
             continue
         for number in range(block.BLOCKS_PER_SPAN) if view.base else sorted(view.blocks):
             if view.source(number) is not None:
-                runs.append((offset + number * block.BLOCK_BYTES, offset + (number + 1) * block.BLOCK_BYTES))
-    return runs, last * block.SPAN_BYTES
+                add(offset + number * block.BLOCK_BYTES, block.BLOCK_BYTES)
+    return DataRuns(runs, range(first * block.SPAN_BYTES, covered_end))
 
 
 async def fetch_versions(

@@ -39,6 +39,7 @@ from blockstore.ids import KiB
 from blockstore.models import block
 from blockstore.models.block import SpanRange, SpanView, WriterRecord
 from blockstore.models.block_cache import ZEROED, BlockLocation, KeyState
+from blockstore.models.block_survey import REGION_SPANS
 from blockstore.models.write_scheduler import BatchedWrite, WriteBatch, WriteClass
 
 BLOCKS_PER_BATCH = 128
@@ -64,6 +65,9 @@ That requires listing the keys first, so shorter ranges are written as blocks wi
 
 SPANS_PER_WAVE = 16
 """The number of full spans that are written together."""
+
+SURVEY_KEYS = 2 * REGION_SPANS
+"""The keys that a survey lists: all bases of a region, and as many blocks."""
 
 SETTLE_ATTEMPTS_MAX = 8
 """An attempt fails only if an earlier attempt was applied in the meantime."""
@@ -97,20 +101,24 @@ class DeviceWriter:
         if data.nbytes == block.SPAN_BYTES and not start % block.SPAN_BYTES and not block.is_zeros(data):
             await self._write_batched(SPANS, start, data, self._put_spans)
             return
-        async with self._scheduled(self._scheduler.enter(*_widened(start, end))):
+        full_spans: list[int] = []
+        zeros: list[tuple[int, int]] = []
+        pieces: list[tuple[SpanRange, memoryview]] = []
+        for part in block.split_into_spans(start, end):
+            last = part.offset + part.end - part.start
+            piece = data[part.offset - start : last - start]
+            if piece.nbytes >= ZEROS_MIN and block.is_zeros(piece):
+                first = zeros.pop()[0] if zeros and zeros[-1][1] == part.offset else part.offset
+                zeros.append((first, last))
+            elif part.is_full_span:
+                full_spans.append(part.span)
+            else:
+                pieces.append((part, piece))
+        unit = block.SPAN_BYTES if zeros else block.BLOCK_BYTES
+        async with self._scheduled(self._scheduler.enter(*_widened(start, end, unit))):
             started_at = self._session.cluster.caller.now()
-            full_spans: list[int] = []
-            zeros: list[tuple[int, int]] = []
-            for part in block.split_into_spans(start, end):
-                last = part.offset + part.end - part.start
-                piece = data[part.offset - start : last - start]
-                if piece.nbytes >= ZEROS_MIN and block.is_zeros(piece):
-                    first = zeros.pop()[0] if zeros and zeros[-1][1] == part.offset else part.offset
-                    zeros.append((first, last))
-                elif part.is_full_span:
-                    full_spans.append(part.span)
-                else:
-                    await self._write_part(part, piece)
+            for part, piece in pieces:
+                await self._write_part(part, piece)
             for first, last in zeros:
                 await self._zero(first, last)
             for run in _consecutive_runs(full_spans):
@@ -123,7 +131,7 @@ class DeviceWriter:
 
     async def zero(self, start: int, end: int) -> None:
         """Zero the range [start, end) and reclaim its space."""
-        async with self._scheduled(self._scheduler.enter(*_widened(start, end))):
+        async with self._scheduled(self._scheduler.enter(*_widened(start, end, block.SPAN_BYTES))):
             await self._zero(start, end)
 
     async def resize(self, size: int) -> None:
@@ -244,7 +252,8 @@ class DeviceWriter:
     async def _zero(self, start: int, end: int) -> None:
         """Zero a range, at a cost that is proportional to the existing data.
 
-        Whole blocks are deleted or replaced by keys without a value. Partial blocks are overwritten.
+        Whole blocks are deleted or replaced by keys without a value. Partial blocks are overwritten. A span
+        without remaining data loses all its keys, so the caller must have exclusive access to entire spans.
         """
         at = block.span_key(start // block.SPAN_BYTES)
         end_key = block.span_key(-(-end // block.SPAN_BYTES))
@@ -267,11 +276,11 @@ class DeviceWriter:
             offset = span * block.SPAN_BYTES
             first, last = max(start - offset, 0), min(end - offset, block.SPAN_BYTES)
             part = SpanRange(span, first, last, offset + first)
-            for number in part.partial_blocks:
-                if view.source(number) is not None:
-                    edge = _clipped(part, number)
-                    await self._write_part(edge, memoryview(block.ZEROS)[: edge.end - edge.start])
-            put, delete = view.plan_zeroing(part.filled_blocks)
+            edges = [_clipped(part, number) for number in part.partial_blocks if view.source(number)]
+            for edge in edges:
+                await self._write_part(edge, memoryview(block.ZEROS)[: edge.end - edge.start])
+            current = await fetch_span(self._session, 0, span, self._timeout) if edges else view
+            put, delete = current.plan_zeroing(part.filled_blocks)
             changes += [_put(key, self._writer.new_meta(), b"") for key in put]
             changes += [_delete(key) for key in delete]
         for index in range(0, len(changes), CHANGES_PER_BATCH):
@@ -311,12 +320,29 @@ class DeviceWriter:
 
     async def _block_keys(self, spans: Sequence[int]) -> list[list[bytes]]:
         """Return the existing block keys of each span."""
-        is_certain, block_map = self._scheduler.is_certain, self._writer.map
+        block_map = self._writer.map
+        for span in spans:
+            if self._scheduler.is_certain and block_map.block_keys(span) is None:
+                await self._survey(span)
+        is_certain = self._scheduler.is_certain
         numbers = {span: block_map.block_keys(span) if is_certain else None for span in spans}
         for run in _consecutive_runs([span for span in spans if numbers[span] is None]):
             views = await fetch_spans(self._session, 0, run, self._timeout)
             numbers |= {span: list(view.blocks) for span, view in views.items()}
         return [[block.block_key(span, number) for number in numbers[span] or ()] for span in spans]
+
+    async def _survey(self, span: int) -> None:
+        """Find the spans without block keys in the region of `span`, unless that is already known."""
+        region = self._writer.map.begin_survey(span)
+        if region is None:
+            return
+        start, end = block.span_key(region.spans.start), block.span_key(region.spans.stop)
+        versions, rest = await fetch_versions(self._session, 0, start, end, self._timeout, SURVEY_KEYS)
+        keys = [block.split_key(version.key) for version in versions]
+        marked = {key_span for key_span, number in keys if number >= 0}
+        if rest:
+            marked.update(range(block.span_of(rest), region.spans.stop))
+        self._writer.map.finish_survey(region, marked)
 
     # --- Scheduling and commits
 
@@ -452,9 +478,9 @@ def _consecutive_runs(spans: Sequence[int]) -> list[list[int]]:
     return runs
 
 
-def _widened(start: int, end: int) -> tuple[int, int]:
-    """Widen a range to block boundaries, so that writes to the same block are serialized."""
-    return start // block.BLOCK_BYTES * block.BLOCK_BYTES, -(-end // block.BLOCK_BYTES) * block.BLOCK_BYTES
+def _widened(start: int, end: int, unit: int) -> tuple[int, int]:
+    """Widen a range to multiples of `unit`, so that writes to the same block or span are serialized."""
+    return start // unit * unit, -(-end // unit) * unit
 
 
 def _clipped(part: SpanRange, number: int) -> SpanRange:

@@ -16,6 +16,7 @@ from functools import partial
 
 import trio
 
+from blockstore.api.devices.allocation import AllocationCursor
 from blockstore.api.devices.diff import RangeCursor
 from blockstore.api.devices.fencing import DeviceWriterState
 from blockstore.api.devices.reading import (
@@ -53,6 +54,7 @@ class NbdExport:
         self._takeover_lock = trio.Lock()
         self._is_lost = self._has_logged_refusal = False
         self._diff_cache: dict[int, tuple[int, int, list[tuple[int, int]]]] = {}
+        self._allocation = AllocationCursor(session, at)
 
     async def prepare(self) -> None:
         """Refresh the size for a new connection. Raise TakenOver if another writer has taken over."""
@@ -113,19 +115,21 @@ class NbdExport:
             except TakenOver:
                 raise self._mark_taken_over() from None
 
-    async def status(self, since: int, start: int, end: int) -> list[tuple[int, int]]:
+    async def status(self, since: int, start: int, end: int, *, only_one: bool) -> list[tuple[int, int]]:
         """Return the block status extents from `start` up to at most `end`.
 
         They describe the changes since the snapshot with the sequence `since`, or data and holes if `since`
-        is 0.
+        is 0. With `only_one`, the caller needs only the first extent.
         """
         self._check()
         if since:
             runs, covered_end = await self.retry(partial(self._fetch_changed, since, start, end))
         else:
-            runs, covered_end = await self.retry(
-                partial(fetch_data_runs, self.session, self.at, start, end, None)
+            fetch = (
+                self._allocation.fetch_next if only_one else partial(fetch_data_runs, self.session, self.at)
             )
+            runs, covered = await self.retry(partial(fetch, start, end, None))
+            covered_end = covered.stop
         return extents_of(runs, start, min(end, covered_end), DIRTY_AND_CLEAN if since else DATA_AND_HOLES)
 
     async def _fetch_changed(self, since: int, start: int, end: int) -> tuple[list[tuple[int, int]], int]:

@@ -183,7 +183,7 @@ class NbdRequestLoop:
         """Return a block status reply chunk for each negotiated metadata context."""
         contexts, chunks = self._negotiated.contexts, []
         for number, since in enumerate(contexts, 1):
-            extents = await self._export.status(since, offset, offset + length)
+            extents = await self._export.status(since, offset, offset + length, only_one=single_extent)
             is_last = number == len(contexts)
             chunks.append(
                 protocol.block_status(cookie, number, extents[:1] if single_extent else extents, is_last)
