@@ -32,6 +32,7 @@ SECTIONS = {
     "mounts": "builtin:measure_mounts",
     "s3": "s3_rates:measure",
     "nbd": "nbd_rates:measure",
+    "aging": "aging:measure",
     "backups": "builtin:measure_backups",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
