@@ -14,7 +14,6 @@ from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, TakenOver
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
-from blockstore.models.block import KIND
 
 
 def check_fence(name: str, options: list[str], *, forget: bool) -> None:
@@ -74,4 +73,5 @@ async def _with_session(
         create=False,
         read_only="--read-only" in options,
     ) as store:
-        await action(store.session(name, KIND, (await store.block_device(name)).view.volume))
+        view = (await store.block_device(name)).view
+        await action(store.session(name, view.kind, view.volume))
