@@ -29,6 +29,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, ChangeKeys, Extent, KeyWrite, WriteMany
 from blockstore.errors import (
     BlockStoreError,
+    NoSpace,
     PreconditionFailed,
     StaleEpoch,
     Unavailable,
@@ -130,9 +131,19 @@ class DeviceWriter:
                 await self._writer.confirm_unheld(self._session, self._timeout)
 
     async def zero(self, start: int, end: int) -> None:
-        """Zero the range [start, end) and reclaim its space."""
+        """Zero the range [start, end) and reclaim its space.
+
+        Raises:
+            NoSpace: A full store cannot rewrite a partial block. The whole blocks were zeroed.
+        """
         async with self._scheduled(self._scheduler.enter(*_widened(start, end, block.SPAN_BYTES))):
-            await self._zero(start, end)
+            try:
+                await self._zero(start, end)
+            except NoSpace:
+                first, last = start + -start % block.BLOCK_BYTES, end - end % block.BLOCK_BYTES
+                if first < last:
+                    await self._zero(first, last)
+                raise
 
     async def resize(self, size: int) -> None:
         """Resize the device. A truncated range is zeroed first, so its data cannot reappear after growth."""
