@@ -17,6 +17,7 @@ from blockstore.api.devices import claims
 from blockstore.api.devices.claims import DeviceClaim, DeviceUse
 from blockstore.api.devices.fencing import DeviceWriterState
 from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PermissionDenied, TakenOver
 from blockstore.gateway.nbd.claim_rules import SavedState, may_drop_tokens, may_serve, owns_token
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
@@ -44,19 +45,24 @@ class ClaimDriver:
             TakenOver: The gateway must refuse the device.
         """
         saved = await self.read_saved()
-        use = await claims.fetch_use(self._session, None)
         if saved.forgotten:
             with suppress(PermissionDenied):  # A read-only gateway cannot change the device.
-                if use.fence is not None and use.fence in saved.forgotten:
-                    await claims.lift_fence(self._session, use.fence, None)
-                elif use.claim is not None and use.token == saved.forgotten[0]:
-                    await claims.release_claim(self._session, use.token, None)
-                await _in_thread(self._tokens.finish_forget, self._name)
-            use = await claims.fetch_use(self._session, None)
+                await self.apply_forget(None)
+        use = await claims.fetch_use(self._session, None)
         await self._check(saved, use)
         must_resume = owns_token(saved, use.token)
         await _in_thread(self._tokens.note_admission, self._name, must_resume)
         return must_resume
+
+    async def apply_forget(self, timeout: TimeLimit) -> None:
+        """Remove from the device the fence or claim that `nbd forget` has given up, and no other."""
+        forgotten = (await self.read_saved()).forgotten
+        use = await claims.fetch_use(self._session, timeout)
+        if use.fence is not None and use.fence in forgotten:
+            await claims.lift_fence(self._session, use.fence, timeout)
+        elif use.claim is not None and use.token in forgotten:
+            await claims.release_claim(self._session, use.token, timeout)
+        await _in_thread(self._tokens.finish_forget, self._name)
 
     async def claim(self) -> DeviceWriterState:
         """Become the device's writer, after durably recording the new and the previous token.

@@ -11,14 +11,14 @@ import click
 
 import blockstore
 from blockstore.api.location import ClusterLocation
-from blockstore.errors import InvalidRequest, NotFound
-from blockstore.gateway.nbd.presence_driver import forget_when_idle
+from blockstore.errors import InvalidRequest
 from blockstore.gateway.nbd.server import NbdListener, serve_nbd, unix_socket
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore, state_directory
 from blockstore.gateway.supervisor import address_of, listen, run_gateway
 from blockstore_cli.files.transfers import open_async_store
+from blockstore_cli.gateways.nbd_forget import forget_device
 from blockstore_cli.gateways.readiness import wait_for_store_under_systemd
-from blockstore_cli.output import confirm, print_notice, print_result
+from blockstore_cli.output import confirm, print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 
 SOCKET = Path("nbd.sock")
@@ -127,7 +127,7 @@ def serve(
         run_gateway(serving, announce, is_supervised=watched)
 
 
-@nbd.command(cls=LocalCommand, epilog=example("blockstore nbd forget vm1 --state /var/lib/blockstore-nbd"))
+@nbd.command(epilog=example("blockstore nbd forget vm1 --state /var/lib/blockstore-nbd"))
 @click.argument("device")
 @click.option(
     "--state",
@@ -144,31 +144,12 @@ def forget(device: str, state: Path | None, yes: bool) -> None:
     takes the device back from the other writer.
 
     Stop the device's guest first. The command watches the running gateway for 20 seconds, and fails if a
-    client is connected or tries to connect.
+    client is connected or tries to connect. If you select a store, the other gateways also stop refusing the
+    device, even if the host that was using it is gone.
     """
     tokens = WriterTokenStore(state or state_directory(str(SOCKET.absolute())))
     confirm(f"Confirm that the guest of {device!r} is stopped, and allow the gateway to take it over", yes)
-    if not tokens.is_known(device):
-        error = NotFound(f"record of {device!r} in {tokens.directory}", "block device", device)
-        error.next_step = (
-            "Pass the state directory of a gateway that has written to or refused the device with --state. "
-            "The gateway's log shows the path."
-        )
-        raise error
-
-    def show_progress(remaining: int) -> None:
-        if not remaining % 5:
-            print_notice(f"Watching for clients that try to reconnect: {remaining} s left.")
-
-    text = f"The gateway now accepts new connections to {device}."
-    if not tokens.is_pending(device):
-        text = f"The gateway has released {device} and has not refused it since, so nothing was changed."
-    elif not forget_when_idle(tokens, device, show_progress):
-        text = (
-            f"The gateway is not running. It will accept {device} unless an operation was forced or another "
-            "gateway has used the device. In those cases, repeat this command while the gateway runs."
-        )
-    print_result({"forgotten": device}, text)
+    print_result({"forgotten": device}, forget_device(tokens, device))
 
 
 @nbd.command(cls=LocalCommand, epilog=example("blockstore nbd certificates host-7.pem /etc/pki/host-7"))

@@ -67,7 +67,7 @@ async def test_claim_blocks_takeover_but_not_in_a_clone(store):
     writer = await claims.claim_device(session, b"12345678", CLAIM, agree, trio.Event, 30)
     assert writer.sequence == (await claims.fetch_use(session, 30)).sequence
     await store.snapshot_block_devices(["disk"], "one")
-    assert await claims.fetch_claim((await device.clone("one", "copy"))._session, 30) is None
+    assert (await claims.fetch_use((await device.clone("one", "copy"))._session, 30)).record is None
     with pytest.raises(errors.PreconditionFailed, match="host-1"):
         await claims.take_over_unclaimed(session, trio.Event, 30, force=False)
     await DeviceWriter(session, writer, 30).write(0, memoryview(b"1"))
@@ -181,4 +181,12 @@ async def test_guest_of_deleted_device_cannot_write_to_its_successor(a, store, s
     await store.create_block_device("vm", 4096)
     await assert_refused(a)
     assert forget(tmp_path / "a")
+    await start_guest(a)
+
+
+async def test_forget_releases_claim_of_crashed_guest(a, session, tmp_path):
+    await (await start_guest(a)).break_off()
+    assert forget(tmp_path / "a")
+    await a("vm")
+    assert await claims.fetch_claim(session, 30) is None
     await start_guest(a)
