@@ -96,6 +96,8 @@ class BlockLocationCache:
         self._spans: OrderedDict[int, _Span] = OrderedDict()  # Least recently used first.
         self._n_entries = 0
         self._loads: set[PendingLookup] = set()
+        self.merging: set[int] = set()
+        """Spans whose lookups are not cached, because responses from before and after a merge would mix."""
         self._placements: dict[ChunkId, Placement] = {}
         self._chunks: dict[ChunkId, ChunkId] = {}
         self._survey = BlockKeySurvey()
@@ -176,7 +178,7 @@ class BlockLocationCache:
         `is_complete` means that `blocks` lists all of the span's block keys.
         """
         with self._lock:
-            if load.is_void:
+            if load.is_void or span in self.merging:
                 return
             if len(self._placements) + len(placements) > PLACEMENTS_MAX:
                 self._forget_all()

@@ -55,12 +55,24 @@ class SpanMerger(DeviceWriter):
                 if current is None or (current.base, current.blocks) != (view.base, view.blocks):
                     return False
                 try:
-                    await self._commit([base, *deletes])
+                    await self._replace(span, [base, *deletes])
                 except StaleEpoch as error:
                     refusals.add(written, error)
                 else:
                     return True
         raise failure
+
+    async def _replace(self, span: int, changes: list[KeyWrite]) -> None:
+        """Commit the merge, and keep concurrent reads from caching an old base with a deleted block."""
+        cache = self._writer.map
+        cache.merging.add(span)
+        try:
+            await self._commit(changes)
+        except BaseException:
+            cache.clear()
+            raise
+        finally:
+            cache.merging.discard(span)
 
     async def _fetch_if_eligible(self, span: int) -> SpanView | None:
         """Return the span's keys if it should be merged."""

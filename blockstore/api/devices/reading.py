@@ -408,7 +408,13 @@ async def fetch_versions(
     """Return one page of key versions in [start, end) and the next start key, which is empty at the end."""
     op = ListKeys(block.SPAN_PREFIX, b"", b"", limit, at, start, end=end)
     page = await session.fetch_page(op, timeout)
-    versions = [BlockVersion(entry.key, entry.sequence, entry.size, entry.meta) for entry in page.entries]
+    entries = page.entries
+    if not at and len(start) > _SPAN_KEY_BYTES:
+        # A merge since the previous page may have replaced the span's blocks by a base, which sorts first.
+        span = block.span_of(start)
+        base = ListKeys(block.SPAN_PREFIX, b"", b"", 1, 0, block.span_key(span), end=block.block_key(span, 0))
+        entries = (await session.fetch_page(base, timeout)).entries + entries
+    versions = [BlockVersion(entry.key, entry.sequence, entry.size, entry.meta) for entry in entries]
     if page.more and page.next <= start:
         raise ProtocolViolation(
             "Invalid response from the node that serves the volume: the listing does not advance."

@@ -32,6 +32,7 @@ from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, TakenO
 from blockstore.gateway.nbd.claim_driver import ClaimDriver
 from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient
 from blockstore.gateway.nbd.extents import DATA_AND_HOLES, DIRTY_AND_CLEAN, extents_of
+from blockstore.gateway.nbd.merge_driver import BackgroundMerger, StartTask
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.write_ordering import NbdWriteQueue
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
@@ -40,7 +41,14 @@ log = logging.getLogger("blockstore.nbd")
 
 
 class NbdExport:
-    def __init__(self, session: VolumeSession, at: int, tokens: WriterTokenStore, server: str = "") -> None:
+    def __init__(
+        self,
+        session: VolumeSession,
+        at: int,
+        tokens: WriterTokenStore,
+        start_task: StartTask,
+        server: str = "",
+    ) -> None:
         """Create an export of the snapshot with the sequence `at`, or of the live device if `at` is 0."""
         self.session, self.at, self.size = session, at, 0
         self.changes = NbdWriteQueue(self._apply)
@@ -51,6 +59,7 @@ class NbdExport:
             SnapshotMapProvider() if at else None
         )
         self._writer: DeviceWriterState | None = None
+        self._merger = BackgroundMerger(session, start_task)
         self._takeover_lock = trio.Lock()
         self._is_lost = self._has_logged_refusal = False
         self._diff_cache: dict[int, tuple[int, int, list[tuple[int, int]]]] = {}
@@ -165,6 +174,8 @@ class NbdExport:
             )
         writing = DeviceWriter(self.session, self._writer, None)
         change = partial(writing.zero, start, end) if data is None else partial(writing.write, start, data)
+        if data is not None:
+            self._merger.note_write(self._writer, start, end)
         try:
             await self.retry(change)
         except TakenOver:

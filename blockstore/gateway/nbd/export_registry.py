@@ -12,6 +12,7 @@ from blockstore.bounded_cache import BoundedDict
 from blockstore.client.history import fetch_snapshots
 from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.gateway.nbd.export import NbdExport
+from blockstore.gateway.nbd.merge_driver import StartTask
 from blockstore.gateway.nbd.options import ALLOCATION, CHANGED_SINCE
 from blockstore.gateway.nbd.presence_driver import ClientPresence
 from blockstore.gateway.nbd.retry import NbdRetry
@@ -23,7 +24,10 @@ SNAPSHOTS_MAX: Final = 8
 
 
 class ExportRegistry:
-    def __init__(self, store: Store, tokens: WriterTokenStore, server: str = "") -> None:
+    def __init__(
+        self, store: Store, tokens: WriterTokenStore, start_task: StartTask, server: str = ""
+    ) -> None:
+        self._start_task = start_task
         self._store, self._tokens, self._server = store, tokens, server
         self.presence = ClientPresence(tokens)
         self._retry = NbdRetry("")
@@ -56,14 +60,18 @@ class ExportRegistry:
         session = self._store.session(device, KIND, view.volume)
         if snapshot is not None:
             at = (await self._retry(partial(resolve_snapshot, session, snapshot, None))).sequence
-            export = self._snapshots.get((view.volume, at)) or NbdExport(session, at, self._tokens)
+            export = self._snapshots.get((view.volume, at)) or NbdExport(
+                session, at, self._tokens, self._start_task
+            )
             self._snapshots.keep((view.volume, at), export)
             await export.prepare()
             return export
         while True:
             cached = self._devices.get(device)
             if cached is None or cached.session.volume < view.volume:
-                cached = self._devices[device] = NbdExport(session, 0, self._tokens, self._server)
+                cached = self._devices[device] = NbdExport(
+                    session, 0, self._tokens, self._start_task, self._server
+                )
             try:
                 await cached.prepare()
                 return cached

@@ -88,18 +88,22 @@ async def serve_nbd(
     store: Store, tokens: WriterTokenStore, entrances: Sequence[NbdListener], *, read_only: bool = False
 ) -> AsyncGenerator[None]:
     """Serve NBD until the `async with` block exits. The caller must hold the lock of `tokens`."""
-    exports = ExportRegistry(store, tokens, " and ".join(entry.name for entry in entrances))
-    server = _NbdServer(exports, may_write=not read_only)
-    with exports.presence.running():
-        async with trio.open_nursery() as connections:
-            async with trio.open_nursery() as accepting:
-                accepting.start_soon(server.disconnect_stalled)
-                for listener in entrances:
-                    accepting.start_soon(server.accept_all, listener, connections)
-                yield
-                accepting.cancel_scope.cancel()
-            server.stop()
-            connections.cancel_scope.relative_deadline = STOP_SECONDS
+    async with trio.open_nursery() as merges:
+        exports = ExportRegistry(
+            store, tokens, merges.start_soon, " and ".join(entry.name for entry in entrances)
+        )
+        server = _NbdServer(exports, may_write=not read_only)
+        with exports.presence.running():
+            async with trio.open_nursery() as connections:
+                async with trio.open_nursery() as accepting:
+                    accepting.start_soon(server.disconnect_stalled)
+                    for listener in entrances:
+                        accepting.start_soon(server.accept_all, listener, connections)
+                    yield
+                    accepting.cancel_scope.cancel()
+                server.stop()
+                connections.cancel_scope.relative_deadline = STOP_SECONDS
+        merges.cancel_scope.cancel()
 
 
 class _Connection:

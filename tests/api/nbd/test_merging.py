@@ -6,11 +6,16 @@ import random
 from contextlib import suppress
 
 import pytest
+import trio
 
 from blockstore import aio, errors
+from blockstore.api.devices import reading
 from blockstore.api.devices.merging import SpanMerger
+from blockstore.api.devices.reading import fetch_span
 from blockstore.codec.messages import WriteMany
 from blockstore.ids import KiB, MiB
+from blockstore.models import block, span_merge
+from tests.support.nbd.harness import nbd_gateway
 
 SIZE = 2 * MiB
 MOST = b"m" * (MiB - 4 * KiB)
@@ -61,6 +66,21 @@ async def changes(device, *snapshots):
     return [(change.offset, change.length) async for change in device.diff(*snapshots)]
 
 
+async def test_gateway_merges_in_the_background(store, tmp_path, monkeypatch):
+    monkeypatch.setattr(span_merge, "BURST_IDLE_SECONDS", 0)
+    await store.create_block_device("vm", SIZE)
+    async with nbd_gateway(store, tmp_path / "gateway") as connect:
+        client = await connect("vm")
+        await client.write(4 * KiB, MOST)
+        while True:
+            view = await fetch_span(store.session("vm", "block"), 0, 0, None)
+            if view.base is not None:
+                break
+            await trio.sleep(0.01)
+        assert not view.blocks
+        assert await client.read(0, MiB) == bytes(4 * KiB) + MOST
+
+
 async def test_snapshot_cancels_a_pending_merge(store, device):
     assert not await merge(store, device, after_upload=lambda: device.snapshot("idle"))
     assert not await merge(store, device)
@@ -75,6 +95,13 @@ async def test_snapshot_just_before_the_commit_sees_no_change(store, device):
     assert await changes(device, "before") == []
     await device.write(8 * KiB, b"x")
     assert await changes(device, "before") == [(8 * KiB, 4 * KiB)]
+
+
+async def test_diff_reports_a_write_that_was_merged(store, device):
+    await device.snapshot("before")
+    await device.write(0, b"x")
+    assert await merge(store, device)
+    assert await changes(device, "before") == [(0, MiB)]
 
 
 async def test_write_during_the_upload_survives(store, device):
@@ -110,6 +137,34 @@ async def test_full_store_leaves_no_doubt(store, device):
     with pytest.raises(errors.NoSpace):
         await merge(store, device, after_upload=refuse)
     assert device.writer.scheduler.is_certain
+
+
+async def test_late_lookup_does_not_expose_the_old_base(store, device):
+    await device.write(0, b"o" * MiB)
+    await device.write(0, MOST)
+    session, cache, part = store.session("vm", "block"), device.writer.map, block.span_range_of(0, 4 * KiB)
+    old_base = (await session.fetch_entry(block.span_key(0), 0, None)).extents
+    cache.clear()
+
+    async def commit(send):
+        late = cache.begin([0])
+        response = await send()
+        assert await device.read(0, 1) == b"m"
+        cache.learn(late, 0, old_base, {}, {}, is_complete=False)
+        cache.end(late)
+        assert all(run.extents != old_base for run in cache.find(part) or ())
+        return response
+
+    assert await merge(store, device, commit=commit)
+
+
+async def test_listing_finds_a_base_that_is_merged_between_two_pages(store, device):
+    await device.write(MiB, MOST)
+    session = store.session("vm", "block")
+    _, start = await reading.fetch_versions(session, 0, block.span_key(0), block.SPANS_END, None, 255)
+    assert await merge(store, device, 1)
+    versions, _ = await reading.fetch_versions(session, 0, start, block.SPANS_END, None)
+    assert [version.key for version in versions] == [block.span_key(1)]
 
 
 @pytest.mark.parametrize("seed", range(2))
