@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
     from blockstore.api.blocking_tree import FileTree, TreePath
     from blockstore.api.dataset_builder import mix
+    from blockstore.api.devices.guards import ClaimStatus
     from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
     from blockstore.api.volumes.cloning import Sharing
@@ -97,6 +98,7 @@ _PLACES = {
     "CachedSnapshot": "blockstore.api.blocking_bucket",
     "BlockDevice": "blockstore.api.blocking_device",
     "DeviceSnapshot": "blockstore.api.blocking_device",
+    "ClaimStatus": "blockstore.api.devices.guards",
     "RangeChange": "blockstore.models.block",
     "FileTree": "blockstore.api.blocking_tree",
     "TreePath": "blockstore.api.blocking_tree",
@@ -159,6 +161,7 @@ __all__ = [
     "CachedSnapshot",
     "BlockDevice",
     "DeviceSnapshot",
+    "ClaimStatus",
     "RangeChange",
     "FileTree",
     "TreePath",

@@ -14,6 +14,7 @@ from __future__ import annotations
 from blockstore.api.aio_opening import connect, open
 from blockstore.api.block_device import BlockDevice, DeviceSnapshot, RangeChanges
 from blockstore.api.bucket import Batch, Bucket
+from blockstore.api.devices.guards import ClaimStatus
 from blockstore.api.file_tree import FileTree
 from blockstore.api.objects.async_file import AwaitedFile
 from blockstore.api.objects.object_reader import ObjectReader
@@ -56,6 +57,7 @@ __all__ = [
     "CachedSnapshot",
     "BlockDevice",
     "DeviceSnapshot",
+    "ClaimStatus",
     "RangeChange",
     "RangeChanges",
     "FileTree",

@@ -13,6 +13,13 @@ from typing import Self
 
 from blockstore.api.devices.diff import RangeCursor
 from blockstore.api.devices.fencing import DeviceWriterState, grow, take_over
+from blockstore.api.devices.guards import (
+    ClaimStatus,
+    check_unclaimed,
+    fetch_claim_status,
+    guard_writer,
+    take_over_guarded,
+)
 from blockstore.api.devices.reading import (
     SnapshotMapProvider,
     describe_device,
@@ -243,7 +250,7 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
         """
         await self._writing(timeout).flush()
 
-    async def resize(self, size: int, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+    async def resize(self, size: int, *, force: bool = False, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Change the size of the device to `size` bytes.
 
         Any handle can grow the device, and growing does not interrupt the current writer. Shrinking requires
@@ -253,21 +260,32 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
         Shrinking is not atomic. If it fails, part of the range may already be zeroed. Call `resize` again to
         finish.
 
+        Args:
+            size: The new size in bytes.
+            force: Shrink the device even if an NBD gateway was using it, as for `rollback`.
+
         Raises:
             InvalidRequest: The size is invalid, or a read-only handle tried to shrink the device.
+            PreconditionFailed: The device would shrink, an NBD gateway has not released its claim, and
+                `force` is false. Nothing was changed.
         """
         check_size(size)
         if self._writer is None:
             await grow(self._session, size, timeout)
             self._size = size
         else:
-            await self._writing(timeout).resize(size)
+            writing = self._writing(timeout)
+            await writing.refresh_size()  # Another client may have grown the device beyond `size`.
+            if size < self._writer.size:
+                await guard_writer(self._session, self._writer, timeout, force=force)
+            await writing.resize(size)
 
     async def rollback(
         self,
         snapshot: SnapshotSelector,
         on_restored: OnRestored = ignore_progress,
         *,
+        force: bool = False,
         new_wake: Callable[[], WakeEvent] = new_event,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> Restored:
@@ -282,19 +300,25 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
             snapshot: A snapshot name, or a `datetime` that selects the newest snapshot taken at or before
                 that time.
             on_restored: A progress callback. It receives the number of MiB restored since its previous call.
+            force: Roll back even if an NBD gateway is using the device. Every gateway then refuses the device
+                until you stop the guest and run `blockstore nbd forget`.
 
         Returns:
             The amount of changed data in MiB, and the name of the safety snapshot.
 
         Raises:
             NotFound: The snapshot does not exist.
+            PreconditionFailed: An NBD gateway is using the device and `force` is false. Nothing was changed.
+                For a writable handle, this includes a gateway that lost the device to an open for writing.
         """
         record = (await self.at(snapshot, timeout=timeout)).record
         await check_nodes(self._session, timeout)
+        if self._writer is None and not force:
+            await check_unclaimed(self._session, timeout)
         if not await has_changes(self._session, record, timeout):
             return Restored(record.name, 0, 0, 0, "")
-        writer = self._writer or await take_over(self._session, new_wake, timeout)
-        writer.check(self.name)
+        writer = self._writer or await take_over_guarded(self._session, new_wake, timeout, force=force)
+        await guard_writer(self._session, writer, timeout, force=force)
         writing = DeviceWriter(self._session, writer, timeout)
         restored = await roll_back(self._session, writing, record, time.time(), on_restored, timeout)
         self._size = writer.size
@@ -347,6 +371,10 @@ class BlockDevice(VolumeBase[DeviceSnapshot]):
         session = await create_clone(self._session, self.view.kind, snapshot, name, timeout)
         view = await session.fetch_view(timeout)
         return await open_for_writing(session, view, new_wake, timeout)
+
+    async def claim_status(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> ClaimStatus:
+        """Return which NBD gateway is using the device, and whether a forced operation has fenced it."""
+        return await fetch_claim_status(self._session, timeout)
 
     async def facts(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> dict[str, int | float | str]:
         """Return statistics about the device.

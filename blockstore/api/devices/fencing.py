@@ -45,6 +45,7 @@ class DeviceWriterState:
         self.map = BlockLocationCache()
         self.confirmed = float("-inf")  # When the token was last confirmed.
         self.held: tuple[bytes, float] | None = None  # The current hold's ID, and when it was first seen.
+        self.has_checked_claim = False  # Whether the takeover refused or fenced a gateway's claim.
         self._numbers = itertools.count(base)
         self._pid = process_id()
 

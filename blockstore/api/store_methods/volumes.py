@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 
 from blockstore.api.block_device import BlockDevice, open_for_writing
 from blockstore.api.bucket import Bucket
 from blockstore.api.devices.fencing import DeviceWriterState, make_header
+from blockstore.api.devices.guards import guard_deletion
 from blockstore.api.devices.reading import describe_device, fetch_size
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store_methods.base import KIND, StoreBase
@@ -186,21 +188,28 @@ class VolumeMethods(StoreBase):
         return sorted(volumes, key=lambda volume: volume.name)
 
     async def delete_block_device(
-        self, name: str, *, even_held: bool = False, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        even_held: bool = False,
+        force: bool = False,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> None:
         """Delete a block device with all its snapshots.
 
         Args:
             name: The name of the volume.
             even_held: Skip the check for held snapshots. This also works while the volume's owner is
-                unavailable.
+                unavailable, in which case the device is deleted even if it is in use.
+            force: Delete the device even if an NBD gateway is using it.
 
         Raises:
             NotFound: The volume does not exist.
             SnapshotHeld: One of the snapshots is held. Nothing was deleted.
+            PreconditionFailed: An NBD gateway is using the device and `force` is false. Nothing was deleted.
         """
         block.check_device_name(name)
-        await self._delete(name, block.KIND, even_held, timeout)
+        await self._delete(name, block.KIND, even_held, timeout, force)
 
     # --- File trees
 
@@ -300,14 +309,22 @@ class VolumeMethods(StoreBase):
         request = self._cluster.next_request()
         return CreateVolume(name, kind, policy or "", exist_ok, request, target, prefer_zones=True)
 
-    async def _delete(self, name: str, kind: str, even_held: bool, timeout: TimeLimit) -> None:
+    async def _delete(
+        self, name: str, kind: str, even_held: bool, timeout: TimeLimit, force: bool = False
+    ) -> None:
         """Delete a volume, refusing if it has a held snapshot unless `even_held` is set."""
         session, _ = await self._ready.volumes.find(name, kind, timeout)
         if not even_held:
             for snapshot in await fetch_snapshots(session, timeout):
                 if snapshot.held:
                     raise SnapshotHeld(f"Snapshot {snapshot.name!r} of {kind_words(kind)} {name!r}")
-        await self._ready.volumes.delete(session, timeout)
+        guard = (
+            guard_deletion(session, timeout, force=force, even_unserved=even_held)
+            if kind == block.KIND
+            else nullcontext()
+        )
+        async with guard:
+            await self._ready.volumes.delete(session, timeout)
 
     def _bucket_of(self, view: VolumeView) -> Bucket:
         """Return a handle for the bucket that `view` describes."""

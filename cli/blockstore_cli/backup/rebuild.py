@@ -6,6 +6,7 @@ import math
 import re
 import shlex
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import click
@@ -27,6 +28,7 @@ from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import ambiguous_time_error, format_timestamp, parse_times
+from blockstore_cli.volumes.device_guards import check_claim, fetch_status, force_option
 
 DOMAIN = re.compile(r",\s*domain=\w+")
 
@@ -40,8 +42,9 @@ DOMAIN = re.compile(r",\s*domain=\w+")
 @click.option(
     "--yes", is_flag=True, help="Do not ask for confirmation, even before overwriting existing data."
 )
+@force_option
 @key_option
-def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | None) -> None:
+def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_file: Path | None) -> None:
     """Restore all volumes of a lost store into a new store.
 
     The target is a new cluster or an empty directory. Each volume is restored from its newest backup version.
@@ -72,10 +75,14 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, key_file: Path | 
     with settings().open(create=True) as store:
         existing_credentials = {entry.name for entry in store.credentials()}
         existing_buckets = {view.name for view in store.buckets()}
+        for view in store.block_devices():  # Refuse before the first volume is overwritten.
+            if view.name in plan.volumes:
+                with suppress(Corrupt):  # The volume's restore reports that, and the others continue.
+                    check_claim(view.name, fetch_status(BackupVolume(store.bridge, view)), force)
     missing, outdated = list(plan.unrestorable), []
     restored: dict[str, VersionFile] = {}
     for name, candidates in plan.volumes.items():
-        version = _restore_first_readable(files, name, candidates, yes)
+        version = _restore_first_readable(files, name, candidates, yes, force)
         if version is None:
             missing.append(name)
             continue
@@ -154,7 +161,7 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
 
 
 def _restore_first_readable(
-    files: Repository, name: str, candidates: Sequence[VersionFile], yes: bool
+    files: Repository, name: str, candidates: Sequence[VersionFile], yes: bool, force: bool
 ) -> VersionFile | None:
     """Return the version that was restored, or None if the volume is missing or incomplete."""
     is_new = not _volume_exists(name)
@@ -162,7 +169,7 @@ def _restore_first_readable(
         taken = format_timestamp(candidate.version.taken)
         try:
             _restore_with_policy_fallback(
-                files, candidate, yes or (is_new and index > 0)
+                files, candidate, yes or (is_new and index > 0), force
             )  # Overwrite the last failed attempt.
         except click.exceptions.Exit:  # The damaged values have already been reported.
             return None
@@ -196,7 +203,7 @@ def _record_successor(store: Store, files: Repository, plan: RebuildPlan) -> Non
             )
 
 
-def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes: bool) -> None:
+def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
     """Restore a version, falling back to another storage policy if the store rejects the original.
 
     The first fallback is the same policy without its failure domain. The second is the default policy.
@@ -206,7 +213,7 @@ def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes:
     fallback_policies.pop(version.policy, None)
     while True:
         try:
-            _restore_volume(files, selected, yes)
+            _restore_volume(files, selected, yes, force)
             return
         except InvalidRequest as error:
             if not fallback_policies or _volume_exists(version.name):
@@ -227,7 +234,7 @@ def _volume_exists(name: str) -> bool:
         return name in [view.name for view in views]
 
 
-def _restore_volume(files: Repository, selected: VersionFile, yes: bool) -> None:
+def _restore_volume(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
     """Restore a backup version of any kind into the volume of the same name."""
     name = selected.version.name
     if selected.version.kind == "bucket":
@@ -235,4 +242,4 @@ def _restore_volume(files: Repository, selected: VersionFile, yes: bool) -> None
     elif selected.version.kind == "tree":
         restore_tree(files, selected, "", f"{name}:", False, yes)
     else:
-        restore_device(files, selected, f"{name}:", False, yes)
+        restore_device(files, selected, f"{name}:", False, yes, force)

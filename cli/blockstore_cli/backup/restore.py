@@ -47,6 +47,7 @@ from blockstore_cli.files.protected_files import protect_own_files
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import check_unambiguous, format_timestamp, parse_times
+from blockstore_cli.volumes.device_guards import force_option
 
 repository_argument = click.argument("repository", metavar="REPOSITORY")
 
@@ -85,6 +86,7 @@ cluster_option = click.option(
 @cluster_option
 @click.option("--dry-run", is_flag=True, help="Show what would be restored without changing anything.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@force_option
 @key_option
 def restore(
     repository: str,
@@ -94,6 +96,7 @@ def restore(
     cluster: str,
     dry_run: bool,
     yes: bool,
+    force: bool,
     key_file: Path | None,
 ) -> None:
     """Restore an object, a folder or a volume from a backup.
@@ -121,7 +124,7 @@ def restore(
     files = unlock_repository(repository, key_file)
     selected = choose_version(files, address.bucket, at, cluster)
     skipped = _find_damaged_newer_versions(files, selected, at)
-    _restore_version(files, selected, address, target, dry_run, yes)
+    _restore_version(files, selected, address, target, dry_run, yes, force)
     if skipped:
         print_notice(
             f"Used version {selected.name} because these version files are damaged and may be newer: "
@@ -141,7 +144,13 @@ def _find_damaged_newer_versions(repository: Repository, selected: VersionFile, 
 
 
 def _restore_version(
-    files: Repository, selected: VersionFile, address: ObjectAddress, target: str, dry_run: bool, yes: bool
+    files: Repository,
+    selected: VersionFile,
+    address: ObjectAddress,
+    target: str,
+    dry_run: bool,
+    yes: bool,
+    force: bool,
 ) -> None:
     """Restore all or part of a version to `target`, according to the kind of its volume."""
     is_volume_target = selected.version.kind != "bucket" and target != "-" and is_object_address(target)
@@ -160,7 +169,7 @@ def _restore_version(
                 f"{address.bucket} is a block device and can only be restored as a whole. Pass "
                 f"'{address.bucket}:' with nothing after the colon."
             )
-        restore_device(files, selected, target, dry_run, yes)
+        restore_device(files, selected, target, dry_run, yes, force)
         return
     single_object = find_object(files, selected.version, address.name) if address.name else None
     if (

@@ -32,6 +32,13 @@ from blockstore_cli.address import is_object_address, parse_writable_address
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp
+from blockstore_cli.volumes.device_guards import (
+    check_claim,
+    fence_gateway,
+    fetch_status,
+    open_unclaimed,
+    report_fence,
+)
 
 ZEROS = bytes(MiB)
 HOLE_BYTES = 64 * KiB
@@ -40,7 +47,7 @@ Write = Callable[[int, bytes], object]
 
 
 def restore_device(
-    repository: Repository, selected: VersionFile, target: str, dry_run: bool, yes: bool
+    repository: Repository, selected: VersionFile, target: str, dry_run: bool, yes: bool, force: bool
 ) -> None:
     """Restore a device backup to `target`, and report any ranges that could not be read."""
     version = selected.version
@@ -62,7 +69,7 @@ def restore_device(
             return
         if is_object_address(target):
             name = parse_writable_address(target).bucket
-            _write_to_device(spans, n_bytes, name, version.policy, yes, progress)
+            _write_to_device(spans, n_bytes, name, version.policy, yes, force, progress)
         else:
             _write_to_file(spans, n_bytes, Path(target), progress)
         progress.end()
@@ -130,26 +137,30 @@ def _write_to_device(
     name: str,
     policy: str,
     yes: bool,
+    force: bool,
     progress: ProgressLine,
 ) -> None:
     """Restore into a block device in the store, skipping spans that are readable and already match.
 
     A missing device is created. An existing device is saved in a snapshot first, and its current writer loses
-    write access.
+    write access. If an NBD gateway is using it, it is refused unless `force` is set.
     """
     with settings().open() as store:
         views = {view.name: view for view in store.block_devices()}
         if name in views:
+            volume = BackupVolume(store.bridge, views[name])
+            warning = check_claim(name, fetch_status(volume), force)
             confirm(
-                f"Block device {name} will be saved in a snapshot, and its current writer will lose write "
-                "access. Overwrite the device",
+                f"{warning}Block device {name} will be saved in a snapshot, and its current writer will lose "
+                "write access. Overwrite the device",
                 yes,
             )
-            volume = BackupVolume(store.bridge, views[name])
             if not has_readable_header(volume):
+                fence_gateway(volume, force)
                 volume.take_safety_snapshot(time.time(), "before-restore")  # The old header may return.
                 replace_header(volume)
-            device = store.block_device(name, writable=True)
+            device = open_unclaimed(store, views[name], force)
+            report_fence(device)
             volume.take_safety_snapshot(time.time(), "before-restore")
             zero_unreadable_tail(volume, device, n_bytes)
             if device.size != n_bytes:

@@ -1,19 +1,20 @@
 """`blockstore block`: the command group for block devices.
 
 A device has one writer. `write`, `discard` and a shrinking `resize` take over the device, and the previous
-writer loses write access.
+writer loses write access. Shrinking refuses a device that an NBD gateway is using; the others warn.
 """
 
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, cast
 
 import click
 
 from blockstore.api.sync.local_source import open_source
-from blockstore.errors import InvalidRequest
+from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.formatting import format_size
 from blockstore.ids import KiB
 from blockstore_cli.address import parse_object_address
@@ -28,6 +29,13 @@ from blockstore_cli.volumes.device_copy import (
     copy_from_stream,
     copy_to_file,
     copy_to_stream,
+)
+from blockstore_cli.volumes.device_guards import (
+    check_claim,
+    force_option,
+    open_unclaimed,
+    report_fence,
+    warn_of_takeover,
 )
 from blockstore_cli.volumes.kinds import BLOCK
 
@@ -53,6 +61,9 @@ def create(name: str, n_bytes: int, policy: str, durability: str | None, exist_o
     SIZE can be up to 64T. If --store is a missing or empty directory, an embedded store is created there
     first.
     """
+    if exist_ok:
+        with suppress(BlockStoreError), settings().open() as store:  # Neither has to exist yet.
+            warn_of_takeover(store.block_device(name))
     device = create_volume(BLOCK, name, n_bytes, policy=policy, durability=durability, exist_ok=exist_ok)
     print_result(
         {"name": device.name, "size_bytes": n_bytes, "policy": device.policy},
@@ -69,11 +80,13 @@ def create(name: str, n_bytes: int, policy: str, durability: str | None, exist_o
 @click.argument("name")
 @click.argument("n_bytes", metavar="SIZE", type=DEVICE_SIZE)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before shrinking the device.")
-def resize(name: str, n_bytes: int, yes: bool) -> None:
+@force_option
+def resize(name: str, n_bytes: int, yes: bool, force: bool) -> None:
     """Grow or shrink a block device.
 
     Growing does not interrupt the client that is writing to the device. Shrinking revokes that client's write
-    access and discards the data past the new end. Snapshots are not affected.
+    access and discards the data past the new end. Snapshots are not affected. Without --force, a device that
+    an NBD gateway is using is not shrunk.
     """
     with settings().open() as store:
         device = store.block_device(name)
@@ -86,13 +99,16 @@ def resize(name: str, n_bytes: int, yes: bool) -> None:
         if n_bytes < min(old_size, PLAUSIBLE_SIZE_MIN):
             print_notice(f"A size without a unit is in bytes. For {n_bytes} GiB, the size is {n_bytes}G.")
         if n_bytes < old_size:
+            warning = check_claim(name, device.claim_status(), force)
             confirm(
-                f"Shrink block device {name!r} from {format_size(old_size)} to {format_size(n_bytes)}, "
-                "and revoke the write access of any client that uses it",
+                f"{warning}Shrink block device {name!r} from {format_size(old_size)} to "
+                f"{format_size(n_bytes)}, and revoke the write access of any client that uses it",
                 yes,
             )
-            device = store.block_device(name, writable=True)
+            device = open_unclaimed(store, device._view, force)
         device.resize(n_bytes)
+        if n_bytes < old_size:
+            report_fence(device)
     print_result(
         {"name": name, "size_bytes": n_bytes}, f"Resized block device {name} to {format_size(n_bytes)}."
     )
@@ -146,6 +162,7 @@ def write(name: str, source: str, offset: int) -> None:
                 f"{n_bytes:,} bytes at offset {offset:,} do not fit into {name}, which has {reader.size:,} "
                 "bytes."
             )
+        warn_of_takeover(reader)
         device = store.block_device(name, writable=True)
         progress = ProgressLine("written", 1, n_bytes)
         if path is None:
@@ -170,7 +187,9 @@ def discard(name: str, offset: int, length: int, yes: bool) -> None:
     The range reads as zeros afterward. Any other client that is writing to the device loses write access.
     """
     with settings().open() as store:
-        _check_range(name, offset, length, store.block_device(name).size)
+        reader = store.block_device(name)
+        _check_range(name, offset, length, reader.size)
+        warn_of_takeover(reader)
         confirm(f"Discard {format_size(length)} of {name!r} at offset {offset:,}", yes)
         store.block_device(name, writable=True).discard(offset, length)
     print_result(

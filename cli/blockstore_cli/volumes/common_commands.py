@@ -22,6 +22,7 @@ from blockstore_cli.output import (
 )
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes.clones import describe_clones, fetch_clone_status, flatten
+from blockstore_cli.volumes.device_guards import check_claim, describe_claim, force_option, report_fence
 from blockstore_cli.volumes.kinds import (
     Volume,
     VolumeKindSpec,
@@ -37,6 +38,11 @@ from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
 Run = TypeVar("Run", bound=Callable[..., None])
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def _force_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:
+    """Return a decorator that adds --force to a command for block devices, and nothing to others."""
+    return lambda command: force_option(command) if kind.kind == "block" else command
 
 
 def new_volume_options(command: Run) -> Run:
@@ -143,6 +149,9 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
             }
             snapshots = [record_of(snapshot).name for snapshot in volume.snapshots()]
             s3_settings = describe_settings(store, name) if isinstance(volume, blockstore.Bucket) else None
+            claim, claim_rows = (
+                describe_claim(volume) if isinstance(volume, blockstore.BlockDevice) else ({}, {})
+            )
         displayed = stats
         if not all_facts:
             displayed = {"name": name, "policy": volume.policy}
@@ -155,7 +164,8 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
                     displayed[label] = (
                         format_size(float(totals[field])) if field.endswith("bytes") else stats[field]
                     )
-        result: dict[str, object] = {**stats, "snapshots": snapshots}
+        result: dict[str, object] = {**stats, **claim, "snapshots": snapshots}
+        displayed = {**displayed, **claim_rows}
         if s3_settings is not None:
             result["s3_settings"] = s3_settings
         if s3_settings:
@@ -268,13 +278,14 @@ def _build_rollback(kind: VolumeKindSpec) -> click.Command:
     )
     @click.argument("target", metavar=f"{kind.heading}@SNAPSHOT")
     @yes_option
-    def run(target: str, yes: bool) -> None:
-        rollback(kind, target, yes)
+    @_force_option_for(kind)
+    def run(target: str, yes: bool, force: bool = False) -> None:
+        rollback(kind, target, yes, force)
 
     return run
 
 
-def rollback(kind: VolumeKindSpec, target: str, yes: bool) -> None:
+def rollback(kind: VolumeKindSpec, target: str, yes: bool, force: bool = False) -> None:
     """Roll a volume back to `VOLUME@SNAPSHOT` after confirmation, and report how to undo it."""
     name, snapshot = parse_source(kind.heading, target)
     with settings().open() as store:
@@ -282,6 +293,8 @@ def rollback(kind: VolumeKindSpec, target: str, yes: bool) -> None:
         restore_point = parse_volume_snapshot(kind, volume, snapshot)
         if kind.kind == "bucket":
             result = _roll_bucket_back(cast("blockstore.Bucket", volume), restore_point, yes)
+        elif isinstance(volume, blockstore.BlockDevice):
+            result = _roll_device_back(volume, volume.at(restore_point).name, yes, force)
         else:
             snapshot_name = record_of(volume.at(restore_point)).name
             confirm(f"Roll {kind.label} {name} back to snapshot @{snapshot_name}", yes)
@@ -292,6 +305,19 @@ def rollback(kind: VolumeKindSpec, target: str, yes: bool) -> None:
             progress.end()
     counts = f"{result.changed:,} MiB changed" if kind.kind == "block" else ""
     report_restore(result, [kind.noun, "rollback", f"{name}@{result.safety}"], counts)
+
+
+def _roll_device_back(
+    device: blockstore.BlockDevice, snapshot: str, yes: bool, force: bool
+) -> blockstore.Restored:
+    """Roll a device back after checking that it is not in use and asking for confirmation."""
+    warning = check_claim(device.name, device.claim_status(), force)
+    confirm(f"{warning}Roll block device {device.name} back to snapshot @{snapshot}", yes)
+    progress = ProgressLine("restored", 0, 0)
+    result = device.rollback(snapshot, lambda n: progress.advance(n, 0), force=force)
+    progress.end()
+    report_fence(device)
+    return result
 
 
 def _roll_bucket_back(
@@ -334,18 +360,25 @@ def _build_delete(kind: VolumeKindSpec) -> click.Command:
             "volume whose node is unreachable, where holds cannot be checked."
         ),
     )
-    def run(name: str, yes: bool, even_held: bool) -> None:
+    @_force_option_for(kind)
+    def run(name: str, yes: bool, even_held: bool, force: bool = False) -> None:
         with settings().open() as store:
+            warning = ""
             try:
                 volume = kind.find(store, name)  # Report a missing volume before prompting.
+                if isinstance(volume, blockstore.BlockDevice):
+                    warning = check_claim(name, volume.claim_status(), force)
             except Corrupt as error:
                 if not even_held:
                     error.next_step = "Its holds cannot be checked. To delete it anyway, pass --even-held."
                     raise
                 volume = None
             clone_notice = describe_clones(volume) if volume and not yes else ""
-            confirm(f"{clone_notice}Delete {kind.label} {name!r} with {kind.content}", yes)
-            kind.delete(store, name, even_held=even_held or volume is None)
+            confirm(f"{warning}{clone_notice}Delete {kind.label} {name!r} with {kind.content}", yes)
+            options = {"force": True} if force else {}
+            kind.delete(store, name, even_held=even_held or volume is None, **options)
+        if warning:
+            print_notice(f"Stop the guest that used {name}. All its disk requests now fail.")
         print_result({"deleted": name}, f"Deleted {kind.label} {name}.")
 
     return run

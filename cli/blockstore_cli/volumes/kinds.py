@@ -194,7 +194,10 @@ BLOCK = VolumeKindSpec(
     field="device",
     example_name="vm1",
     content="all its snapshots",
-    rollback_notice="Any client that is writing to the device loses write access.",
+    rollback_notice=(
+        "A device that an NBD gateway is using is refused without --force. Any other client that is "
+        "writing to the device loses write access."
+    ),
     columns=(SIZE, POLICY, CLONE_OF),
     default_stats=(("size", "size_bytes"), *COMMON_STATS),
     create=lambda store, *args, **kwargs: store.create_block_device(*args, **kwargs),

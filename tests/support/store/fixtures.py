@@ -71,6 +71,6 @@ async def _delete_all(store: aio.Store) -> None:
         for bucket in await store.buckets():
             await store.delete_bucket(bucket.name, even_held=True)
         for device in await store.block_devices():
-            await store.delete_block_device(device.name, even_held=True)
+            await store.delete_block_device(device.name, even_held=True, force=True)
         for tree in await store.file_trees():
             await store.delete_file_tree(tree.name, even_held=True)

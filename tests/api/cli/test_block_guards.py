@@ -1,0 +1,103 @@
+"""Commands refuse, force or warn when an NBD gateway has claimed a block device."""
+
+from __future__ import annotations
+
+import pytest
+
+from blockstore.api.devices.claims import DeviceClaim, claim_device
+from blockstore.backup.volume import BackupVolume
+from blockstore.ids import KiB
+from blockstore_cli.backup import restore_device
+from blockstore_cli.volumes import block, common_commands
+from tests.support.processes.command import mentions
+from tests.support.processes.embedded_command import command, directory, store
+
+__all__ = ["command", "directory", "store"]
+
+CHANGES = [
+    "block rollback vm@empty",
+    "block resize vm 4K",
+    "block delete vm",
+    "backup restore {repository} vm: vm:",
+    "backup rebuild {repository}",
+]
+
+
+@pytest.fixture
+def device(store):
+    writer = store.create_block_device("vm", 8 * KiB)
+    writer.snapshot("empty")
+    yield writer
+    for view in store.block_devices():
+        store.delete_block_device(view.name, even_held=True, force=True)
+
+
+@pytest.fixture(params=CHANGES)
+def change(request, command, device, tmp_path):
+    """The arguments of a command that would remove the device's data."""
+    repository = tmp_path / "backups"
+    if request.param.startswith("backup"):
+        command("backup", "init", repository)
+        command("backup", "run", repository)
+    device.write(4 * KiB, b"data")
+    return [word.format(repository=repository) for word in request.param.split()]
+
+
+def claim(store):
+    async def agree(use):
+        pass
+
+    gateway, new_wake = DeviceClaim("host-7", "nbd.sock", 5.0), store.bridge.new_wake
+    BackupVolume(store.bridge, store.block_devices()[0]).run(
+        lambda session: claim_device(session, b"gateway1", gateway, agree, new_wake, 30)
+    )
+
+
+def test_command_refuses_before_asking_and_fences_with_force(command, store, device, change):
+    claim(store)
+    n_snapshots = len(device.snapshots())
+    for options in ([], ["--yes"]):
+        assert mentions(command(*change, *options, code=65).err, "host-7", "--force")
+    assert mentions(command(*change, "--force", code=64).err, "host-7", "--yes")
+    assert device.claim_status().in_use
+    assert (len(device.snapshots()), store.block_device("vm").read(4 * KiB, 4)) == (n_snapshots, b"data")
+    forced = command(*change, "--force", "--yes")
+    if "delete" in change:
+        assert store.block_devices() == []
+        return
+    assert mentions(forced.err, "host-7", "nbd forget vm")
+    assert device.claim_status().fenced
+    reader = store.block_device("vm")
+    assert not any(reader.read(0, reader.size))
+    assert mentions(command("block", "show", "vm").out, "fenced", "host-7")
+
+
+def test_claim_during_the_prompt_is_noticed(command, store, device, change, monkeypatch):
+    for module in (block, common_commands, restore_device):
+        monkeypatch.setattr(module, "confirm", lambda *args: claim(store))
+    n_snapshots = len(device.snapshots())
+    command(*change, code=65)
+    assert (device.claim_status().in_use, len(device.snapshots())) == (True, n_snapshots)
+
+
+def test_show_names_the_host_and_growing_is_allowed(command, store, device):
+    assert not command("block", "show", "vm", "--json").json()["claim"]["in_use"]
+    claim(store)
+    command("block", "resize", "vm", "1M")
+    assert mentions(command("block", "show", "vm").out, "in use by", "host-7", "nbd.sock")
+    assert command("block", "show", "vm", "--json").json()["claim"] == {
+        "in_use": True, "fenced": False, "host": "host-7", "server": "nbd.sock", "since": 5.0,
+    }  # fmt: skip
+
+
+@pytest.mark.parametrize(
+    "line", ["write vm file", "discard vm --offset 0 --length 1 --yes", "create vm 8K --exist-ok"]
+)
+def test_plain_takeover_warns(command, store, device, line, tmp_path):
+    (tmp_path / "file").write_bytes(b"x")
+    claim(store)
+    words = [tmp_path / word if word == "file" else word for word in line.split()]
+    assert mentions(command("block", *words).err, "host-7", "nbd forget vm")
+    assert "host-7" not in command("block", *words).err
+    command("block", "resize", "vm", "4K", "--yes")
+    assert not device.claim_status().fenced
