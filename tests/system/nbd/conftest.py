@@ -57,6 +57,18 @@ def own_gateway(
 
 
 @pytest.fixture
+def doors(
+    cluster: LocalCluster, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[tuple[NbdGatewayProcess, NbdGatewayProcess]]:
+    """Two private gateways, as on two hosts, that may lose devices to other writers."""
+    with (
+        NbdGatewayProcess(cluster, tmp_path_factory.mktemp("door"), expects_takeover=True) as first,
+        NbdGatewayProcess(cluster, tmp_path_factory.mktemp("door"), expects_takeover=True) as second,
+    ):
+        yield first, second
+
+
+@pytest.fixture
 def name() -> str:
     """An unused device name."""
     return f"vm{next(NUMBERS)}"

@@ -12,7 +12,7 @@ from typing import Self
 from urllib.parse import quote
 
 from blockstore.daemon.local_cluster import LocalCluster
-from tests.system.nbd.programs import LIMIT_SECONDS, next_line, running, wait_for
+from tests.system.nbd.programs import LIMIT_SECONDS, attempt, next_line, running, wait_for
 
 
 def command(cluster: LocalCluster, *words: object) -> list[object]:
@@ -29,11 +29,14 @@ class NbdGatewayProcess:
     """An NBD gateway process, used as a context manager. Its socket and state survive restarts.
 
     A traceback or failed request in its log fails the test, because nbdkit's retries would hide it.
+    So does a takeover by another writer, unless `expects_takeover` is set.
     """
 
-    def __init__(self, cluster: LocalCluster, directory: Path) -> None:
+    def __init__(self, cluster: LocalCluster, directory: Path, *, expects_takeover: bool = False) -> None:
+        self.state = directory / "state"
+        self._alarms = ["Traceback", "request_failed", *([] if expects_takeover else ["taken_over"])]
         self.socket, self.log = directory / "nbd.sock", directory / "door.log"
-        options = ["--socket", self.socket, "--state", directory / "state", "--json"]
+        options = ["--socket", self.socket, "--state", self.state, "--json"]
         self._words = command(cluster, "nbd", "serve", *options)
         self._running = ExitStack()
 
@@ -49,7 +52,7 @@ class NbdGatewayProcess:
         self.kill()
         log_text = self.log.read_text(errors="replace")
         sys.stderr.write(log_text[-10_000:])
-        assert kind or not any(word in log_text for word in ("Traceback", "request_failed", "taken_over"))
+        assert kind or not any(word in log_text for word in self._alarms)
 
     def uri(self, export: str = "") -> str:
         return uri_of(self.socket, export)
@@ -70,6 +73,11 @@ class NbdGatewayProcess:
             started = running(*self._words, stdout=subprocess.PIPE, stderr=log, bufsize=0)
             self.process = self._running.enter_context(started)
         assert json.loads(next_line(self.process))["socket"] == str(self.socket)
+
+    def forget(self, device: str) -> subprocess.CompletedProcess[str]:
+        """Run `nbd forget` for this gateway."""
+        words = ["nbd", "forget", device, "--state", self.state, "--yes"]
+        return attempt(sys.executable, "-m", "blockstore_cli.main", *words)
 
     def kill(self) -> None:
         self._running.close()

@@ -2,20 +2,13 @@
 
 from __future__ import annotations
 
-import json
-import socket
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from typing import Any
-
 from blockstore import Store
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import KiB, MiB
 from tests.system.nbd.gateways import NbdGatewayProcess, command
-from tests.system.nbd.programs import LIMIT_SECONDS, attempt, need, run, running
+from tests.system.nbd.guests import QEMU, SECTOR, machine, monitored
+from tests.system.nbd.programs import attempt, need, run
 
-QEMU = "qemu-system-x86_64"
-SECTOR = 512
 BOOT_CODE = bytes.fromhex(
     "31c0 8ec0"  # xor ax, ax; mov es, ax
     "bb007e 30f6"  # mov bx, 0x7e00; xor dh, dh      the buffer; head 0 of the disk in dl
@@ -26,51 +19,6 @@ BOOT_CODE = bytes.fromhex(
 )
 WRITTEN = 0x10 << 1 | 1
 """The exit code of isa-debug-exit for BIOS status 0."""
-
-
-def machine(door: NbdGatewayProcess, export: str) -> list[str]:
-    return [
-        *(
-            QEMU,
-            "-nodefaults",
-            "-no-user-config",
-            "-display",
-            "none",
-            "-no-reboot",
-            "-accel",
-            "tcg",
-            "-m",
-            "32",
-        ),
-        *("-blockdev", json.dumps(door.blockdev("first", export))),
-        *("-blockdev", "driver=raw,node-name=raw,file=first,discard=unmap"),
-        *("-device", "virtio-blk-pci,id=disk,drive=raw,physical_block_size=4096,bootindex=0"),
-    ]
-
-
-@contextmanager
-def monitored(words: list[str]) -> Iterator[Callable[..., Any]]:
-    """Start a paused guest and yield a function that sends it QMP commands."""
-    test_end, qemu_end = socket.socketpair()
-    test_end.settimeout(LIMIT_SECONDS)
-    monitor = ["-S", "-chardev", f"socket,id=qmp,fd={qemu_end.fileno()}", "-mon", "chardev=qmp,mode=control"]
-    with (
-        test_end,
-        qemu_end,
-        test_end.makefile() as responses,
-        running(*words, *monitor, pass_fds=[qemu_end.fileno()]),
-    ):
-        qemu_end.close()
-
-        def ask(qmp_command: str, arguments: dict[str, object] | None = None) -> Any:
-            test_end.sendall(json.dumps({"execute": qmp_command, "arguments": arguments or {}}).encode())
-            while "return" not in (response := json.loads(responses.readline())):
-                assert "error" not in response, response
-            return response["return"]
-
-        assert "QMP" in json.loads(responses.readline())
-        ask("qmp_capabilities")
-        yield ask
 
 
 def test_a_clone_of_a_template_boots_and_writes_to_its_own_disk(
