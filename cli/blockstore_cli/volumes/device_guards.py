@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
-
 import click
 
 import blockstore
@@ -80,7 +78,7 @@ def warn_of_takeover(device: blockstore.BlockDevice) -> None:
 
 
 def describe_claim(device: blockstore.BlockDevice) -> tuple[dict[str, object], dict[str, str]]:
-    """Return the JSON field and the table rows for `block show`."""
+    """Return the JSON fields and the table rows for `block show`."""
     status = device.claim_status()
     gateway = escape_name(f"host {status.host} ({status.server})")
     rows = {"in use by": "no NBD gateway"}
@@ -91,4 +89,5 @@ def describe_claim(device: blockstore.BlockDevice) -> tuple[dict[str, object], d
             f"an operation was forced while {gateway} used it" if status.host else "a delete did not finish"
         )
         rows["fenced"] = f"{cause}; run `blockstore nbd forget {device.name}`"
-    return {"claim": asdict(status)}, rows
+    user = {"host": status.host, "server": status.server, "since": status.since}
+    return {"in_use": user if status.in_use else None, "fenced": status.fenced}, rows

@@ -33,10 +33,11 @@ def device(store):
 
 
 @pytest.fixture(params=CHANGES)
-def change(request, command, device, tmp_path):
+def change(request, command, device, tmp_path, monkeypatch):
     """The arguments of a command that would remove the device's data."""
     repository = tmp_path / "backups"
     if request.param.startswith("backup"):
+        monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "a passphrase for the tests")
         command("backup", "init", repository)
         command("backup", "run", repository)
     device.write(4 * KiB, b"data")
@@ -81,13 +82,13 @@ def test_claim_during_the_prompt_is_noticed(command, store, device, change, monk
 
 
 def test_show_names_the_host_and_growing_is_allowed(command, store, device):
-    assert not command("block", "show", "vm", "--json").json()["claim"]["in_use"]
+    assert command("block", "show", "vm", "--json").json()["in_use"] is None
     claim(store)
     command("block", "resize", "vm", "1M")
     assert mentions(command("block", "show", "vm").out, "in use by", "host-7", "nbd.sock")
-    assert command("block", "show", "vm", "--json").json()["claim"] == {
-        "in_use": True, "fenced": False, "host": "host-7", "server": "nbd.sock", "since": 5.0,
-    }  # fmt: skip
+    shown = command("block", "show", "vm", "--json").json()
+    assert shown["in_use"] == {"host": "host-7", "server": "nbd.sock", "since": 5.0}
+    assert not shown["fenced"]
 
 
 @pytest.mark.parametrize(
