@@ -46,6 +46,9 @@ from blockstore.public import public
 UNSERVED_SECONDS: Final = 10.0
 """A delete that must work without an owner waits this long for one, which outlasts a failover."""
 
+UNSERVED_ERRORS: Final = (Unavailable, QuorumLost, Busy, Corrupt, UnknownFormat)
+"""The errors which mean that a device's claim cannot be read or changed."""
+
 
 @public("blockstore")
 @dataclass(frozen=True)
@@ -155,7 +158,7 @@ async def guard_deletion(
         previous = await _fence_for_deletion(session, limit, force=force)
     except NoSpace:
         pass  # The claim was checked, and deleting is the way out of a full store.
-    except (Unavailable, QuorumLost, Busy, Corrupt, UnknownFormat):
+    except UNSERVED_ERRORS:
         if not even_unserved:
             raise
     try:

@@ -46,6 +46,7 @@ KINDS: Final = {
     "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),
     "node-key": (CHANGES, "A new key for node {subject} was {detail}"),
     "restored": (RESTORES, "Data in {volume!r} was restored from {detail}"),
+    "device-forced": (RESTORES, "An operation on {volume!r}, in use on host {subject!r}, was forced"),
     "snapshot-expired": (ROUTINE, "Snapshot {subject!r} of {volume!r} was deleted by its schedule"),
     "backup-snapshot": (ROUTINE, "The backup snapshot {subject!r} of {volume!r} was {detail}"),
     "bucket-setting": (ROUTINE, "The {subject} setting of {volume!r} was {detail}"),

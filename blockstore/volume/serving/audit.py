@@ -12,10 +12,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import asdict, replace
 
+from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.files.control_record import AuditMarkRecord, AuditRecord, RestoreRun, encode_record
 from blockstore.codec.files.journal_record import (
     AUDITED_TYPES,
@@ -57,6 +60,8 @@ EVENT_KEYS_BYTES: Final = 150
 
 _BACKUP_SNAPSHOT = re.compile(r"backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")  # as in `backup/plan.py`
 _ENTRY_PREFIX, _ENTRY_PREFIX_BYTES = b"e", 9  # The directory entries of a tree (`models/tree.py`).
+_CLAIM_KEY, _FENCED = b"u", 3  # The claim of a block device (`models/device_claim.py`).
+_HOST_LENGTH_MAX = 255
 
 
 class AuditBatch(NamedTuple):
@@ -88,6 +93,22 @@ def is_restore(message: VolumeCall, kind: str, sessions: SessionTable) -> bool:
     # that follows the safety snapshot.
     last = sessions.last_result(message.request.session)
     return isinstance(last, SnapshotRecord) and last.name.startswith("before-rollback-")
+
+
+def find_fenced_host(change: object, kind: str) -> str:
+    """Return the host of the NBD gateway whose claim a request or record replaces by a fence, or "".
+
+    The fence with which a deletion protects an unclaimed device names no host.
+    """
+    if kind != "block" or not isinstance(change, WriteMany | AuditedBatchRecord):
+        return ""
+    for write in change.changes:
+        if write.key == _CLAIM_KEY and write.meta:
+            with suppress(*MALFORMED):
+                match msgspec.msgpack.decode(write.meta):
+                    case [_, state, _, _, str(host), *_] if state == _FENCED:
+                        return host[:_HOST_LENGTH_MAX]
+    return ""
 
 
 def find_deleted_names(change: object, kind: str) -> list[bytes]:
@@ -179,6 +200,8 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
     if stamp.is_restore:
         name = "" if entry.source is None else entry.source.name
         yield stamped("restored", name, f"snapshot {name!r}" if name else "an earlier snapshot")
+    if host := find_fenced_host(record, kind):
+        yield stamped("device-forced", host)
     for key in find_deleted_names(record, kind) if stamp.logs_deletes else ():
         prefix_bytes = _ENTRY_PREFIX_BYTES if kind == "tree" else 0
         directory = f" in the directory with inode {int.from_bytes(key[1:prefix_bytes], 'big')}"

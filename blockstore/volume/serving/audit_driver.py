@@ -64,7 +64,9 @@ class VolumeAuditor:
         views, kind, op = self._services.control.views, self._record.kind, message.op
         logs_deletes = bool(views.modified(self._logging_key) and audit.find_deleted_names(op, kind))
         is_restore = audit.is_restore(message, kind, self._state.sessions)
-        if not (logs_deletes or is_restore or audit.is_snapshot_removal(op)):
+        if not (
+            logs_deletes or is_restore or audit.is_snapshot_removal(op) or audit.find_fenced_host(op, kind)
+        ):
             return None
         if views.common_level() < LEVEL_WITH_AUDIT:
             return None

@@ -1,7 +1,7 @@
 """`blockstore block`: the command group for block devices.
 
 A device has one writer. `write`, `discard` and a shrinking `resize` take over the device, and the previous
-writer loses write access. Shrinking refuses a device that an NBD gateway is using; the others warn.
+writer loses write access. Without --force, they refuse a device that an NBD gateway is using.
 """
 
 from __future__ import annotations
@@ -145,11 +145,12 @@ def read(source: str, target: str, offset: int, length: int | None) -> None:
 @click.argument("name", metavar="DEVICE")
 @click.argument("source", metavar="FILE|-")
 @click.option("--offset", type=BYTES, default=0, help="Start writing at this byte offset.")
-def write(name: str, source: str, offset: int) -> None:
+@force_option
+def write(name: str, source: str, offset: int, force: bool) -> None:
     """Write a file or standard input to a block device.
 
     The data is durable when the command returns. Any other client that is writing to the device loses write
-    access.
+    access. Without --force, a device that an NBD gateway is using is refused.
     """
     path = None if source == "-" else Path(source)
     if path is not None:
@@ -162,8 +163,8 @@ def write(name: str, source: str, offset: int) -> None:
                 f"{n_bytes:,} bytes at offset {offset:,} do not fit into {name}, which has {reader.size:,} "
                 "bytes."
             )
-        warn_of_takeover(reader)
-        device = store.block_device(name, writable=True)
+        device = open_unclaimed(store, reader._view, force)
+        report_fence(device)
         progress = ProgressLine("written", 1, n_bytes)
         if path is None:
             n_bytes = copy_from_stream(device, sys.stdin.buffer, offset)
@@ -181,17 +182,21 @@ def write(name: str, source: str, offset: int) -> None:
 @click.option("--offset", type=BYTES, required=True, help="Start at this byte offset.")
 @click.option("--length", type=BYTES, required=True, help="Discard this many bytes.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def discard(name: str, offset: int, length: int, yes: bool) -> None:
+@force_option
+def discard(name: str, offset: int, length: int, yes: bool, force: bool) -> None:
     """Discard a range of a block device to free its space.
 
     The range reads as zeros afterward. Any other client that is writing to the device loses write access.
+    Without --force, a device that an NBD gateway is using is refused.
     """
     with settings().open() as store:
         reader = store.block_device(name)
         _check_range(name, offset, length, reader.size)
-        warn_of_takeover(reader)
-        confirm(f"Discard {format_size(length)} of {name!r} at offset {offset:,}", yes)
-        store.block_device(name, writable=True).discard(offset, length)
+        warning = check_claim(name, reader.claim_status(), force)
+        confirm(f"{warning}Discard {format_size(length)} of {name!r} at offset {offset:,}", yes)
+        device = open_unclaimed(store, reader._view, force)
+        report_fence(device)
+        device.discard(offset, length)
     print_result(
         {"name": name, "offset": offset, "bytes": length}, f"Discarded {format_size(length)} of {name}."
     )

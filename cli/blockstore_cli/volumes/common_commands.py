@@ -9,6 +9,7 @@ from typing import TypeVar, cast
 import click
 
 import blockstore
+from blockstore.api.devices.guards import UNSERVED_ERRORS
 from blockstore.errors import AlreadyExists, Corrupt
 from blockstore.formatting import format_size
 from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore
@@ -372,6 +373,11 @@ def _build_delete(kind: VolumeKindSpec) -> click.Command:
                 if not even_held:
                     error.next_step = "Its holds cannot be checked. To delete it anyway, pass --even-held."
                     raise
+                volume = None
+            except UNSERVED_ERRORS:
+                if not (even_held and kind.kind == "block"):
+                    raise
+                print_notice(f"Could not check whether an NBD gateway is using {name}.")
                 volume = None
             clone_notice = describe_clones(volume) if volume and not yes else ""
             confirm(f"{warning}{clone_notice}Delete {kind.label} {name!r} with {kind.content}", yes)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from blockstore.api.devices import guards
 from blockstore.api.devices.claims import DeviceClaim, claim_device
 from blockstore.backup.volume import BackupVolume
+from blockstore.errors import Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.backup import restore_device
 from blockstore_cli.volumes import block, common_commands
@@ -18,6 +20,7 @@ CHANGES = [
     "block rollback vm@empty",
     "block resize vm 4K",
     "block delete vm",
+    "block discard vm --offset 4K --length 4K",
     "backup restore {repository} vm: vm:",
     "backup rebuild {repository}",
 ]
@@ -91,14 +94,29 @@ def test_show_names_the_host_and_growing_is_allowed(command, store, device):
     assert not shown["fenced"]
 
 
-@pytest.mark.parametrize(
-    "line", ["write vm file", "discard vm --offset 0 --length 1 --yes", "create vm 8K --exist-ok"]
-)
-def test_plain_takeover_warns(command, store, device, line, tmp_path):
+def test_write_is_refused_until_forced(command, store, device, tmp_path):
     (tmp_path / "file").write_bytes(b"x")
     claim(store)
-    words = [tmp_path / word if word == "file" else word for word in line.split()]
-    assert mentions(command("block", *words).err, "host-7", "nbd forget vm")
-    assert "host-7" not in command("block", *words).err
+    assert mentions(command("block", "write", "vm", tmp_path / "file", code=65).err, "host-7", "--force")
+    assert (device.claim_status().in_use, store.block_device("vm").read(0, 1)) == (True, bytes(1))
+    assert mentions(command("block", "write", "vm", tmp_path / "file", "--force").err, "nbd forget vm")
+    assert (device.claim_status().fenced, store.block_device("vm").read(0, 1)) == (True, b"x")
+
+
+def test_plain_takeover_warns(command, store, device):
+    claim(store)
+    words = ["block", "create", "vm", "8K", "--exist-ok"]
+    assert mentions(command(*words).err, "host-7", "nbd forget vm")
+    assert "host-7" not in command(*words).err
     command("block", "resize", "vm", "4K", "--yes")
     assert not device.claim_status().fenced
+
+
+def test_device_without_an_owner_is_deleted_only_with_even_held(command, store, device, monkeypatch):
+    async def fetch_use(*args):
+        raise Unavailable("no owner")
+
+    monkeypatch.setattr(guards, "fetch_use", fetch_use)
+    command("block", "delete", "vm", "--yes", code=75)
+    command("block", "delete", "vm", "--yes", "--even-held")
+    assert store.block_devices() == []

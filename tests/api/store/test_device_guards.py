@@ -61,6 +61,11 @@ async def change(store, operation, **options):
     )
 
 
+async def fetch_forced(store):
+    trail = await store.audit_trail()
+    return [(event.volume, event.subject) for event in trail.events if event.code == "device-forced"]
+
+
 def failing(error):
     async def fail(*args):
         raise error
@@ -79,7 +84,9 @@ async def test_claimed_device_is_refused_until_forced(store, device, operation):
     assert [snapshot.name for snapshot in await device.snapshots()] == ["empty"]
     if operation in ("rollback", "delete"):
         await gateway.write(0, memoryview(b"undisturbed"))
+    assert await fetch_forced(store) == []
     await change(store, operation, force=True)
+    assert await fetch_forced(store) == [("vm", "host-7")]
     if operation == "delete":
         assert await store.block_devices() == []
         return
@@ -95,6 +102,12 @@ async def test_released_device_needs_no_force_and_gets_no_fence(store, device, o
     await release_claim(device._session, TOKEN, 30)
     await change(store, operation)
     assert await device.claim_status() == aio.ClaimStatus()
+
+
+async def test_force_that_displaces_no_gateway_is_not_audited(store, device):
+    await device.rollback("empty", force=True)
+    await store.delete_block_device("vm", force=True)
+    assert await fetch_forced(store) == []
 
 
 async def test_growing_and_cloning_ignore_the_claim(store, device):
