@@ -184,7 +184,7 @@ async def test_forget_restores_access_after_rollback(connect, store, tmp_path):
     device = await store.block_device("vm")
     await device.snapshot("empty")
     await (await connect("vm")).write(0, b"1")
-    await device.rollback("empty")
+    await device.rollback("empty", force=True)
     WriterTokenStore(tmp_path / "door").forget("vm")
     assert await (await connect("vm")).read(0, 1) == b"\0"
 
@@ -335,7 +335,7 @@ async def test_store_errors_map_to_nbd_errors(connect, monkeypatch, error, numbe
 async def test_deleted_device_returns_eio(connect, tmp_path, store):
     client = await connect("vm")
     await client.write(0, b"1")
-    await store.delete_block_device("vm")
+    await store.delete_block_device("vm", force=True)
     await store.create_block_device("vm", SIZE)
     with refused(nbd.EIO):
         await client.write(0, b"2")
