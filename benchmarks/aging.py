@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import blockstore
@@ -29,6 +30,7 @@ SCATTERED_BLOCKS = (1_500, 3_000)
 SCATTERED_DEVICE = 1024 * MiB
 DISCARDED_DEVICE = 64 * MiB
 N_ROUNDS = 3
+N_NODES = 3
 PARTS = ("scatter", "discard", "overwrite")
 
 Command = Sequence[object]
@@ -43,17 +45,21 @@ class AgingBenchmark:
         self._store, self._gateway, self._directory = store, gateway, directory
         self._pids = [gateway.process.pid, *(node.pid for node in cluster.nodes)]
         self.space_rows: list[list[str]] = []
+        self.disk_rows: list[list[str]] = []
         self.cpu_rows: list[list[str]] = []
 
     def overwrite(self, size: int, quiet_seconds: float) -> None:
         """Compare a randomly overwritten device with a fresh one."""
         self._fill("fresh", size)
+        disk_before = self._read_disk_bytes()
         self._fill("aged", size)
         for seed in range(N_OVERWRITES):
             self._fio("aged", size, "--rw=randwrite", f"--bs={BLOCK}", "--iodepth=64", f"--randseed={seed}")
         time.sleep(quiet_seconds)
         self._add_space("Fresh", "fresh", size)
         self._add_space("After random overwrites", "aged", size)
+        per_copy = (self._read_disk_bytes() - disk_before) / N_NODES
+        self.disk_rows.append(["After random overwrites", f"{per_copy / MiB:,.1f}", f"{per_copy / size:.2f}"])
         aged, fresh = (
             ["nbdcopy", "--no-extents", self._gateway.uri(name), "null:"] for name in ("aged", "fresh")
         )
@@ -85,6 +91,15 @@ class AgingBenchmark:
     def _fio(self, name: str, size: int, *job: str) -> None:
         run(*fio_words(self._gateway.uri(name), f"--size={size}", *job))
 
+    def _read_disk_bytes(self) -> int:
+        """Return the space that the files of all nodes occupy, as `du` counts it."""
+        n_bytes = 0
+        for folder, _, names in os.walk(self._directory / "lab"):
+            for name in names:
+                with suppress(FileNotFoundError):
+                    n_bytes += 512 * Path(folder, name).lstat().st_blocks
+        return n_bytes
+
     def _add_space(self, label: str, name: str, size: int) -> None:
         facts = self._store.block_device(name).facts()
         sizes = size, int(facts["allocated_bytes"]), int(facts["stored_bytes"])
@@ -110,7 +125,10 @@ def measure(arguments: Sequence[str] = ()) -> str:
     parser.add_argument("--quiet-seconds", type=float, default=60)
     options = parser.parse_args(arguments)
     parts = options.only or PARTS
-    with tempfile.TemporaryDirectory() as folder, LocalCluster.create(Path(folder, "lab"), 3) as cluster:
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        LocalCluster.create(Path(folder, "lab"), N_NODES) as cluster,
+    ):
         wait_until_settled(cluster)
         with (
             blockstore.connect(cluster.location, credentials=cluster.credentials) as store,
@@ -130,9 +148,11 @@ def measure(arguments: Sequence[str] = ()) -> str:
         {options.quiet_seconds:.0f} idle seconds, nbdcopy reads it and a device that was only filled. The
         scattered blocks have 4 KiB each and lie at random offsets of a 1 GiB device that the gateway only
         reads. Space is per copy: allocated space is what the device references, and stored space is the size
-        of its sealed chunks, including garbage that is not yet reclaimed. CPU time is the sum of the gateway
-        and the nodes, in {N_ROUNDS} alternating rounds.""",
+        of its sealed chunks, including garbage that is not yet reclaimed. Disk space is the growth of the
+        nodes' files, including journals and indexes. CPU time is the sum of the gateway and the nodes,
+        in {N_ROUNDS} alternating rounds.""",
         table(["Space, MiB", "Device size", "Allocated", "Stored"], bench.space_rows),
+        table(["Disk space", "MiB per copy", "Ratio to the device size"], bench.disk_rows),
         table(["CPU seconds", "Measured", "Baseline", "Ratio"], bench.cpu_rows),
     )
 
