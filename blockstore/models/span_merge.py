@@ -38,6 +38,13 @@ SPAN_IDLE_SECONDS: Final = 30.0
 Merging a span that is still being overwritten would only leave new overrides on the new base.
 """
 
+GRACE_SECONDS: Final = 20.0
+"""A span that gets its first base keeps its blocks this long.
+
+A client older than release 0.3.0 lists a live device page by page. If it has passed the absent base and then
+finds the blocks deleted, it reads zeros.
+"""
+
 RETRY_SECONDS_MIN: Final = 1.0
 RETRY_SECONDS_MAX: Final = 300.0
 
@@ -55,11 +62,12 @@ class MergeQueue:
         self._counting = OrderedDict[int, _Activity]()  # Fewer than `EXAMINE_BLOCKS` blocks.
         self._waiting = OrderedDict[int, _Activity]()
         self._bursts = OrderedDict[int, _Activity]()
+        self._covered = OrderedDict[int, _Activity]()  # In their grace period.
         self._last_write = self._paused_until = float("-inf")
         self._retry_seconds = RETRY_SECONDS_MIN
 
     def __len__(self) -> int:
-        return len(self._counting) + len(self._waiting) + len(self._bursts)
+        return len(self._counting) + len(self._waiting) + len(self._bursts) + len(self._covered)
 
     def note_write(self, start: int, end: int, now: float) -> bool:
         """Record a write of bytes [start, end). Return True if `next_due` may have become earlier."""
@@ -87,13 +95,24 @@ class MergeQueue:
 
     def next_due(self) -> float:
         """Return the time at which the next span is due, or infinity if there is no work."""
-        return max(min(self._burst_due(), self._waiting_due()), self._paused_until)
+        return max(min(self._burst_due(), self._waiting_due(), self._covered_due()), self._paused_until)
 
     def take(self, now: float) -> int | None:
         """Remove and return a span that is due, if there is one."""
-        if now < self.next_due():
+        if now < self._paused_until or now < min(self._burst_due(), self._waiting_due()):
             return None
-        return (self._bursts if self._burst_due() <= now else self._waiting).popitem(last=False)[0]
+        span = (self._bursts if self._burst_due() <= now else self._waiting).popitem(last=False)[0]
+        return None if span in self._covered else span  # It is examined after its grace period anyway.
+
+    def take_covered(self, now: float) -> int | None:
+        """Remove and return a span whose grace period has ended, if there is one."""
+        if now < max(self._covered_due(), self._paused_until):
+            return None
+        return self._covered.popitem(last=False)[0]
+
+    def note_covered(self, span: int, now: float) -> None:
+        """Begin the grace period of a span whose first base has been stored."""
+        _keep(self._covered, span, _Activity(0, now, now))
 
     def note_success(self) -> None:
         """Record that a span was merged, which ends the backoff."""
@@ -103,12 +122,19 @@ class MergeQueue:
         """Queue the span behind all others, and pause for a time that doubles with each failure."""
         self._paused_until = now + self._retry_seconds
         self._retry_seconds = min(2 * self._retry_seconds, RETRY_SECONDS_MAX)
+        self.put_back(span, now)
+
+    def put_back(self, span: int, now: float) -> None:
+        """Queue a span that was taken but not merged behind all others."""
         self._counting.pop(span, None)
         if span not in self._bursts and span not in self._waiting:
             _keep(self._waiting, span, _Activity(EXAMINE_BLOCKS, float("-inf"), now))
 
     def _burst_due(self) -> float:
         return _oldest_write(self._bursts) + BURST_IDLE_SECONDS
+
+    def _covered_due(self) -> float:
+        return _oldest_write(self._covered) + GRACE_SECONDS
 
     def _waiting_due(self) -> float:
         if not self._waiting:
@@ -144,11 +170,21 @@ def merged_meta(view: SpanView) -> bytes:
     return digest.digest()[: block.TOKEN_BYTES]
 
 
+def is_covered(view: SpanView) -> bool:
+    """Return True if the span's base was merged from exactly its present blocks, which are thus redundant."""
+    if view.base is None or not view.blocks:
+        return False
+    return view.base.meta == merged_meta(SpanView(view.blocks.values()))
+
+
 def undo_merge(view: SpanView, other: SpanView) -> SpanView:
     """If the base of `view` was merged from `other`, express `view` in the versions of `other`.
 
     The result has the same content as `view`, so a comparison with `other` finds only the later writes.
     """
-    if view.base is None or not other.blocks or view.base.meta != merged_meta(other):
+    if view.base is None or not other.blocks:
+        return view
+    has_same_base = other.base is not None and other.base.meta == view.base.meta
+    if not (is_covered(other) if has_same_base else view.base.meta == merged_meta(other)):
         return view
     return SpanView([*([other.base] if other.base else ()), *(other.blocks | view.blocks).values()])

@@ -99,6 +99,8 @@ class NbdExport:
             except BlockStoreError as error:
                 log.warning("release_failed device=%s why=%r", self.session.name, str(error))
                 return
+            if not self._is_lost:
+                self._merger.note_release(writer)
         if not self._is_lost:
             log.info("released device=%s", self.session.name)
 

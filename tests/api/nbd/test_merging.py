@@ -9,10 +9,12 @@ import pytest
 import trio
 
 from blockstore import aio, errors
-from blockstore.api.devices import reading
-from blockstore.api.devices.merging import SpanMerger
+from blockstore.api.devices import claims, reading
+from blockstore.api.devices.claims import fetch_use
+from blockstore.api.devices.merging import MergeOutcome, SpanMerger
 from blockstore.api.devices.reading import fetch_span
-from blockstore.codec.messages import WriteMany
+from blockstore.codec.messages import ListKeys, WriteMany
+from blockstore.gateway.nbd.merge_driver import BackgroundMerger
 from blockstore.ids import KiB, MiB
 from blockstore.models import block, span_merge
 from tests.support.nbd.harness import nbd_gateway
@@ -56,10 +58,21 @@ async def device(store):
     return device
 
 
-async def merge(store, device, span=0, **hooks):
-    return await SpanMerger(FaultySession(store.session("vm", "block"), **hooks), device.writer, 60).merge(
-        span
-    )
+async def merge(store, device, span=0, is_grace_over=False, **hooks):
+    merger = SpanMerger(FaultySession(store.session("vm", "block"), **hooks), device.writer, 60)
+    return await merger.merge(span, is_grace_over=is_grace_over) is not MergeOutcome.SKIPPED
+
+
+async def keys_of(store, span=0):
+    return await fetch_span(store.session("vm", "block"), 0, span, None)
+
+
+async def wait_until_merged(store):
+    while True:
+        view = await keys_of(store)
+        if view.base is not None and not view.blocks:
+            return
+        await trio.sleep(0.01)
 
 
 async def changes(device, *snapshots):
@@ -68,17 +81,87 @@ async def changes(device, *snapshots):
 
 async def test_gateway_merges_in_the_background(store, tmp_path, monkeypatch):
     monkeypatch.setattr(span_merge, "BURST_IDLE_SECONDS", 0)
+    monkeypatch.setattr(span_merge, "DEVICE_IDLE_SECONDS", 0)
+    monkeypatch.setattr(span_merge, "GRACE_SECONDS", 0)
     await store.create_block_device("vm", SIZE)
     async with nbd_gateway(store, tmp_path / "gateway") as connect:
         client = await connect("vm")
         await client.write(4 * KiB, MOST)
+        await wait_until_merged(store)
+        assert await client.read(0, MiB) == bytes(4 * KiB) + MOST
+
+
+async def test_gateway_merges_after_its_client_has_left(store, tmp_path, monkeypatch):
+    for name in ("BURST_IDLE_SECONDS", "DEVICE_IDLE_SECONDS", "SPAN_IDLE_SECONDS"):
+        monkeypatch.setattr(span_merge, name, 0)
+    monkeypatch.setattr(span_merge, "GRACE_SECONDS", 0)
+    has_left, merge_now = trio.Event(), SpanMerger.merge
+
+    async def merge_later(*args, **kwargs):
+        await has_left.wait()
+        return await merge_now(*args, **kwargs)
+
+    monkeypatch.setattr(SpanMerger, "merge", merge_later)
+    device = await store.create_block_device("vm", SIZE)
+    session = store.session("vm", "block")
+    async with nbd_gateway(store, tmp_path / "gateway") as connect:
+        client = await connect("vm")
+        await client.write(0, MOST)
+        await client.disconnect()
         while True:
-            view = await fetch_span(store.session("vm", "block"), 0, 0, None)
-            if view.base is not None:
+            if (released := await fetch_use(session, None)).claim is None:
                 break
             await trio.sleep(0.01)
-        assert not view.blocks
-        assert await client.read(0, MiB) == bytes(4 * KiB) + MOST
+        has_left.set()
+        await wait_until_merged(store)
+        assert await fetch_use(session, None) == released
+    assert await device.read(0, len(MOST)) == MOST
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_merging_after_a_release_ends_with_a_takeover(store, device, monkeypatch, is_taken_over):
+    monkeypatch.setattr(span_merge, "BURST_IDLE_SECONDS", 0)
+    monkeypatch.setattr(span_merge, "GRACE_SECONDS", 0)
+    session, tasks = store.session("vm", "block"), []
+    merger = BackgroundMerger(session, tasks.append)
+    merger.note_write(device.writer, 0, len(MOST))
+    await claims.release_claim(session, device.writer.token, None)
+    device.writer.mark_taken_over("vm")
+    merger.note_release(device.writer)
+    successor = await store.block_device("vm", writable=is_taken_over)
+    use = await fetch_use(session, None)
+    await tasks.pop()()
+    assert ((await keys_of(store)).base is None) == is_taken_over
+    assert await fetch_use(session, None) == use
+    assert await successor.read(0, len(MOST)) == MOST
+
+
+async def test_older_client_finds_the_data_of_a_span_that_gets_its_first_base(store, device):
+    """Before release 0.3.0, a listing does not look back for a base when it continues within a span."""
+    op = ListKeys(block.SPAN_PREFIX, b"", b"", 1000, 0, block.block_key(0, 0), end=block.SPANS_END)
+    for _ in range(2):
+        assert await merge(store, device)
+        page = await store.session("vm", "block").fetch_page(op, None)
+        assert sum(entry.size for entry in page.entries) == len(MOST)
+    base = (await keys_of(store)).base
+    assert await merge(store, device, is_grace_over=True)
+    view = await keys_of(store)
+    assert (view.base, view.blocks) == (base, {})
+    assert await device.read(0, MiB) == MOST + bytes(4 * KiB)
+
+
+async def test_write_during_the_grace_period_survives(store, device):
+    assert await merge(store, device)
+    await device.write(0, b"new")
+    assert await merge(store, device, is_grace_over=True)
+    assert not (await keys_of(store)).blocks
+    assert await device.read(0, 4) == b"newm"
+
+
+async def test_full_write_during_the_grace_period_deletes_the_blocks(store, device):
+    assert await merge(store, device)
+    await device.write(0, b"n" * MiB)
+    assert await (await store.block_device("vm")).read(0, MiB) == b"n" * MiB
 
 
 async def test_snapshot_cancels_a_pending_merge(store, device):
@@ -86,12 +169,16 @@ async def test_snapshot_cancels_a_pending_merge(store, device):
     assert not await merge(store, device)
 
 
-async def test_snapshot_just_before_the_commit_sees_no_change(store, device):
+@pytest.mark.parametrize("has_base", [False, True])
+async def test_snapshot_just_before_the_commit_sees_no_change(store, device, has_base):
+    if has_base:
+        assert await merge(store, device)
+
     async def commit(send):
         await device.snapshot("before")
         return await send()
 
-    assert await merge(store, device, commit=commit)
+    assert await merge(store, device, is_grace_over=True, commit=commit)
     assert await changes(device, "before") == []
     await device.write(8 * KiB, b"x")
     assert await changes(device, "before") == [(8 * KiB, 4 * KiB)]
@@ -101,6 +188,7 @@ async def test_diff_reports_a_write_that_was_merged(store, device):
     await device.snapshot("before")
     await device.write(0, b"x")
     assert await merge(store, device)
+    assert await merge(store, device, is_grace_over=True)
     assert await changes(device, "before") == [(0, MiB)]
 
 
@@ -163,6 +251,7 @@ async def test_listing_finds_a_base_that_is_merged_between_two_pages(store, devi
     session = store.session("vm", "block")
     _, start = await reading.fetch_versions(session, 0, block.span_key(0), block.SPANS_END, None, 255)
     assert await merge(store, device, 1)
+    assert await merge(store, device, 1, is_grace_over=True)
     versions, _ = await reading.fetch_versions(session, 0, start, block.SPANS_END, None)
     assert [version.key for version in versions] == [block.span_key(1)]
 
@@ -215,6 +304,8 @@ async def test_merges_with_failures_match_a_model(store, device, seed):
         with suppress(errors.Unavailable, errors.TakenOver):
             n_merged += await merge(store, device, span, **hooks)
         await disturb()
+        if rng.random() < 0.5:
+            await merge(store, device, span, is_grace_over=True)
         while delayed:
             with suppress(errors.PreconditionFailed):
                 await delayed.pop()()

@@ -73,3 +73,14 @@ def test_queue_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     for span in range(100):
         queue.note_write(span * SPAN_BYTES, span * SPAN_BYTES + [1, 40, 200][span % 3] * BLOCK_BYTES, 0)
     assert len(queue) == 12
+
+
+def test_covered_span_is_not_due_before_its_grace_period_ends():
+    queue = span_merge.MergeQueue()
+    queue.note_covered(0, 0.0)
+    queue.note_write(0, 2**19, 1.0)
+    assert queue.take(2.0) is None
+    assert queue.take_covered(2.0) is None
+    assert queue.next_due() == span_merge.GRACE_SECONDS
+    assert queue.take_covered(span_merge.GRACE_SECONDS) == 0
+    assert not queue
