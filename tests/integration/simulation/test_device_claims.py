@@ -2,6 +2,7 @@
 
 The exports, claims and state files are real. The journal is a model that delays requests, applies those of
 crashed gateways and loses responses. A gateway can crash at every request and every change of a state file.
+Spans are not merged.
 """
 
 from __future__ import annotations
@@ -169,7 +170,10 @@ class Gateway:
     def _start(self):
         self.session = Session(self.world, self)
         self.tokens = CrashingTokens(self.operator.directory, self.session)
-        self.export = NbdExport(self.session, 0, self.tokens, self.name)
+        self._replace_export()
+
+    def _replace_export(self):
+        self.export = NbdExport(self.session, 0, self.tokens, start_task=lambda _: None, server=self.name)
 
     async def connect(self):
         if self.session.is_dead:
@@ -184,7 +188,7 @@ class Gateway:
                 if not await export.is_forgotten():
                     raise
                 if self.export is export:
-                    self.export = NbdExport(self.session, 0, self.tokens, self.name)
+                    self._replace_export()
 
     async def write(self, export, client, name):
         export.clients.note_write(client)
