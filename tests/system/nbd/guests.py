@@ -112,7 +112,8 @@ class Guest:
         until = time.monotonic() + LIMIT_SECONDS
         for side in (self, destination):
             while (progress := side.ask("query-migrate")).get("status") != "completed":
-                assert progress.get("status") != "failed" and time.monotonic() < until, progress
+                assert progress.get("status") != "failed", progress
+                assert time.monotonic() < until, progress
                 time.sleep(0.02)
         destination.ask("cont")
 

@@ -49,9 +49,11 @@ def test_device_in_use_is_neither_rolled_back_nor_deleted(
     def check_protected() -> None:
         for words in (rollback, delete):
             done = attempt(*words)
-            assert done.returncode == REFUSED and socket.gethostname() in done.stderr, done
+            assert done.returncode == REFUSED, done
+            assert socket.gethostname() in done.stderr, done
         user = fetch_user()
-        assert user and (user["host"], user["server"]) == (socket.gethostname(), str(door.socket))
+        assert user
+        assert (user["host"], user["server"]) == (socket.gethostname(), str(door.socket))
 
     with started_guest(door, name) as guest:
         guest.boot()
