@@ -118,6 +118,22 @@ async def test_live_migration_works_both_ways(a, b, session):
         source = destination
 
 
+async def test_return_needs_forget_if_guest_did_not_write_after_restart(store, b, session, tmp_path):
+    async with nbd_gateway(store, tmp_path / "a") as a:
+        await start_guest(a)
+    async with nbd_gateway(store, tmp_path / "a") as a:
+        reader = await a("vm")  # Either the guest, or a probe while the guest is still running.
+        destination = await start_guest(b)
+        claim = await claims.fetch_claim(session, 30)
+        await reader.disconnect()
+        await assert_refused(a)
+        assert forget(tmp_path / "a")
+        returned = await a("vm")
+        assert await claims.fetch_claim(session, 30) == claim is not None
+        await destination.write(0, b"2")
+        await returned.write(0, b"3")
+
+
 async def test_displaced_guest_cannot_resume_by_reconnecting(a, b):
     guest = await start_guest(a)
     await start_guest(b)

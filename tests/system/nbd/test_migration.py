@@ -13,9 +13,16 @@ from tests.system.nbd.guests import APPENDING_BOOT_SECTOR, QEMU, SECTOR, appende
 from tests.system.nbd.programs import need
 
 
-@pytest.mark.parametrize("source_quits", ["before_first_write", "after_first_write"])
+@pytest.mark.parametrize(
+    ("source_quits", "restarts"),
+    [("before_first_write", False), ("after_first_write", False), ("after_first_write", True)],
+)
 def test_guest_migrates_and_returns_without_any_command(
-    doors: tuple[NbdGatewayProcess, NbdGatewayProcess], store: Store, name: str, source_quits: str
+    doors: tuple[NbdGatewayProcess, NbdGatewayProcess],
+    store: Store,
+    name: str,
+    source_quits: str,
+    restarts: bool,
 ) -> None:
     need(QEMU)
     door, second_door = doors
@@ -23,6 +30,10 @@ def test_guest_migrates_and_returns_without_any_command(
     with ExitStack() as stack:
         guest = stack.enter_context(started_guest(door, name))
         guest.boot()
+        if restarts:
+            assert guest.append(b"a")
+            door.kill()
+            door.start()
         assert guest.append(b"a")
         for target, first, second in (
             (second_door, b"b", b"c"),
@@ -38,5 +49,7 @@ def test_guest_migrates_and_returns_without_any_command(
                 source.quit()
             assert guest.append(second)
         guest.quit()
-    expected = APPENDING_BOOT_SECTOR + bytes(SECTOR) + appended_sectors(b"abcdefg")
+    expected = (
+        APPENDING_BOOT_SECTOR + bytes(SECTOR) + appended_sectors(b"aabcdefg" if restarts else b"abcdefg")
+    )
     assert store.block_device(name).read(0, MiB) == expected.ljust(MiB, b"\0")
