@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from blockstore import ClaimStatus
 from blockstore.ids import MiB
 from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore
 
@@ -87,7 +88,7 @@ def test_invalid_command_is_rejected(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path, line: str, said: str
 ) -> None:
     (tmp_path / "file").write_bytes(b"123")
-    device = SimpleNamespace(name="v", size=MiB, facts=None)
+    device = SimpleNamespace(name="v", size=MiB, facts=None, claim_status=ClaimStatus)
     store = ScriptedStore(
         block_device=ResultSequence(device), bucket=ResultSequence(SimpleNamespace(name="b", facts=None))
     )
