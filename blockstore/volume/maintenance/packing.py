@@ -41,6 +41,8 @@ RETIRED_JOURNAL_BYTES_MIN = 16 * MiB
 """Minimum live bytes in retired journal chunks that justify a pass over the keys."""
 GAIN_BYTES_MIN = 16 * MiB
 """Minimum reclaimable bytes in mostly dead chunks that justify a pass over the keys."""
+PINNED_BYTES_MIN = 8 * MiB
+"""Minimum garbage for which an idle owner stops using one of its own chunks."""
 MOVES_PER_RECORD = 500
 
 ValueMove = tuple[bytes, int, tuple[Extent, ...]]
@@ -113,6 +115,18 @@ def choose_chunks(
             break
         chosen.append((chunk, entry))
     return chosen
+
+
+def pins_garbage(entry: ChunkEntry | None, written_bytes: int = 0) -> bool:
+    """Return True if a chunk that is still in use is mostly dead, and worth retiring for that reason.
+
+    `written_bytes` is what its writer has appended. The entry omits data that was never referenced.
+    """
+    if entry is None:
+        return False
+    return max(entry.data_bytes, written_bytes) - entry.live_bytes >= max(
+        PINNED_BYTES_MIN, entry.live_bytes + 1
+    )
 
 
 def items_of(key_versions: Iterable[tuple[bytes, StoredVersion]]) -> Iterator[PackItem]:

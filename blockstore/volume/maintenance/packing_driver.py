@@ -17,6 +17,7 @@ from blockstore.codec.messages import Extent
 from blockstore.config import APPEND_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Busy
 from blockstore.ids import ChunkId
+from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.maintenance.packing import (
@@ -54,10 +55,16 @@ class ValuePacker:
         self._commit, self._is_quiet, self._cache = tenure.commit, tenure.is_quiet, tenure.cache
         self._should_continue = may_go_on
         self._written: set[ChunkId] = set()
+        self.open_bytes: dict[ChunkId, int] = {}
+        """The bytes written to each chunk that was open at the last write."""
 
     def needed_chunks(self) -> frozenset[ChunkId]:
         """Return the chunks with written data that is not referenced yet."""
         return self._writer.chunks_in_use.union(self._written)
+
+    def finish_chunks(self) -> tuple[tuple[ChunkId, int], ...]:
+        """Stop writing to the open chunks, and return their lengths. No pass may be in progress."""
+        return self._writer.finish()
 
     async def empty(self, chunks: Collection[ChunkId]) -> int:
         """Move the live values out of the chunks, and return the number of values moved."""
@@ -210,6 +217,11 @@ class ValuePacker:
         """Write the data, remember the chunks used, and return the extents."""
         extents = await self._writer.write(data, self._services.clock.now() + OPERATION_SECONDS)
         self._written |= {extent.chunk for extent in extents}
+        open_chunks = self._state.chunks.open_chunks(PACKED)
+        self.open_bytes = {
+            chunk: self.open_bytes.get(chunk, 0) + sum(part.length for part in extents if part.chunk == chunk)
+            for chunk, _ in open_chunks
+        }
         return extents
 
     async def _commit_moves(

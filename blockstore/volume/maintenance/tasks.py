@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from itertools import takewhile
 from typing import TypeVar
 
 import trio
@@ -28,7 +29,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import seal_members
 from blockstore.volume.journal.writer_driver import JournalDriver
 from blockstore.volume.maintenance.flatten import CloneFlattener
-from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks
+from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks, pins_garbage
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.segments_driver import SegmentCollector
 
@@ -44,6 +45,8 @@ It applies if a takeover would replay at least `CHECKPOINT_IDLE_RECORDS` records
 CHECKPOINT_IDLE_RECORDS = 5_000
 MERGE_IDLE_SECONDS = 10.0
 """Idle time after which runs are compacted more aggressively."""
+RETIRE_IDLE_SECONDS = 5.0
+"""Idle time after which the owner retires its mostly dead journal and packing chunks."""
 CHECKPOINT_FULL_SECONDS = 2.0
 """Checkpoint interval on a full store. Journal chunks become garbage only after a checkpoint."""
 FULL_JOURNAL_BYTES = 256 * KiB
@@ -165,6 +168,7 @@ class VolumeMaintenance:
             or self._control_record.n_journal_chunks > CHECKPOINT_JOURNAL_CHUNKS
             or self._state.map.n_changed >= CHANGED_KEYS_MAX
             or (still_seconds >= CHECKPOINT_IDLE_SECONDS and n_records >= CHECKPOINT_IDLE_RECORDS)
+            or (still_seconds >= RETIRE_IDLE_SECONDS and self._has_dead_journal_chunk())
             or last.has_merged
             or last.needs_own_head
             or last.is_obsolete
@@ -173,6 +177,34 @@ class VolumeMaintenance:
                 and self._services.clock.now() - last_at >= CHECKPOINT_FULL_SECONDS
             )
         )
+
+    def _has_dead_journal_chunk(self) -> bool:
+        """Return True if a checkpoint would release a mostly dead journal chunk."""
+        position = self._owner.applied_to
+        if position is None or not self._journal.has_begun.is_set():
+            return False
+        listed = (entry.chunk for entry in self._control_record.current().journal)
+        covered = takewhile(lambda chunk: chunk != position[0], listed)
+        return any(pins_garbage(self._state.chunks.find(chunk)) for chunk in covered)
+
+    def _retire_open_chunks(self) -> None:
+        """Seal an idle owner's mostly dead journal and packing chunks, because open chunks are not reclaimed.
+
+        Hibernation seals them too, but a client's open chunk or its reads keep the volume awake.
+        """
+        if self._idle_seconds() < RETIRE_IDLE_SECONDS or self._journal.is_full:
+            return
+        journal, chunks = self._journal.core, self._state.chunks
+        if journal.chunk is not None and pins_garbage(chunks.find(journal.chunk)):
+            self._journal.close()
+            self._journal.begin()  # A checkpoint releases only the chunks before its journal position.
+        written = self._packer.open_bytes
+        is_wasteful = any(
+            chunk in written and pins_garbage(entry, written[chunk]) for chunk, entry in chunks.open_chunks()
+        )
+        if is_wasteful and not self._packer.needed_chunks():
+            self._owner.finish_granted(journal.session, self._packer.finish_chunks())
+            self._journal.wake()
 
     def check_journal_space(self) -> None:
         """Raise Busy if the store is full and the journal is too long to accept another delete."""
@@ -272,6 +304,7 @@ class VolumeMaintenance:
             is_full = self._journal.is_full
             chosen = self._chunks_to_pack(self._services.clock.now())
             if not chosen:
+                self._retire_open_chunks()
                 continue
             self._n_passes += 1
             try:

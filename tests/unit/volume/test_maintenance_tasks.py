@@ -13,16 +13,18 @@ import trio.testing
 from blockstore.codec.messages import DeleteFragment, Ok
 from blockstore.config import CHECKPOINT_JOURNAL_BYTES, CHECKPOINT_JOURNAL_CHUNKS, CHECKPOINT_JOURNAL_RECORDS
 from blockstore.errors import Busy, DeadlineExceeded, DiskFailed, NotFound, StaleEpoch
-from blockstore.ids import ChunkId, DiskId, SessionId, VolumeId
+from blockstore.ids import ChunkId, DiskId, MiB, SessionId, VolumeId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
+from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.chunks.table import JOURNAL, ChunkEntry, ChunkTable
 from blockstore.volume.journal.checkpoint_driver import CHANGED_KEYS_MAX
 from blockstore.volume.maintenance.tasks import (
     CHECKPOINT_FULL_SECONDS,
     CHECKPOINT_IDLE_RECORDS,
     CHECKPOINT_IDLE_SECONDS,
+    RETIRE_IDLE_SECONDS,
     VolumeMaintenance,
 )
 from tests.unit.volume.test_state import PLACEMENT, VOLUME
@@ -61,7 +63,7 @@ class Bench:
         )
         self.garbage = FragmentDeletionQueue()
         record: Any = SimpleNamespace(volume=VolumeId(7), epoch=3)
-        owner: Any = SimpleNamespace(state=self.state)
+        owner: Any = SimpleNamespace(state=self.state, applied_to=None)
         packer: Any = SimpleNamespace(needed_chunks=needs(3))
         flattening: Any = SimpleNamespace(needed_chunks=needs(4))
         context: Any = SimpleNamespace(
@@ -130,6 +132,28 @@ async def test_journal_of_previous_policy_triggers_checkpoint(
     assert not bench.is_due(99)
     bench.maintenance._policy = Policy.parse("replicated(3)")
     assert bench.is_due(99)
+
+
+@pytest.mark.parametrize(
+    ("written_mib", "live_mib", "is_sealed"), [(10, 2, True), (10, 3, False), (64, 32, False)]
+)
+async def test_idle_owner_seals_a_mostly_dead_packing_chunk(
+    written_mib: int, live_mib: int, is_sealed: bool, autojump_clock: trio.testing.MockClock
+) -> None:
+    bench, sealed = Bench(), list[tuple[ChunkId, int]]()
+    entry = ChunkEntry(PLACEMENT, 64 * MiB, PACKED, SessionId(1))
+    entry.live_bytes = live_mib * MiB
+    bench.table.open_chunk(chunk(3), entry)
+    bench.journal.core.chunk, bench.journal.core.session, bench.journal.wake = None, 1, lambda: None
+    maintenance: Any = bench.maintenance
+    maintenance._owner.finish_granted = lambda _, finished: sealed.extend(finished)
+    maintenance._packer = SimpleNamespace(needed_chunks=needs(), finish_chunks=lambda: [(chunk(3), 1)])
+    maintenance._packer.open_bytes = {chunk(3): written_mib * MiB}
+    maintenance._retire_open_chunks()
+    assert not sealed
+    await trio.sleep(RETIRE_IDLE_SECONDS)
+    maintenance._retire_open_chunks()
+    assert bool(sealed) == is_sealed
 
 
 async def test_chunks_of_all_active_writers_are_needed(
