@@ -6,13 +6,17 @@ from collections import Counter
 
 import pytest
 
+from blockstore.volume.chunks.entry import PACKED
+from blockstore.volume.chunks.table import JOURNAL, ChunkEntry
+from blockstore.volume.maintenance import packing, tasks
 from tests.support.simulation.parallel import run_shares, share_seeds
 from tests.support.simulation.plan import ALL_KINDS
-from tests.support.simulation.regression_seeds import REGRESSION_SEED, REGRESSION_SEEDS
+from tests.support.simulation.regression_seeds import REGRESSION_SEED, REGRESSION_SEEDS, RETIRING_SEEDS
 from tests.support.simulation.report import SeedTotals, show
-from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, SeedOutcome
+from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, SeedOutcome, run_seed
+from tests.support.simulation.settings import RETIRING
 
-SEEDS = (748, 1642, 3138, 3787, 4498, 29)
+SEEDS = (748, 1642, 3138, 3787, 4498, 553, 29)
 """Together they inject every kind of fault. The last one has machines with several nodes."""
 
 N_CHECKED_MIN = 200
@@ -62,3 +66,19 @@ def test_recorded_seeds() -> None:
     seeds = [seed for seed in REGRESSION_SEEDS if seed != REGRESSION_SEED]
     failed = [show(outcome) for outcome in run_shares(share_seeds(seeds)) if outcome.violations]
     assert not failed, "\n".join(failed)
+
+
+@pytest.mark.parametrize("seed", RETIRING_SEEDS)
+def test_recorded_seed_that_retires_open_chunks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    purposes = set[str]()
+
+    def pins_garbage(entry: ChunkEntry | None, written_bytes: int = 0) -> bool:
+        is_wasteful = packing.pins_garbage(entry, written_bytes)
+        if entry is not None and is_wasteful:
+            purposes.add(entry.purpose)
+        return is_wasteful
+
+    monkeypatch.setattr(tasks, "pins_garbage", pins_garbage)
+    outcome = run_seed(seed, overrides=RETIRING)
+    assert not outcome.violations, show(outcome)
+    assert purposes >= {JOURNAL, PACKED}

@@ -407,6 +407,7 @@ class ClusterFaultInjector:
             for other in self._others(sim_node):
                 if self._rng.random() < 0.7:
                     self._world.break_connections(sim_node.machine, other)
+                    self._watch.safety.n_resets += 1
             await trio.sleep(self._rng.uniform(0.02, 0.4))
 
     async def _stall(self, sim_node: SimNode, fault: PlannedFault) -> None:

@@ -22,5 +22,11 @@ REGRESSION_SEEDS: dict[int, str] = {
 }
 """The bug that each seed found."""
 
+RETIRING_SEEDS: dict[int, str] = {
+    4: "the oracle missed a fragment that was repaired onto a node just before the node was stopped",
+    593: "the oracle expected exact reports while connection resets kept a new owner from listing a disk",
+}
+"""The bug that each seed found with `settings.RETIRING`."""
+
 REGRESSION_SEED = 12
 """The seed that `make test` runs. Each costs several CPU seconds, so the others are integration tests."""

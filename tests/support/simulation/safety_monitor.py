@@ -47,6 +47,8 @@ class SafetyMonitor:
     cluster: SimCluster
     rotten_disks: set[DiskId]
     check_images: SafetyOracle
+    n_resets: int = 0
+    """Injected connection resets. One can fail a new owner's listing, so that it does not rely on a disk."""
     _tables: dict[VolumeId, ChunkTable] = field(default_factory=dict[VolumeId, ChunkTable])
     _retained_chunks: dict[ChunkId, _RequiredChunk] = field(default_factory=dict[ChunkId, _RequiredChunk])
     """Chunks of deleted volumes that clones may need."""
@@ -149,6 +151,7 @@ class SafetyMonitor:
                 [disk.disk for disk in running[0][1].control.views.disks()],
                 sorted(disk for _, node in running for disk, shell in node.disks.items() if shell.suspect),
                 self.cluster.world.bus.n_lost + self.cluster.world.bus.n_cut,
+                self.n_resets,
             ),
             heard := numbers.intersection(*(node.control.live_nodes() for _, node in running)),
             heard == numbers and not is_lagging and _is_calm(running, owners),

@@ -78,7 +78,7 @@ class SafetyObservation:
     intact_chunks: Chunks
     all_chunks: Chunks
     change_marker: object = None
-    """Changes when a node or disk comes or goes, a disk fails, or a heartbeat is lost."""
+    """Changes when a node or disk comes or goes, a disk fails, a heartbeat is lost or a link is reset."""
     heard: frozenset[int] = frozenset()
     """Nodes that every running node considers live."""
     is_calm: bool = False

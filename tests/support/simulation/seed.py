@@ -58,6 +58,8 @@ SEEDS_TO_ONE_WITHOUT_CONTROL = 3
 """One seed in this many loses and recovers the control plane after the workload."""
 SEEDS_TO_ONE_RELAYED, RELAYED_IN = 5, 2
 """Seeds with this remainder relay heartbeats, as large clusters do."""
+SEEDS_TO_ONE_RETIRING, RETIRING_IN = 5, 3
+"""In seeds with this remainder, idle owners seal their mostly dead chunks."""
 KEEP_CONTROL_MAX = 2
 """Most nodes that keep their control plane state then: fewer than a majority of five voters."""
 DEVICES_IN = 2
@@ -101,10 +103,11 @@ def run_seed(
     *,
     n_faults: int = N_FAULTS,
     n_operations: int = OPERATIONS_MIN,
+    overrides: dict[str, int | float] | None = None,
 ) -> SeedOutcome:
     """Run one seed until all faults have ended and `n_operations` are acknowledged.
 
-    `listener` receives the trace.
+    `listener` receives the trace. `overrides` take precedence over the settings that the seed draws.
     """
     rng = random.Random(f"plan {seed}")
     layout = draw_layout(seed)
@@ -113,6 +116,9 @@ def run_seed(
     drawn = settings.draw(rng) | settings.draw_hibernation(random.Random(f"hibernation {seed}"))
     if seed % SEEDS_TO_ONE_RELAYED == RELAYED_IN and seed not in REGRESSION_SEEDS:
         drawn |= settings.RELAYED
+    if seed % SEEDS_TO_ONE_RETIRING == RETIRING_IN and seed not in REGRESSION_SEEDS:
+        drawn |= settings.RETIRING
+    drawn |= overrides or {}
     if _has_devices(seed) and "INLINE_BYTES_MAX" in drawn:
         drawn["INLINE_BYTES_MAX"] = max(BLOCK_BYTES, drawn["INLINE_BYTES_MAX"])  # Blocks are written inline.
     outcome = SeedOutcome(seed)
@@ -398,6 +404,7 @@ class _Seed:
         for member in self._cluster.nodes:
             if member.node is not None and any(disk.suspect for disk in member.node.disks.values()):
                 self.world.log("is restarted, for a disk has failed", member.machine.name)
+                self._watch.see_safety()
                 self._cluster.kill(member, power=False)
                 self._cluster.start(member)
 
@@ -429,6 +436,7 @@ class _Seed:
         for member in self._rng.sample(self._cluster.nodes, len(self._cluster.nodes)):
             if len(stopped) < n - bool(self._plan.victim) and await administrator.advice(member) is not None:
                 self.world.log("is stopped, and not needed", member.machine.name)
+                self._watch.see_safety()
                 self._cluster.kill(member, power=False)
                 stopped.append(member)
                 await self._pause(DEATH_SECONDS)  # Let status notice before the next query.
