@@ -225,16 +225,21 @@ def diff(since: str, until: str) -> None:
         )
     totals = {"written": 0, "zeroed": 0}
     with settings().open() as store:
-        for change in store.block_device(name).diff(old, new):
+        device = store.block_device(name)
+        old_size, new_size = device.at(old).size, (device.at(new) if new else device).size
+        for change in device.diff(old, new):
             totals[change.kind] += change.length
             print_result(
                 {"change": change.kind, "offset": change.offset, "length": change.length},
                 f"{change.kind:8}{change.offset:>20,}{change.length:>20,}",
             )
-    print_result(
-        {"written_bytes": totals["written"], "zeroed_bytes": totals["zeroed"]},
-        f"{format_size(totals['written'])} written, {format_size(totals['zeroed'])} zeroed.",
-    )
+    summary = f"{format_size(totals['written'])} written, {format_size(totals['zeroed'])} zeroed."
+    if new_size != old_size:
+        summary += (
+            f" The device {'grew' if new_size > old_size else 'shrank'} from {format_size(old_size)} to "
+            f"{format_size(new_size)} (by {abs(new_size - old_size):,} bytes)."
+        )
+    print_result({"written_bytes": totals["written"], "zeroed_bytes": totals["zeroed"]}, summary)
 
 
 def _parse_device(text: str) -> tuple[str, str]:

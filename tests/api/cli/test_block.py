@@ -225,6 +225,18 @@ def test_diff_lists_ranges_and_totals(command: CommandRunner, device: blockstore
     assert command("block", "diff", f"{name}@b", f"{name}@b").out == "0 B written, 0 B zeroed.\n"
 
 
+def test_diff_mentions_a_change_of_size(command: CommandRunner, device: blockstore.BlockDevice) -> None:
+    name = device.name
+    device.resize(128 * MiB)
+    device.snapshot("big")
+    device.resize(64 * MiB)
+    device.snapshot("small")
+    assert re.search(r"shrank from 128\S* MiB to 64\S* MiB", command("block", "diff", f"{name}@big").out)
+    device.resize(128 * MiB)
+    assert "grew" in command("block", "diff", f"{name}@small").out
+    assert "shrank" in command("block", "diff", f"{name}@big", f"{name}@small").out
+
+
 def test_snapshots_are_created_listed_and_deleted(
     command: CommandRunner, device: blockstore.BlockDevice, store: blockstore.Store
 ) -> None:
