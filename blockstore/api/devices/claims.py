@@ -89,9 +89,10 @@ def device_in_use(name: str, claim: DeviceClaim) -> PreconditionFailed:
         "the client that uses it, or force the operation."
     )
     error.next_step = (
-        "Shut down the guest or detach the device, then try again. If the client has crashed, pass `--force` "
-        "(`force=True` in Python). Every gateway then refuses the device until you run `blockstore nbd "
-        "forget`."
+        "Shut down the guest or detach the device, then try again. A client that crashed or exited without "
+        "disconnecting, as fio does, also leaves a claim. To clear it, run `blockstore nbd forget` on that "
+        "host with the gateway's --state directory. Alternatively, pass `--force` (`force=True` in Python). "
+        "Every gateway then refuses the device until you run `blockstore nbd forget`."
     )
     return error
 
