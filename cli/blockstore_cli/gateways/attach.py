@@ -45,7 +45,8 @@ def attach(name: str, fuse: bool, forget: bool, state: Path) -> None:
     """Attach a block device as a local disk.
 
     The command requires root and prints the disk's path. If the device is already attached, it prints the
-    existing path. The disk is read-only if you attach a snapshot or pass --read-only.
+    existing path and restarts the gateway if that has exited. The disk is read-only if you attach a snapshot
+    or pass --read-only.
 
     The disk is a loop device on FUSE, which survives a restart of its gateway. If FUSE or qemu-storage-daemon
     is unavailable, the command uses the kernel's NBD driver, whose disk fails when the gateway dies.

@@ -15,6 +15,7 @@ import fcntl
 import hashlib
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -36,6 +37,7 @@ from blockstore.errors import (
     of_path,
 )
 from blockstore_cli.gateways.attachment_claim import release_attachment_claim
+from blockstore_cli.output import print_notice
 
 AttachMethod = Literal["kernel", "fuse"]
 
@@ -156,6 +158,7 @@ class Attachment:
             )
         if not _is_running(record, "door"):
             self._start_gateway(record)
+            print_notice(f"Restarted the gateway of {self.name}, which had exited.")
         return disk
 
     def attach(self, method: AttachMethod, options: list[str], is_read_only: bool) -> str:
@@ -199,14 +202,14 @@ class Attachment:
         # Kill before locking: the lock holder may be waiting for the store.
         if is_forced and (record := self._read()):
             if disk := self._find_disk(record):
-                _check_unused(disk)
+                self._check_detachable(record, disk)
             self._stop(record, "export", signal.SIGKILL)
             self._stop(record, "door", signal.SIGKILL)
         with self.locked():
             record = self._read()
             disk, failure = self._find_disk(record) if record else None, ""
             if record is not None and disk is not None:
-                _check_unused(disk)
+                self._check_detachable(record, disk)
                 failure = "" if is_forced else self._flush(record, disk)
                 self._release(record, disk)
             if record is not None and not is_forced:
@@ -294,6 +297,19 @@ class Attachment:
         return " ".join(_read_text(self.log).splitlines()[-3:])
 
     # --- Teardown
+
+    def _check_detachable(self, record: AttachmentRecord, disk: str) -> None:
+        """Raise Unavailable if the disk is in use, and say so if unmounting needs the gateway restarted."""
+        try:
+            _check_unused(disk)
+        except Unavailable as busy:
+            if record.way == "fuse" and _is_running(record, "export") and not _is_running(record, "door"):
+                restart = ["blockstore", "block", "attach", self.name, "--state", str(self.directory.parent)]
+                busy.next_step = (
+                    "The disk's gateway has exited, so its I/O is blocked. Restart the gateway with "
+                    f"`{shlex.join(restart + record.options)}`, then unmount the disk and detach it again."
+                )
+            raise
 
     def _flush(self, record: AttachmentRecord, disk: str) -> str:
         """Flush the disk and return an error description, or "" on success.

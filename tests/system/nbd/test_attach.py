@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import shutil
 import signal
 import subprocess
@@ -120,6 +121,44 @@ def test_file_system_survives_gateway_kill_and_reattach(
         assert (mount_point / "first").read_bytes() == (mount_point / "second").read_bytes() == data
     finally:
         run("umount", mount_point)
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_command_in_refusal_resumes_io_after_supervisor_kill(
+    machine: AttachHost, name: str, tmp_path: Path, is_embedded: bool
+) -> None:
+    need("mkfs.ext4")
+    program, mount_point = (sys.executable, "-m", "blockstore_cli.main"), tmp_path / "m"
+
+    def block(*arguments: str | Path) -> str:
+        if is_embedded:
+            return run(*program, "block", *arguments, "--store", tmp_path / "data")
+        return run(*command(machine.cluster, "block", *arguments))
+
+    mount_point.mkdir()
+    machine.names.add(name)
+    block("create", name, "16M")
+    attach = "attach", name, "--fuse", "--state", machine.state
+    disk = block(*attach).strip()
+    run("mkfs.ext4", "-q", disk)
+    run("mount", disk, mount_point)
+    try:
+        supervisor = machine.pid(name, "door")
+        [child] = [
+            pid for pid in os.listdir("/proc") if pid.isdecimal() and status(pid)[1] == str(supervisor)
+        ]
+        os.kill(supervisor, signal.SIGKILL)
+        wait_until(lambda: has_ended(supervisor) and has_ended(int(child)))
+        writer = subprocess.Popen(["dd", "if=/dev/urandom", f"of={mount_point}/f", "count=8", "conv=fsync"])
+        refused = machine.detach(name, "--force")
+        assert (refused.returncode, writer.poll()) == (Unavailable.exit_code, None)
+        restart = shlex.split(refused.stderr.split("`")[1])
+        assert run(*program, *restart[1:]).strip() == disk
+        assert writer.wait(60) == 0
+    finally:
+        block(*attach)  # Unmounting blocks without a gateway.
+        run("umount", mount_point)
+    assert not machine.detach(name).returncode
 
 
 def test_reattach_takes_over_from_another_writer(
