@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import socket
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -20,7 +21,7 @@ REFUSED = 65
 
 
 @pytest.fixture
-def image(store: Store, name: str, tmp_path: Path) -> bytes:
+def image(store: Store, name: str, tmp_path: Path) -> Iterator[bytes]:
     """The device's snapshot `clean`: a bootable ext4 file system, whose superblock the guest overwrites."""
     need(QEMU, "mkfs.ext4", "e2fsck", "qemu-io")
     run("mkfs.ext4", "-q", tmp_path / "image", f"{SIZE // MiB}M")
@@ -28,7 +29,8 @@ def image(store: Store, name: str, tmp_path: Path) -> bytes:
     device = store.create_block_device(name, SIZE)
     device.write(0, content)
     device.snapshot("clean")
-    return content
+    yield content
+    store.delete_block_device(name, force=True)  # A fence would fail `nbdinfo --list` in other tests.
 
 
 def is_served(door: NbdGatewayProcess, name: str) -> bool:
