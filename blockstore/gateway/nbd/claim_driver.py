@@ -26,12 +26,20 @@ from blockstore.models.block import TOKEN_BYTES
 _in_thread = trio.to_thread.run_sync
 
 
+class _Fenced(TakenOver):
+    """The gateway refuses a device because it has a fence."""
+
+    def _format_message(self) -> str:
+        return f"{self.fields[0]} is fenced, because an operation was forced or a delete did not finish."
+
+
 class ClaimDriver:
     """Claims one device for a gateway. Calls must not overlap, and each can be repeated after a failure."""
 
     def __init__(self, session: VolumeSession, tokens: WriterTokenStore, server: str) -> None:
         self._session, self._tokens, self._server = session, tokens, server
         self._name, self._identity = session.name, claims.device_identity(session)
+        self._is_fenced = False
         self._token = session.cluster.rng.randbytes(TOKEN_BYTES)
 
     async def read_saved(self) -> SavedState:
@@ -95,14 +103,16 @@ class ClaimDriver:
 
     def refusal(self) -> TakenOver:
         """Return the error for a device that the gateway refuses."""
-        error = TakenOver(f"Block device {self._name!r}")
+        error = (_Fenced if self._is_fenced else TakenOver)(f"Block device {self._name!r}")
+        when = "Then" if self._is_fenced else "When the other writer has stopped too,"
         error.next_step = (
-            "Stop the clients of this device. When the other writer has stopped too, run: blockstore nbd "
+            f"Stop the clients of this device. {when} run: blockstore nbd "
             f"forget {self._name} --state {shlex.quote(str(self._tokens.directory))}"
         )
         return error
 
     async def _check(self, saved: SavedState, use: DeviceUse) -> None:
+        self._is_fenced = use.fence is not None
         if may_serve(saved, use):
             return
         if use.fence is not None:

@@ -160,15 +160,19 @@ class NbdExport:
                 self._diff_cache[since] = first, covered_end, runs
         return runs, covered_end
 
-    async def _apply(self, start: int, end: int, data: memoryview | None) -> None:
-        """Write `data`, or zeros if it is None, first becoming the writer if necessary."""
-        if start == end:
-            return
+    async def ensure_writer(self) -> None:
+        """Claim the device unless the export is already its writer."""
         if self._writer is None:
             async with self._takeover_lock:
                 self._check()
                 if self._writer is None:
                     await self._become_writer()
+
+    async def _apply(self, start: int, end: int, data: memoryview | None) -> None:
+        """Write `data`, or zeros if it is None, first becoming the writer if necessary."""
+        if start == end:
+            return
+        await self.ensure_writer()
         assert self._writer is not None
         if end > self._writer.size:
             raise NoSpace(

@@ -13,6 +13,7 @@ from blockstore.gateway.nbd import options, protocol
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.gateway.nbd.export_registry import ExportRegistry
 from blockstore.gateway.nbd.protocol import NbdOption, NbdOptionReply
+from blockstore.gateway.nbd.rollback_driver import SafetySnapshots, fetch_safety_snapshots
 from blockstore.gateway.nbd.stream import NbdDisconnected, NbdStream
 from blockstore.runtime.net.sockets import tls_handshake
 
@@ -46,6 +47,7 @@ class NegotiatedExport:
     may_write: bool
     is_structured: bool
     contexts: tuple[int, ...]  # the `since` of each context; context IDs start at 1
+    safety_snapshots: SafetySnapshots  # those that existed before the client could read
 
 
 class NbdHandshake:
@@ -183,6 +185,8 @@ class NbdHandshake:
         is_old = option == NbdOption.EXPORT_NAME
         export = await self._exports.open(data.decode(errors="replace") if is_old else options.parse_go(data))
         may_write = self._may_write and not export.at
+        is_writable = may_write and option != NbdOption.INFO
+        safety = await fetch_safety_snapshots(export) if is_writable else frozenset()
         export_info = options.encode_size_and_flags(
             export.size, may_write=may_write, is_structured=self._is_structured
         )
@@ -199,7 +203,7 @@ class NbdHandshake:
             export.session.volume,
             export.at,
         )
-        return NegotiatedExport(export, may_write, self._is_structured, contexts if is_same else ())
+        return NegotiatedExport(export, may_write, self._is_structured, contexts if is_same else (), safety)
 
     def _reply(self, option: int, kind: NbdOptionReply, data: bytes = b"") -> None:
         """Queue a reply to an option without flushing it."""

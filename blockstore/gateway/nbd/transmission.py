@@ -21,6 +21,7 @@ from blockstore.gateway.nbd.handshake import NegotiatedExport
 from blockstore.gateway.nbd.memory_budget import ConnectionMemoryBudget
 from blockstore.gateway.nbd.protocol import BLOCK_STATUS, DISCONNECT, FLUSH, READ, REQUEST, TRIM, WRITE
 from blockstore.gateway.nbd.read_replies import read_reply
+from blockstore.gateway.nbd.rollback_driver import RollbackGuard
 from blockstore.gateway.nbd.stream import RECEIVE_BYTES, NbdDisconnected, NbdStream
 from blockstore.gateway.nbd.validation import to_nbd_error, validate_request
 from blockstore.gateway.nbd.write_ordering import NbdWrite
@@ -50,6 +51,7 @@ class NbdRequestLoop:
             negotiated.export,
         )
         self._slots = trio.Semaphore(REQUESTS_MAX)
+        self._admit = RollbackGuard(self._export, negotiated.safety_snapshots).admit
         self.client = self._export.clients.open()
         self.has_disconnected = False  # True once the client has sent NBD_CMD_DISC.
 
@@ -128,10 +130,14 @@ class NbdRequestLoop:
         elif command == FLUSH:
             work = partial(self._flush, cookie)
         elif command == TRIM and (offset | length) % BLOCK_BYTES:
-            work = partial(self._trim, cookie, self._export.changes.enter(offset, offset + length, None))
+            work = partial(
+                self._trim, cookie, self._export.changes.enter(offset, offset + length, None, self._admit)
+            )
         else:
             self._export.clients.note_write(self.client)
-            work = partial(self._change, cookie, self._export.changes.enter(offset, offset + length, data))
+            work = partial(
+                self._change, cookie, self._export.changes.enter(offset, offset + length, data, self._admit)
+            )
         nursery.start_soon(self._handle, cookie, work, release_memory, command == FLUSH)
 
     async def _handle(

@@ -17,6 +17,7 @@ from typing import Final
 import trio
 
 from blockstore.bounded_cache import BoundedDict
+from blockstore.errors import PermissionDenied
 from blockstore.ids import KiB
 from blockstore.models.block import SPAN_BYTES
 
@@ -35,14 +36,18 @@ WRITERS_MAX: Final = 64
 Apply = Callable[[int, int, memoryview | None], Awaitable[None]]
 """A function that writes the data, or zeros for None, to the range [start, end)."""
 
+Admit = Callable[[], Awaitable[None]]
+"""A function that raises an error if a connection must not write."""
+
 
 class NbdWrite:
-    __slots__ = ("after", "data", "done", "end", "span", "start")
+    __slots__ = ("admit", "after", "data", "done", "end", "span", "start")
 
     def __init__(self, start: int, end: int, data: memoryview | None, after: list[trio.Event]) -> None:
         self.start, self.end, self.data, self.after = start, end, data, after
         self.done = trio.Event()
         self.span: _Span | None = None
+        self.admit: Admit | None = None
 
 
 class _Span:
@@ -53,6 +58,17 @@ class _Span:
         self.end = 0
         self.full, self.finished = trio.Event(), trio.Event()
         self.is_written = False
+        self.admits: set[Admit] = set()  # Those of all connections that contributed a piece.
+
+
+async def _is_admitted(span: _Span) -> bool:
+    """Return True if every piece may be written. Otherwise each write reports its own outcome."""
+    try:
+        for admit in span.admits:
+            await admit()
+    except PermissionDenied:
+        return False
+    return True
 
 
 class NbdWriteQueue:
@@ -63,17 +79,20 @@ class NbdWriteQueue:
         self._ends = BoundedDict[int, None](WRITERS_MAX)
         self._n_spans_written = 0
 
-    def enter(self, start: int, end: int, data: memoryview | None) -> NbdWrite:
+    def enter(self, start: int, end: int, data: memoryview | None, admit: Admit | None = None) -> NbdWrite:
         """Register a write in arrival order. The caller must then pass it to `execute`.
 
         This is a separate step because tasks start in arbitrary order.
         """
         after = [pending.done for pending in self._in_flight if pending.start < end and start < pending.end]
         change = NbdWrite(start, end, data, after)
+        change.admit = admit if start < end else None
         self._in_flight.add(change)
         if data is not None and data.nbytes:
             if not after:
                 change.span = self._coalesce(start, end, data)
+                if change.span is not None and admit is not None:
+                    change.span.admits.add(admit)
             if not end % SPAN_BYTES:
                 self._ends.keep(end, None)
         return change
@@ -89,6 +108,8 @@ class NbdWriteQueue:
             elif span is not None:
                 await span.finished.wait()
             if span is None or not span.is_written:
+                if change.admit is not None:
+                    await change.admit()
                 await self._apply(change.start, change.end, change.data)
         finally:
             self._in_flight.remove(change)
@@ -120,7 +141,7 @@ class NbdWriteQueue:
         """
         try:
             await self._wait_for_rest(span)
-            if span.full.is_set():
+            if span.full.is_set() and await _is_admitted(span):
                 self._n_spans_written += 1
                 try:
                     await self._apply(start, span.end, memoryview(b"".join(span.pieces)))

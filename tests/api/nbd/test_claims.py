@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+
 import pytest
 import trio
 
@@ -10,7 +12,7 @@ from blockstore.api.devices import claims
 from blockstore.api.devices.writing import DeviceWriter
 from blockstore.gateway.nbd.presence_driver import forget_when_idle
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
-from tests.support.nbd.harness import FLUSH, NbdRejected, nbd_gateway
+from tests.support.nbd.harness import FLUSH, TRIM, WRITE, NbdRejected, nbd_gateway
 
 CLAIM = claims.DeviceClaim("host-1", "nbd.sock", 5.0)
 
@@ -206,3 +208,36 @@ async def test_forget_releases_claim_of_crashed_guest(a, session, tmp_path):
     await a("vm")
     assert await claims.fetch_claim(session, 30) is None
     await start_guest(a)
+
+
+@pytest.mark.parametrize("has_new_writer", [False, True])
+async def test_connection_from_before_a_rollback_cannot_write(a, store, session, has_new_writer):
+    await store.snapshot_block_devices(["vm"], "empty")
+    await (await start_guest(a)).disconnect()
+    stale = await a("vm")
+    device = await store.block_device("vm")
+    await device.rollback("empty")
+    if has_new_writer:
+        await start_guest(a)
+    for command, data in ((WRITE, b"2"), (TRIM, b"")):
+        with pytest.raises(NbdRejected) as refusal:
+            await stale.ask(command, 0, 1, data)
+        assert refusal.value.args[0] == errno.EPERM
+    assert await device.read(0, 1) == (b"1" if has_new_writer else b"\0")
+    assert bool(await claims.fetch_claim(session, 30)) == has_new_writer
+    await start_guest(a)
+
+
+async def test_other_writers_and_snapshots_do_not_stop_a_reader_from_writing(a, b, store):
+    destination = await b("vm")
+    await (await start_guest(a)).disconnect()
+    await (await store.block_device("vm", writable=True)).write(0, b"2")
+    await store.snapshot_block_devices(["vm"], "before-rollback")
+    await destination.write(0, b"3")
+
+
+async def test_refusal_names_the_fence(a, b, session):
+    await start_guest(a)
+    await force(session)
+    with pytest.raises(NbdRejected, match="is fenced"):
+        await b("vm")
