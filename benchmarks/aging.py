@@ -31,7 +31,7 @@ SCATTERED_DEVICE = 1024 * MiB
 DISCARDED_DEVICE = 64 * MiB
 N_ROUNDS = 3
 N_NODES = 3
-PARTS = ("scatter", "discard", "overwrite")
+PARTS = ("overwrite", "scatter", "discard")
 
 Command = Sequence[object]
 
@@ -49,17 +49,14 @@ class AgingBenchmark:
         self.cpu_rows: list[list[str]] = []
 
     def overwrite(self, size: int, quiet_seconds: float) -> None:
-        """Compare a randomly overwritten device with a fresh one."""
-        self._fill("fresh", size)
-        disk_before = self._read_disk_bytes()
+        """Compare a randomly overwritten device with a fresh one. The cluster must be empty."""
         self._fill("aged", size)
         for seed in range(N_OVERWRITES):
             self._fio("aged", size, "--rw=randwrite", f"--bs={BLOCK}", "--iodepth=64", f"--randseed={seed}")
         time.sleep(quiet_seconds)
-        self._add_space("Fresh", "fresh", size)
-        self._add_space("After random overwrites", "aged", size)
-        per_copy = (self._read_disk_bytes() - disk_before) / N_NODES
+        per_copy = self._read_disk_bytes() / N_NODES
         self.disk_rows.append(["After random overwrites", f"{per_copy / MiB:,.1f}", f"{per_copy / size:.2f}"])
+        self._fill("fresh", size)
         aged, fresh = (
             ["nbdcopy", "--no-extents", self._gateway.uri(name), "null:"] for name in ("aged", "fresh")
         )
@@ -135,12 +132,12 @@ def measure(arguments: Sequence[str] = ()) -> str:
             NbdGatewayProcess(cluster, Path(folder)) as gateway,
         ):
             bench = AgingBenchmark(cluster, store, gateway, Path(folder))
+            if "overwrite" in parts:
+                bench.overwrite(options.mib * MiB, options.quiet_seconds)
             for n_blocks in SCATTERED_BLOCKS if "scatter" in parts else ():
                 bench.scatter(n_blocks)
             if "discard" in parts:
                 bench.discard()
-            if "overwrite" in parts:
-                bench.overwrite(options.mib * MiB, options.quiet_seconds)
     return section(
         "Aging of block devices",
         f"""All clients use the NBD gateway on three nodes, and there are no snapshots. fio fills a
@@ -148,7 +145,7 @@ def measure(arguments: Sequence[str] = ()) -> str:
         {options.quiet_seconds:.0f} idle seconds, nbdcopy reads it and a device that was only filled. The
         scattered blocks have 4 KiB each and lie at random offsets of a 1 GiB device that the gateway only
         reads. Space is per copy: allocated space is what the device references, and stored space is the size
-        of its sealed chunks, including garbage that is not yet reclaimed. Disk space is the growth of the
+        of its sealed chunks, including garbage that is not yet reclaimed. Disk space is the size of all the
         nodes' files, including journals and indexes. CPU time is the sum of the gateway and the nodes,
         in {N_ROUNDS} alternating rounds.""",
         table(["Space, MiB", "Device size", "Allocated", "Stored"], bench.space_rows),
