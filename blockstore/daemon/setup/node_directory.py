@@ -37,6 +37,7 @@ LOST_AND_FOUND = "lost+found"
 LOOPBACK = ("127.0.0.1", "::1", "localhost")
 READER = "reader"
 """The client name that requests the role `read` from an embedded store."""
+REMOTE_VARIABLE = "BLOCKSTORE_REMOTE"
 UNIX_PATH_BYTES_MAX = 100
 """The kernel allows 107 bytes, and the server's temporary socket name needs a few extra."""
 
@@ -265,12 +266,21 @@ def host_id() -> str:
     A process with a different ID must not use sockets or files to bypass a network partition. Processes with
     the same ID may still see different files at the same path, so a match only shows that local access is
     worth trying (`runtime/net/peer_identity.py`, `chunk/short_circuit.py`).
+
+    With `BLOCKSTORE_REMOTE=1`, the ID includes the process ID, so every other process is remote.
+
+    Raises:
+        InvalidRequest: `BLOCKSTORE_REMOTE` is neither 0 nor 1.
     """
+    remote = os.environ.get(REMOTE_VARIABLE) or "0"
+    if remote not in ("0", "1"):
+        raise InvalidRequest(f"{REMOTE_VARIABLE} is {remote!r}. Set it to 1 or 0.")
     try:
         boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.stat('/proc/self/ns/net').st_ino}"
+        shared = f"{boot} {os.stat('/proc/self/ns/net').st_ino}"
     except OSError:
         return ""
+    return f"{shared} {os.getpid()}" if remote == "1" else shared
 
 
 def parse_listen(text: str) -> tuple[str, int]:

@@ -1,8 +1,9 @@
 """The `blockstore bench` command and its default throughput benchmark.
 
 The benchmark measures buckets and a block device on a temporary loopback cluster, and the raw disk and
-loopback interface in the same run. The cluster uses TLS. Scenarios named `plain` run without TLS to show its
-cost.
+loopback interface in the same run. The cluster uses TLS, and the client is remote (`clusters.py`). Scenarios
+named `plain` run without TLS to show its cost. Those named `same-machine` use Unix sockets and read the
+nodes' files directly.
 
 Every put is acknowledged after fdatasync on its entire write set. Gets use a warm page cache. One client
 process runs a task for each request in flight. The runs of all scenarios are interleaved, so that a temporary
@@ -35,6 +36,7 @@ from blockstore.errors import InvalidRequest, of_path
 from blockstore.ids import KiB, MiB
 from blockstore_cli.bench import baselines, device_workloads, markdown_report
 from blockstore_cli.bench.backups import format_backup_results, measure_backup, parse_backup_source
+from blockstore_cli.bench.clusters import ClientPlacement, start_cluster
 from blockstore_cli.bench.embedded import format_embedded_results, measure_embedded
 from blockstore_cli.bench.idle import wait_until_idle
 from blockstore_cli.bench.mounts import format_mount_results, measure_mounts
@@ -42,7 +44,6 @@ from blockstore_cli.bench.objects import format_object_results, measure_objects
 from blockstore_cli.bench.repair import format_repair_results, measure_repair
 from blockstore_cli.bench.space import format_space_results, measure_space
 from blockstore_cli.bench.trees import format_tree_results, measure_trees
-from blockstore_cli.dev import wait_until_settled
 from blockstore_cli.files.transfers import run
 from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import LocalCommand, example
@@ -69,6 +70,7 @@ class BenchScenario:
     size: int
     n_in_flight: int
     security: setup.Security = "plain"
+    client: ClientPlacement = "remote"
 
     @property
     def uses_device(self) -> bool:
@@ -80,7 +82,8 @@ class BenchScenario:
         return self.operation in ("put", "device write")
 
     def __str__(self) -> str:
-        return f"{self.operation} {SIZE_NAMES[self.size]} {self.policy} x{self.n_in_flight} {self.security}"
+        name = f"{self.operation} {SIZE_NAMES[self.size]} {self.policy} x{self.n_in_flight} {self.security}"
+        return name if self.client == "remote" else f"{name} {self.client}"
 
 
 @dataclass(slots=True)
@@ -115,6 +118,7 @@ Rates = dict[BenchScenario, list[float]]
     epilog=example(
         "blockstore bench",
         "blockstore bench --only 'get 4 MiB' --json",
+        "blockstore bench --only 'x16 tls same-machine'",
         "blockstore bench --report results.md",
         "blockstore bench --objects 1000000",
         "blockstore bench --space 100000",
@@ -185,8 +189,12 @@ def bench(
     """Measure performance on a temporary local cluster.
 
     By default, this measures the throughput of buckets and block devices, and of the machine's disk and
-    loopback interface for comparison. To run a different benchmark, pass one of --objects, --space, --repair,
-    --backup, --trees, --mounts or --embedded.
+    loopback interface for comparison. The client works like one on another machine: it uses TCP with TLS and
+    does not read the nodes' files. Scenarios without TLS have 'plain' in their names. Those with a client on
+    the nodes' machine end in 'same-machine', and run only if --only contains that word.
+
+    To run a different benchmark, pass one of --objects, --space, --repair, --backup, --trees, --mounts or
+    --embedded. Their clients are on the nodes' machine, unless you set BLOCKSTORE_REMOTE=1.
     """
     if n_objects is not None:
         _reject_other_options("objects")
@@ -242,14 +250,14 @@ def bench(
     rates: Rates = {scenario: [] for scenario in selected}
     with _scratch_directory(directory) as folder:
         baseline.measure_loopback()
-        security: setup.Security
-        for security in ("tls", "plain"):
-            batch = [scenario for scenario in selected if scenario.security == security]
-            if batch:
-                print_notice(f"{n_nodes} nodes, {security}")
-                with LocalCluster.create(folder / security, n_nodes, security=security) as cluster:
-                    wait_until_settled(cluster)
-                    run(partial(_measure, cluster, batch, runs, seconds, rates, baseline))
+        batches: dict[tuple[setup.Security, ClientPlacement], list[BenchScenario]] = {}
+        for scenario in selected:
+            batches.setdefault((scenario.security, scenario.client), []).append(scenario)
+        for number, ((security, client), batch) in enumerate(batches.items()):
+            print_notice(f"{n_nodes} nodes, {security}, {client} client")
+            # The name is short because a node whose path is too long has no Unix socket.
+            with start_cluster(folder / f"c{number}", n_nodes, security, client) as cluster:
+                run(partial(_measure, cluster, batch, runs, seconds, rates, baseline))
         baseline.measure_loopback()
     results = build_results(baseline, rates, n_nodes, runs, seconds)
     print_result(results, format_results(results))
@@ -297,7 +305,7 @@ def _scratch_directory(directory: Path) -> Generator[Path]:
 
 
 def list_scenarios() -> list[BenchScenario]:
-    """Return all throughput scenarios, first with TLS and then without."""
+    """Return all throughput scenarios, remote before same-machine, and with TLS before without."""
     plain: list[BenchScenario] = []
     for policy in BUCKETS:
         for size in N_OBJECTS:
@@ -311,18 +319,21 @@ def list_scenarios() -> list[BenchScenario]:
         for size, n_in_flight in ((4 * KiB, 1), (4 * KiB, 16), (4 * KiB, 64), (1 * MiB, 1), (1 * MiB, 16)):
             plain.append(BenchScenario("device write", policy, size, n_in_flight))
             plain.append(BenchScenario("device read", policy, size, n_in_flight))
-    return [*(replace(scenario, security="tls") for scenario in plain), *plain]
+    remote = [*(replace(scenario, security="tls") for scenario in plain), *plain]
+    return [*remote, *(replace(scenario, client="same-machine") for scenario in remote)]
 
 
 def select_scenarios(only: str) -> list[BenchScenario]:
     """Return the scenarios with `only` in their names.
 
-    Without TLS, only large objects are measured for comparison, unless `only` contains "plain".
+    Without TLS, only large objects are measured for comparison, unless `only` contains "plain". A client
+    on the nodes' machine is measured only if `only` contains "same-machine".
     """
     return [
         scenario
         for scenario in list_scenarios()
         if only in str(scenario)
+        and (scenario.client == "remote" or scenario.client in only)
         and (
             scenario.security == "tls"
             or "plain" in only
@@ -451,6 +462,7 @@ def build_results(
                 "size_bytes": scenario.size,
                 "in_flight": scenario.n_in_flight,
                 "security": scenario.security,
+                "client": scenario.client,
                 "per_second": round(medians[scenario], 1),
                 "per_second_min": round(min(samples), 1),
                 "per_second_max": round(max(samples), 1),
@@ -482,7 +494,7 @@ def build_results(
 def _target_rate(scenario: BenchScenario, medians: dict[BenchScenario, float], disk: float) -> float | None:
     """Return the scenario's target rate on two cores in objects per second, or None if it has none."""
     replicated = scenario.policy == "replicated(3)"
-    if scenario == BenchScenario("get", scenario.policy, 4 * MiB, 16, "tls"):
+    if scenario == BenchScenario("get", scenario.policy, 4 * MiB, 16, "tls", scenario.client):
         plain = medians.get(replace(scenario, security="plain"))
         return plain / 3 if plain else None
     match scenario.operation, scenario.size, scenario.n_in_flight:
@@ -529,11 +541,12 @@ def format_results(results: dict[str, Any]) -> str:
                 result["policy"],
                 str(result["in_flight"]),
                 result["security"],
+                result["client"],
                 format_rate(result["per_second"]),
                 f"{format_rate(result['per_second_min'])} - {format_rate(result['per_second_max'])}",
             )
         )
-    header = ("OPERATION", "SIZE", "POLICY", "IN FLIGHT", "TRANSPORT", "MEDIAN", "RANGE")
+    header = ("OPERATION", "SIZE", "POLICY", "IN FLIGHT", "TRANSPORT", "CLIENT", "MEDIAN", "RANGE")
     disk = baseline["disk_write_fdatasync_bytes_per_second"] / MB
     direct = baseline["disk_write_fdatasync_direct_bytes_per_second"] / MB
     loopback = baseline["loopback_tcp_bytes_per_second"] / MB

@@ -40,8 +40,10 @@ def format_markdown(results: dict[str, Any]) -> str:
         (
             f"Each figure is the median of {results['runs']} runs of {results['seconds_per_run']:g} s. Every "
             "write was synced before it was acknowledged, and reads used a warm page cache. Scenarios that "
-            "end in `tls` use the default configuration. Those that end in `plain` run without TLS, which "
-            "is possible only on loopback. To repeat a scenario, run `blockstore bench --only 'NAME'`."
+            "contain `tls` use the default configuration. Those that contain `plain` run without TLS, which "
+            "is possible only on loopback. The client used TCP and read no node's files, like a remote "
+            "client, except in scenarios that end in `same-machine`. "
+            "To repeat a scenario, run `blockstore bench --only 'NAME'`."
         ),
         "",
         "| Baseline | Result |",
@@ -53,8 +55,8 @@ def format_markdown(results: dict[str, Any]) -> str:
         "",
         (
             "The last column compares writes (including all replicas) with the disk baseline, and reads "
-            "with the TCP baseline. Reads can exceed 100% because a client on a node's machine reads the "
-            "node's files directly."
+            "with the TCP baseline. `same-machine` reads can exceed 100% because the client reads the "
+            "nodes' files directly."
         ),
         "",
         "| Scenario | Median | Range | Share of baseline |",
@@ -76,7 +78,8 @@ def _scenario_name(result: dict[str, Any]) -> str:
     """Return the scenario's name in the form that --only accepts."""
     n_bytes = result["size_bytes"]
     size = f"{n_bytes // MiB} MiB" if n_bytes >= MiB else f"{n_bytes // KiB} KiB"
-    return f"{result['operation']} {size} {result['policy']} x{result['in_flight']} {result['security']}"
+    name = f"{result['operation']} {size} {result['policy']} x{result['in_flight']} {result['security']}"
+    return name if result["client"] == "remote" else f"{name} {result['client']}"
 
 
 def _format_rate(n_bytes: int, per_second: float) -> str:

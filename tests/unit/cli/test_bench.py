@@ -48,9 +48,18 @@ def test_every_scenario_is_measured_and_named_once() -> None:
 
 def test_every_workload_is_measured_with_tls_by_default() -> None:
     names = [str(scenario) for scenario in select_scenarios("")]
-    assert {str(scenario).replace("plain", "tls") for scenario in list_scenarios()} <= set(names)
+    remote = [scenario for scenario in list_scenarios() if scenario.client == "remote"]
+    assert {str(scenario).replace("plain", "tls") for scenario in remote} <= set(names)
     assert all(" 4 MiB " in name for name in names if name.endswith("plain"))
     assert len(select_scenarios("put 4 KiB replicated(3) x64 plain")) == 1
+
+
+def test_same_machine_scenarios_run_only_on_request() -> None:
+    for only in ("", "plain", "get 4 MiB"):
+        assert {scenario.client for scenario in select_scenarios(only)} == {"remote"}
+    assert select_scenarios("get 4 KiB ec(4,2) x1 plain same-machine") == [
+        BenchScenario("get", "ec(4,2)", 4 * KiB, 1, "plain", "same-machine")
+    ]
 
 
 def test_median_is_compared_with_target() -> None:
