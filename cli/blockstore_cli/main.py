@@ -7,7 +7,7 @@ import importlib
 import sys
 import traceback
 import warnings
-from typing import Any
+from typing import Any, NamedTuple
 
 import click
 
@@ -15,48 +15,67 @@ from blockstore.daemon.huge_pages import reexec_with_huge_pages
 from blockstore.errors import BlockStoreError
 from blockstore_cli.output import print_error, print_notice, print_usage_error
 from blockstore_cli.settings import CliSettings, example, json_option, store_options
+from blockstore_cli.startup_gc import resume_collector
 from blockstore_cli.streams import EXIT_BROKEN_PIPE, StdoutClosed, prepare_standard_streams
 from blockstore_cli.suggestions import SuggestingGroup
 
 EXIT_USAGE = 64  # EX_USAGE. click's default of 2 means "data at risk" in `cluster status`.
 EXIT_INTERRUPTED = 130  # The code that shells report for Ctrl-C.
 
+
+class CommandEntry(NamedTuple):
+    """What the root command knows about a subcommand without importing it."""
+
+    definition: str
+    """The module in `blockstore_cli` and the attribute, as `MODULE:NAME`."""
+    summary: str
+    """The first sentence of the command's help. A test compares the two."""
+
+
 COMMANDS = {
-    "demo": "demo:demo",
-    "dev": "dev:dev",
-    "cluster": "cluster.commands:cluster",
-    "node": "cluster.node:node",
-    "plan": "cluster.decommission:plan",
-    "bucket": "volumes.bucket:bucket",
-    "block": "volumes.block:block",
-    "fs": "trees.fs:fs",
-    "mount": "trees.mount:mount",
-    "umount": "trees.mount:umount",
-    "s3": "gateways.s3:s3",
-    "nbd": "gateways.nbd:nbd",
-    "put": "files.objects:put",
-    "get": "files.objects:get",
-    "cat": "files.objects:cat",
-    "stat": "files.objects:stat",
-    "ls": "files.listing:ls",
-    "du": "files.listing:du",
-    "find": "trees.file_commands:top_level_find",
-    "cp": "files.cp:cp",
-    "mv": "files.mv:mv",
-    "import": "files.s3_import:import_from_s3",
-    "rm": "files.objects:rm",
-    "snapshot": "volumes.snapshot:snapshot",
-    "schedule": "volumes.schedule:schedule",
-    "log": "files.history:log",
-    "restore": "files.history:restore",
-    "backup": "backup.commands:backup",
-    "durability": "volumes.durability:durability",
-    "credential": "cluster.credential:credential",
-    "bench": "bench.command:bench",
-    "doctor": "doctor:doctor",
-    "completion": "completion:completion",
+    "demo": CommandEntry("demo:demo", "Demonstrate failover on a temporary local cluster."),
+    "dev": CommandEntry("dev:dev", "Run a local development cluster."),
+    "cluster": CommandEntry("cluster.commands:cluster", "Create, join and monitor a cluster."),
+    "node": CommandEntry("cluster.node:node", "Start, inspect and remove nodes."),
+    "plan": CommandEntry("cluster.decommission:plan", "Apply a plan to drain, remove or replace a node."),
+    "bucket": CommandEntry("volumes.bucket:bucket", "Manage buckets, which hold objects."),
+    "block": CommandEntry("volumes.block:block", "Manage block devices."),
+    "fs": CommandEntry("trees.fs:fs", "Manage file trees and the files in them."),
+    "mount": CommandEntry("trees.mount:mount", "Mount a file tree on a local directory."),
+    "umount": CommandEntry("trees.mount:umount", "Unmount a file tree."),
+    "s3": CommandEntry("gateways.s3:s3", "Serve the S3 API and the web UI."),
+    "nbd": CommandEntry("gateways.nbd:nbd", "Serve block devices to virtual machines and other NBD clients."),
+    "put": CommandEntry("files.objects:put", "Store a file or standard input as an object."),
+    "get": CommandEntry("files.objects:get", "Download an object to a file or standard output."),
+    "cat": CommandEntry("files.objects:cat", "Write objects to standard output."),
+    "stat": CommandEntry(
+        "files.objects:stat", "Show the size, modification time, etag and metadata of objects."
+    ),
+    "ls": CommandEntry("files.listing:ls", "List objects or buckets."),
+    "du": CommandEntry("files.listing:du", "Show the size and number of objects in each folder."),
+    "find": CommandEntry(
+        "trees.file_commands:top_level_find", "Search a directory of a file tree recursively."
+    ),
+    "cp": CommandEntry("files.cp:cp", "Copy files to, from or between buckets."),
+    "mv": CommandEntry("files.mv:mv", "Rename objects or move them to another bucket."),
+    "import": CommandEntry("files.s3_import:import_from_s3", "Import objects from an S3 bucket."),
+    "rm": CommandEntry("files.objects:rm", "Delete objects."),
+    "snapshot": CommandEntry("volumes.snapshot:snapshot", "Manage snapshots of buckets."),
+    "schedule": CommandEntry(
+        "volumes.schedule:schedule", "Manage snapshot schedules and their retention rules."
+    ),
+    "log": CommandEntry("files.history:log", "List the versions of an object, newest first."),
+    "restore": CommandEntry("files.history:restore", "Restore objects from a snapshot."),
+    "backup": CommandEntry("backup.commands:backup", "Create, verify and restore encrypted backups."),
+    "durability": CommandEntry(
+        "volumes.durability:durability", "Show how well data is protected against failures."
+    ),
+    "credential": CommandEntry("cluster.credential:credential", "Manage credentials and S3 access keys."),
+    "bench": CommandEntry("bench.command:bench", "Measure performance on a temporary local cluster."),
+    "doctor": CommandEntry("doctor:doctor", "Diagnose problems with this machine and the store."),
+    "completion": CommandEntry("completion:completion", "Print a shell completion script."),
 }
-"""The module and attribute of each subcommand. They are imported on demand to keep startup fast."""
+"""The subcommands. They are imported on demand to keep startup fast."""
 
 TOPICS = {
     "Getting started": ("demo", "dev"),
@@ -86,7 +105,7 @@ class RootGroup(SuggestingGroup):
         """Import and return a subcommand, or return None if the name is unknown."""
         if cmd_name not in COMMANDS:
             return None
-        module, _, name = COMMANDS[cmd_name].partition(":")
+        module, _, name = COMMANDS[cmd_name].definition.partition(":")
         command = getattr(importlib.import_module(f"blockstore_cli.{module}"), name)
         assert isinstance(command, click.Command)
         return command
@@ -95,13 +114,8 @@ class RootGroup(SuggestingGroup):
         """Write the list of commands for the help text, grouped by topic."""
         width = max(map(len, COMMANDS))
         for topic, names in TOPICS.items():
-            rows: list[tuple[str, str]] = []
-            for name in names:
-                command = self.get_command(ctx, name)
-                assert command is not None
-                rows.append((name.ljust(width), command.get_short_help_str()))
             with formatter.section(topic):
-                formatter.write_dl(rows)
+                formatter.write_dl([(name.ljust(width), COMMANDS[name].summary) for name in names])
 
     def invoke(self, ctx: click.Context) -> Any:
         """Run the subcommand, and turn a BlockStoreError into a message and an exit code."""
@@ -127,6 +141,7 @@ def root(context: click.Context) -> None:
     A store is either embedded in a local directory or runs on a cluster, with replication or erasure coding.
     Run `blockstore COMMAND --help` for details of a command.
     """
+    resume_collector()  # click has imported the subcommand by now.
     context.ensure_object(CliSettings)
 
 
