@@ -16,13 +16,11 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from blockstore.codec.feature_level import LEVEL_WITH_FILE_SYSTEMS
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key
 from blockstore.ids import DiskId, MiB, NodeId, RequestId
-
-LEVEL_WITH_FILE_SYSTEMS = 5
-"""The feature level from which disk records name their file system, and nodes answer `CheckDisk`."""
 
 CAPACITY_CHECK_SECONDS = 60.0
 

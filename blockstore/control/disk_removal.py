@@ -30,9 +30,6 @@ from blockstore.ids import DiskId, NodeId, RequestId, VolumeId
 from blockstore.placement.policy import Domain, Policy
 from blockstore.placement.topology import Topology, TopologyDisk
 
-LEVEL_WITH_DISK_REMOVAL = 5
-"""The feature level from which disks can be removed, and a node can run without one of its disks."""
-
 DiskContents = Mapping[tuple[VolumeId, int], int]
 """The bytes on a disk, by volume and by the number of fragments that their chunks have."""
 

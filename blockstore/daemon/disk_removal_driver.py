@@ -24,11 +24,11 @@ from typing import Protocol
 import trio
 
 from blockstore.codec.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.codec.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.control.disk_removal import (
-    LEVEL_WITH_DISK_REMOVAL,
     check_drain_fits,
     check_not_last,
     delete_disk,

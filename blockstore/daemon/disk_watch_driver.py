@@ -10,9 +10,10 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.decommission import LOST
-from blockstore.control.disk_removal import LEVEL_WITH_DISK_REMOVAL, MissingDisk, record_presence
+from blockstore.control.disk_removal import MissingDisk, record_presence
 from blockstore.daemon.disk_set import describe_error, probe_disk, why_not_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.node_directory import DiskLocation

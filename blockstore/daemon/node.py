@@ -22,6 +22,7 @@ import trio
 
 from blockstore.chunk.client import ChunkReader, NodeTable
 from blockstore.codec.disk_messages import FetchDiskDependents, RemoveDisk
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
 from blockstore.codec.messages import (
@@ -38,7 +39,6 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
-from blockstore.control.disk_removal import LEVEL_WITH_DISK_REMOVAL
 from blockstore.control.health.data_ports import ProbeHistory
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.service import ControlPlane

@@ -7,9 +7,9 @@ from typing import TypeVar
 from blockstore.api.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.feature_level import LEVEL_WITH_FILE_SYSTEMS
 from blockstore.codec.general_messages import Request, check_fields
 from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, FetchView
-from blockstore.control.capacities import LEVEL_WITH_FILE_SYSTEMS
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
 
 T = TypeVar("T")

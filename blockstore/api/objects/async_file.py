@@ -12,8 +12,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-import trio
-
 from blockstore.api.objects.file_mode import FileMode
 from blockstore.api.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
 from blockstore.api.objects.object_reader import OpenVersion
@@ -22,6 +20,7 @@ from blockstore.client.snapshot_reader import VersionSource
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import SerialExecutor, is_under_asyncio, run_in_loop
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith
+from blockstore.runtime.loop.lazy_trio import trio
 
 
 def text_file(session: VersionSource, version: OpenVersion, mode: FileMode) -> AwaitedFile:

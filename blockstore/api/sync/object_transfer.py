@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import BinaryIO, Protocol, TypeVar, cast
 
-import trio
-
 from blockstore.api.objects.object_reader import ObjectReader
 from blockstore.api.objects.reading import ReadMethods
 from blockstore.api.sync.reporting import ProgressReporter
@@ -16,6 +14,7 @@ from blockstore.errors import BlockStoreError, NotFound
 from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo
 from blockstore.runtime.loop.async_compat import is_under_asyncio, run_in_loop
+from blockstore.runtime.loop.lazy_trio import trio
 
 Item = TypeVar("Item")
 

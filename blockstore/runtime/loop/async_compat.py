@@ -8,14 +8,13 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-import trio
-
-from blockstore.runtime.loop.owned_nursery import OwnedNursery
+from blockstore.runtime.loop.lazy_trio import trio
 
 if TYPE_CHECKING:  # avoid importing asyncio in applications that do not use it
     import asyncio
 
     from blockstore.runtime.loop.asyncio_threads import HostTask, OwnedTasks
+    from blockstore.runtime.loop.owned_nursery import OwnedNursery
 
 T = TypeVar("T")
 
@@ -70,6 +69,8 @@ async def background_tasks() -> AsyncGenerator[OwnedNursery | OwnedTasks]:
 
         tasks = OwnedTasks()
     else:
+        from blockstore.runtime.loop.owned_nursery import OwnedNursery
+
         tasks = OwnedNursery()
     await tasks.open()
     try:

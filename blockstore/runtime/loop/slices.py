@@ -10,7 +10,7 @@ from collections.abc import Callable, Generator, Iterable
 from itertools import islice
 from typing import TypeVar
 
-import trio
+from blockstore.runtime.loop.lazy_trio import trio
 
 T = TypeVar("T")
 

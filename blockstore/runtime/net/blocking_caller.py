@@ -38,7 +38,7 @@ from blockstore.runtime.interfaces import (
 from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.net.blocking_connection import BlockingConnection, PollSet
 from blockstore.runtime.net.blocking_handshake import DialSettings
-from blockstore.runtime.net.rpc_client import CheckServer
+from blockstore.runtime.net.peer_identity import CheckServer
 
 T = TypeVar("T")
 Outcome = RpcResponse | BlockStoreError

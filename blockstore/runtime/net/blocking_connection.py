@@ -51,7 +51,7 @@ from blockstore.runtime.net.blocking_handshake import IN, OUT, ConnectAttempt, D
 from blockstore.runtime.net.frame_reader import FrameReader
 from blockstore.runtime.net.frame_writer import FrameWriter, buffer_bytes
 from blockstore.runtime.net.peer_identity import explain_if_outdated
-from blockstore.runtime.net.rpc_socket import translate_socket_error
+from blockstore.runtime.net.socket_errors import translate_socket_error
 
 _CALL_IDS: Final = 1 << 32
 

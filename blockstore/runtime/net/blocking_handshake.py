@@ -22,14 +22,14 @@ from blockstore.errors import BlockStoreError, ConnectionLost
 from blockstore.runtime.interfaces import Address, FrameCodec, Message
 from blockstore.runtime.net.name_lookup import AddressInfos, NameLookup, find_numeric
 from blockstore.runtime.net.peer_identity import (
+    CheckServer,
     HelloExchange,
     as_wrong_node,
     can_use_unix_socket,
     check_certificate,
     is_rejection,
 )
-from blockstore.runtime.net.rpc_client import CheckServer
-from blockstore.runtime.net.rpc_socket import translate_socket_error
+from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import connect_trusted_unix, connect_unix_now, tune_tcp
 
 Steps = Generator[None, None, socket.socket]

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-import trio
+from blockstore.runtime.loop.lazy_trio import trio
 
 AddressInfos = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
 """A non-empty result of `socket.getaddrinfo`."""

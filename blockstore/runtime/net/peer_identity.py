@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Callable
 from typing import Any
 
 from blockstore.error_codes import ErrorCode, code_of, describe, peer_closed
@@ -35,6 +36,9 @@ from blockstore.runtime.interfaces import (
     describe_node,
 )
 from blockstore.runtime.net.tls import fingerprint_of
+
+CheckServer = Callable[[Address, bytes], None]
+"""Checks a server's certificate (DER), and raises PermissionDenied if it is wrong for the address."""
 
 
 def can_use_unix_socket(address: Address, host_id: str, *, has_tls: bool) -> bool:

@@ -53,6 +53,7 @@ from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.loop.response_waiter import ResponseWaiter
 from blockstore.runtime.net.frame_writer import buffer_bytes
 from blockstore.runtime.net.peer_identity import (
+    CheckServer,
     HelloExchange,
     as_wrong_node,
     can_use_unix_socket,
@@ -60,11 +61,9 @@ from blockstore.runtime.net.peer_identity import (
     explain_if_outdated,
     is_rejection,
 )
-from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters, translate_socket_error
+from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
+from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import connect_tcp, connect_trusted_unix, connect_unix, tls_handshake
-
-CheckServer = Callable[[Address, bytes], None]
-"""Checks a server's certificate (DER), and raises PermissionDenied if it is wrong for the address."""
 
 _CALL_IDS: Final = 1 << 32
 

@@ -61,7 +61,8 @@ from blockstore.runtime.loop.deadline_sweeper import DeadlineSweeper
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.net.frame_writer import buffer_bytes
 from blockstore.runtime.net.listening import ListeningSockets, close_socket
-from blockstore.runtime.net.rpc_socket import NOT_TLS, RpcSocket, TrafficCounters, translate_socket_error
+from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
+from blockstore.runtime.net.socket_errors import NOT_TLS, translate_socket_error
 from blockstore.runtime.net.sockets import (
     is_trusted_peer,
     peer_process,

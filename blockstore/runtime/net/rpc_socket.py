@@ -28,8 +28,8 @@ from blockstore.config import (
     RESPONSE_BYTES_PER_CONNECTION_MAX,
     SEND_STALL_SECONDS_MAX,
 )
-from blockstore.error_codes import peer_closed, peer_without_tls
-from blockstore.errors import BlockStoreError, ConnectionLost, PermissionDenied, ProtocolViolation
+from blockstore.error_codes import peer_closed
+from blockstore.errors import BlockStoreError, ConnectionLost, ProtocolViolation
 from blockstore.ids import MiB
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.runtime.buffers import BufferPool
@@ -38,6 +38,7 @@ from blockstore.runtime.interfaces import Buffer, FrameCodec
 from blockstore.runtime.loop.step import current_step
 from blockstore.runtime.net.frame_reader import FrameReader, OnFrame
 from blockstore.runtime.net.frame_writer import FrameWriter
+from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import linger
 
 _TICK_BYTES: Final = 4 * MiB  # bytes received before yielding to other tasks
@@ -346,35 +347,6 @@ class RpcSocket:
         self._is_closing = True
         self._wake_writer()
         await linger(sock)
-
-
-def translate_socket_error(error: OSError) -> BlockStoreError:
-    """Convert a socket or TLS error to the corresponding BlockStoreError."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        return PermissionDenied(
-            f"the peer's certificate was not issued by this cluster: {error.verify_message}"
-        )
-    if isinstance(error, ssl.SSLEOFError | ssl.SSLZeroReturnError):
-        return peer_closed()
-    if isinstance(error, ssl.SSLError):
-        reason = error.reason or str(error)
-        if "ALERT" in reason and any(
-            word in reason for word in ("CERTIFICATE", "UNKNOWN_CA", "ACCESS_DENIED")
-        ):
-            return PermissionDenied(f"the peer refused our certificate: {_format_tls_reason(reason)}")
-        if reason == NOT_TLS:
-            return peer_without_tls()
-        return ConnectionLost(f"TLS failed: {_format_tls_reason(reason)}")
-    return ConnectionLost(error.strerror or str(error))
-
-
-def _format_tls_reason(reason: str) -> str:
-    """Convert an OpenSSL reason code to lowercase words."""
-    return reason.lower().replace("_", " ")
-
-
-NOT_TLS: Final = "WRONG_VERSION_NUMBER"
-"""OpenSSL's error reason when the peer does not speak TLS."""
 
 
 class TrafficCounters:

@@ -15,12 +15,11 @@ from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-import trio
-
 from blockstore.config import REJECTION_SECONDS_MAX, SEND_STALL_SECONDS_MAX
 from blockstore.errors import AddressInUse
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.file_creation import chown_socket
+from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.runtime.net.name_lookup import resolve_host
 
 UNIX_BUFFER_BYTES: Final = 4 * MiB

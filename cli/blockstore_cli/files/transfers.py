@@ -6,8 +6,6 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import TypeVar
 
-import trio
-
 import blockstore
 from blockstore import aio
 from blockstore.api.sync.object_transfer import copy_object, delete_names, first_error
@@ -26,6 +24,8 @@ def run(program: Callable[[], Awaitable[Result]]) -> Result:
     The remaining errors come from transfers that the first one interrupted. Ctrl-C takes effect only at
     checkpoints.
     """
+    import trio  # Commands that use only the blocking API, such as `stat`, avoid this import.
+
     blockstore.keep_freed_memory()
     try:
         with interrupt_on_termination(with_loop=True):

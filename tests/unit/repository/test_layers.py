@@ -186,7 +186,7 @@ def test_pure_modules_import_no_io() -> None:
             for path in LIBRARY
             if not _may_do_io(path)
             for line, name in imported(path)
-            if name.split(".")[0] in {"trio", "zmq", "socket", "ssl"}
+            if name.split(".")[0] in {"trio", "zmq", "socket", "ssl"} or name.endswith(".lazy_trio.trio")
         ]
     )
 
