@@ -10,8 +10,6 @@ from __future__ import annotations
 import math
 import os
 import select
-import socket
-import ssl
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -52,6 +50,7 @@ from blockstore.runtime.net.frame_reader import FrameReader
 from blockstore.runtime.net.frame_writer import FrameWriter, buffer_bytes
 from blockstore.runtime.net.peer_identity import explain_if_outdated
 from blockstore.runtime.net.socket_errors import translate_socket_error
+from blockstore.runtime.net.tls_stream import Stream, socket_of
 
 _CALL_IDS: Final = 1 << 32
 
@@ -126,7 +125,7 @@ class BlockingConnection:
         self._address, self._settings, self._poll_set, self._wire = address, dialling, watch, dialling.wire
         self._inbox = FrameReader(dialling.wire, pool, self._on_frame)
         self._outbox = FrameWriter()
-        self._sock: socket.socket | None = None
+        self._sock: Stream | None = None
         self._opening: ConnectAttempt | None = None
         self._watched_fd = -1
         self._mask = 0
@@ -262,7 +261,7 @@ class BlockingConnection:
         if opening is not None:
             opening.close()
         if sock is not None:
-            os.close(sock.detach())
+            os.close(socket_of(sock).detach())
         self._clear()
         pending, self._pending = self._pending, {}
         for on_answer, _ in pending.values():
@@ -287,7 +286,7 @@ class BlockingConnection:
 
     # --- frames
 
-    def _flush(self, sock: socket.socket) -> None:
+    def _flush(self, sock: Stream) -> None:
         """Send what the socket accepts, and watch for writability if it is full."""
         outbox = self._outbox
         sent = outbox.sent_total
@@ -297,29 +296,20 @@ class BlockingConnection:
         if outbox.sent_total != sent:
             self.last_activity = time.monotonic()
 
-    def _receive(self, sock: socket.socket) -> None:
+    def _receive(self, sock: Stream) -> None:
         """Read and dispatch the available frames without blocking."""
         inbox = self._inbox
-        tls = sock if isinstance(sock, ssl.SSLSocket) else None
         while True:
             try:
                 received = inbox.receive(sock)
-            except (BlockingIOError, ssl.SSLWantReadError):
-                break
-            except ssl.SSLWantWriteError:
-                self._watch(sock, IN | OUT)
+            except BlockingIOError:
                 return
             if received == 0:
                 raise peer_closed()
             self.last_activity = time.monotonic()
             inbox.parse()
-            if tls is None:
-                if inbox.drained:
-                    return
-            elif not self._pending and not tls.pending():
-                return  # all responses have arrived, and another OpenSSL read costs 3 us
-        if self._n_unsent:
-            self._flush(sock)  # a TLS write may have been waiting for a read
+            if inbox.drained:
+                return
 
     def _on_frame(self, prefix: FramePrefix, message: Message, payload: Payload) -> None:
         """Complete the call for a response frame, or record why the server is closing."""
@@ -339,7 +329,7 @@ class BlockingConnection:
         else:
             raise ProtocolViolation(f"the server sent an unexpected frame of kind {prefix.kind}")
 
-    def _watch(self, sock: socket.socket, mask: int) -> None:
+    def _watch(self, sock: Stream, mask: int) -> None:
         """Add the socket to the poll set, or update its event mask."""
         fd = self._watched_fd
         if fd < 0:
@@ -366,9 +356,7 @@ class BlockingConnection:
         if hello is not None and not opening.is_greeting:
             self._outbox.put(self._wire.encode(HELLO, 0, hello, 0, 0), (), None)
 
-    def _advance_handshake(
-        self, opening: ConnectAttempt, advance: Callable[[], socket.socket | None]
-    ) -> None:
+    def _advance_handshake(self, opening: ConnectAttempt, advance: Callable[[], Stream | None]) -> None:
         """Advance the connection attempt, and adopt and flush the socket once it is open."""
         self._unwatch()  # `advance` may close the registered socket
         sock = advance()

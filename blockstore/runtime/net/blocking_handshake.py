@@ -31,8 +31,9 @@ from blockstore.runtime.net.peer_identity import (
 )
 from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import connect_trusted_unix, connect_unix_now, tune_tcp
+from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
-Steps = Generator[None, None, socket.socket]
+Steps = Generator[None, None, Stream]
 """A generator that yields to wait for a socket event and returns the connected socket."""
 
 IN: Final = select.POLLIN
@@ -58,7 +59,7 @@ class ConnectAttempt:
     __slots__ = ("_address", "_settings", "_steps", "_timeout_message", "_watch", "deadline")
 
     def __init__(
-        self, address: Address, dialling: DialSettings, watch: Callable[[socket.socket, int], None]
+        self, address: Address, dialling: DialSettings, watch: Callable[[Stream, int], None]
     ) -> None:
         self._address, self._settings, self._watch = address, dialling, watch
         self._set_deadline(CONNECT_SECONDS_MAX, "connection")
@@ -69,14 +70,14 @@ class ConnectAttempt:
         """Whether this attempt sends the hello itself and waits for the response."""
         return self._settings.hello is not None and bool(self._address.meant)
 
-    def advance(self) -> socket.socket | None:
+    def advance(self) -> Stream | None:
         """Continue without blocking, and return the socket once it is ready.
 
         Failures raise BlockStoreError.
         """
         return self._step(lambda: next(self._steps))
 
-    def time_out(self) -> socket.socket | None:
+    def time_out(self) -> Stream | None:
         """Time out the current step, and fall back to another transport or raise ConnectionLost."""
         return self._step(lambda: self._steps.throw(ConnectionLost(self._timeout_message)))
 
@@ -84,12 +85,12 @@ class ConnectAttempt:
         """Close the socket. This is safe after a fork, because Python's `close` sends no TLS alert."""
         self._steps.close()
 
-    def _step(self, step: Callable[[], None]) -> socket.socket | None:
+    def _step(self, step: Callable[[], None]) -> Stream | None:
         """Run one setup step and return the socket if setup has finished, else None."""
         try:
             step()
         except StopIteration as stop:
-            opened: socket.socket = stop.value
+            opened: Stream = stop.value
             return opened
         except BlockStoreError:
             raise
@@ -121,7 +122,7 @@ class ConnectAttempt:
         sock = yield from self._connect_tcp()
         return (yield from self._handshake(sock, must_say_who=False))
 
-    def _connect_tcp(self) -> Steps:
+    def _connect_tcp(self) -> Generator[None, None, socket.socket]:
         """Connect to the first of the host's addresses that accepts."""
         last_error: OSError | None = None
         for family, kind, protocol, _, sockaddr in (yield from self._look_up()):
@@ -197,12 +198,7 @@ class ConnectAttempt:
     def _tls_handshake(self, sock: socket.socket, context: ssl.SSLContext) -> Steps:
         """Perform the TLS handshake, verify the server and return the TLS socket."""
         address, check_server = self._address, self._settings.check_server
-        server_name = address.host if context.check_hostname else None
-        try:
-            secured = context.wrap_socket(sock, server_hostname=server_name, do_handshake_on_connect=False)
-        except BaseException:
-            sock.close()
-            raise
+        secured = TlsStream(sock, context, address.host)
         try:
             while True:
                 try:
@@ -213,9 +209,9 @@ class ConnectAttempt:
                 except ssl.SSLWantWriteError:
                     self._watch(secured, OUT)
                 yield
-            check_certificate(address, secured)
+            check_certificate(address, secured.session)
             if check_server is not None:
-                check_server(address, secured.getpeercert(binary_form=True) or b"")
+                check_server(address, secured.session.getpeercert(binary_form=True) or b"")
         except BaseException:
             secured.close()
             raise

@@ -8,14 +8,13 @@ validated the frame.
 
 from __future__ import annotations
 
-import socket
-import ssl
 from collections.abc import Callable
 from typing import Final
 
 from blockstore.ids import KiB
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.interfaces import FrameCodec, FramePrefix, Message, Payload
+from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
 OnFrame = Callable[[FramePrefix, Message, Payload], None]
 NO_PAYLOAD: Final = Payload(memoryview(b""))
@@ -55,18 +54,18 @@ class FrameReader:
         """Whether a frame has been only partly received."""
         return self._end > self._start or self._payload is not None
 
-    def receive(self, sock: socket.socket) -> int:
+    def receive(self, sock: Stream) -> int:
         """Receive once and return the byte count, or 0 at the end of the stream.
 
-        Raises BlockingIOError, SSLWantReadError or SSLWantWriteError if no data is available.
+        Raises BlockingIOError if no data is available.
         """
         payload = self._payload
         if payload is not None:
             rest = payload.view[self._filled :]
             size = rest.nbytes
-            if isinstance(sock, ssl.SSLSocket):
+            if isinstance(sock, TlsStream):
                 count = sock.recv_into(rest)
-                self.drained = False
+                self.drained = sock.is_drained
             else:
                 # Nothing unparsed is left in the receive buffer while a payload is incomplete.
                 count = sock.recvmsg_into((rest, self._view[:_TAIL_BYTES]))[0]
@@ -78,7 +77,7 @@ class FrameReader:
             self._prepare_buffer()
             free = self._view[self._end :]
             count = sock.recv_into(free)
-            self.drained = count < free.nbytes and not isinstance(sock, ssl.SSLSocket)
+            self.drained = sock.is_drained if isinstance(sock, TlsStream) else count < free.nbytes
             self._end += count
         self.received_total += count
         return count

@@ -1,8 +1,7 @@
 """The send queue of an RPC connection, which batches frames into few system calls.
 
-Queued buffers go out in one `sendmsg`, or are joined first if copying is cheaper. TLS has no `sendmsg`, so
-small buffers are joined into one record. A write that would block is retried with the same bytes, as OpenSSL
-requires.
+Queued buffers go out in one `sendmsg`, or are joined first if copying is cheaper. With TLS, small buffers
+are joined into one record, and a batch of records goes out in one `send`.
 
 The queue owns the buffers until they are sent or dropped. `on_sent` is called in both cases.
 """
@@ -10,7 +9,6 @@ The queue owns the buffers until they are sent or dropped. `on_sent` is called i
 from __future__ import annotations
 
 import socket
-import ssl
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import islice
@@ -18,11 +16,11 @@ from typing import Final, Literal
 
 from blockstore.ids import KiB
 from blockstore.runtime.interfaces import Buffer
+from blockstore.runtime.net.tls_stream import BATCH_BYTES, RECORD_BYTES, Stream, TlsStream
 
-FlushResult = Literal["all", "until writable", "until readable"]
+FlushResult = Literal["all", "until writable"]
 
 _JOIN_BYTES: Final = 32 * KiB  # copying this much takes 3 us, less than a sendmsg of the pieces
-_TLS_RECORD_BYTES: Final = 16 * KiB
 _PIECES_MAX: Final = 256  # the kernel accepts 1,024, but more than this is no faster
 
 
@@ -35,13 +33,13 @@ def buffer_bytes(buffers: Sequence[Buffer]) -> int:
 
 
 class FrameWriter:
-    __slots__ = ("_head", "_marks", "_pieces", "queued_total", "sent_total")
+    __slots__ = ("_marks", "_n_encrypted", "_pieces", "queued_total", "sent_total")
 
     def __init__(self) -> None:
         self.queued_total = 0  # cumulative; the difference from `sent_total` is unsent
         self.sent_total = 0
         self._pieces: deque[Buffer] = deque()
-        self._head: memoryview | None = None  # the TLS write in progress
+        self._n_encrypted = 0  # bytes of the TLS batch that is being sent
         self._marks: deque[tuple[int, Callable[[], None]]] = deque()  # (stream offset, on_sent)
 
     def put(self, frame: bytes, payload: Sequence[Buffer], on_sent: Callable[[], None] | None) -> None:
@@ -55,9 +53,9 @@ class FrameWriter:
         if on_sent is not None:
             self._marks.append((self.queued_total, on_sent))
 
-    def flush(self, sock: socket.socket) -> FlushResult:
+    def flush(self, sock: Stream) -> FlushResult:
         """Send as much as possible without blocking. Raise OSError if the connection is lost."""
-        if isinstance(sock, ssl.SSLSocket):
+        if isinstance(sock, TlsStream):
             flushed = self._flush_tls(sock)
         else:
             flushed = self._flush_plain(sock)
@@ -69,7 +67,7 @@ class FrameWriter:
     def drop(self) -> None:
         """Discard all queued data and call its `on_sent` callbacks."""
         self._pieces.clear()
-        self._head = None
+        self._n_encrypted = 0
         self.sent_total = self.queued_total
         marks, self._marks = self._marks, deque()
         for _, on_sent in marks:
@@ -94,21 +92,23 @@ class FrameWriter:
             _consume(pieces, sent)
         return "all"
 
-    def _flush_tls(self, sock: ssl.SSLSocket) -> FlushResult:
-        """Send queued data record by record until it is all sent or TLS blocks."""
+    def _flush_tls(self, stream: TlsStream) -> FlushResult:
+        """Encrypt and send queued data batch by batch until it is all sent or the socket blocks."""
         pieces = self._pieces
-        while self._head is not None or pieces:
-            head = self._head
-            if head is None:
-                head = self._head = _take_record(pieces)
-            try:
-                sent = sock.send(head)
-            except ssl.SSLWantWriteError:
+        while self._n_encrypted or pieces:
+            if not self._n_encrypted:
+                while pieces and self._n_encrypted < BATCH_BYTES:
+                    data = _take_record(pieces)
+                    if data.nbytes > BATCH_BYTES:
+                        pieces.appendleft(data[BATCH_BYTES:])
+                        data = data[:BATCH_BYTES]
+                    if data.nbytes:
+                        stream.encrypt(data)
+                        self._n_encrypted += data.nbytes
+            if not stream.flush():
                 return "until writable"
-            except ssl.SSLWantReadError:
-                return "until readable"
-            self.sent_total += sent
-            self._head = head[sent:] if sent < len(head) else None
+            self.sent_total += self._n_encrypted
+            self._n_encrypted = 0
         return "all"
 
 
@@ -128,7 +128,7 @@ def _consume(pieces: deque[Buffer], sent: int) -> None:
 def _take_record(pieces: deque[Buffer]) -> memoryview:
     """Pop the next buffer if it is large, or else as many small ones as fit in one TLS record."""
     small: list[Buffer] = []
-    remaining = _TLS_RECORD_BYTES
+    remaining = RECORD_BYTES
     while pieces:
         size = buffer_bytes((pieces[0],))
         if size > remaining and small:

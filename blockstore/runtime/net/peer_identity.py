@@ -61,7 +61,7 @@ def check_expected_node(cluster: str, node: int, own_cluster: str, own_node: int
         raise WrongNode(describe_node(own_cluster, own_node), describe_node(cluster, node))
 
 
-def check_certificate(address: Address, secured: ssl.SSLSocket) -> None:
+def check_certificate(address: Address, secured: ssl.SSLObject) -> None:
     """Raise WrongNode if the certificate belongs to another node. TLS has already verified the cluster."""
     certificate = secured.getpeercert(binary_form=True) or b""
     if address.fingerprint and fingerprint_of(certificate) != address.fingerprint:
@@ -145,7 +145,7 @@ class HelloExchange:
             self._received += data
 
 
-def _common_name(secured: ssl.SSLSocket) -> str:
+def _common_name(secured: ssl.SSLObject) -> str:
     """Return the common name in the peer's certificate."""
     certificate: Any = secured.getpeercert()
     subject = dict(pair for part in certificate["subject"] for pair in part)

@@ -63,7 +63,8 @@ from blockstore.runtime.net.peer_identity import (
 )
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
 from blockstore.runtime.net.socket_errors import translate_socket_error
-from blockstore.runtime.net.sockets import connect_tcp, connect_trusted_unix, connect_unix, tls_handshake
+from blockstore.runtime.net.sockets import complete_handshake, connect_tcp, connect_trusted_unix, connect_unix
+from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
 _CALL_IDS: Final = 1 << 32
 
@@ -309,7 +310,7 @@ class RealChannel:
             self._last_error = reason
         self.fail_all(reason)  # must come last, because a callback may post again
 
-    async def _open(self) -> socket.socket:
+    async def _open(self) -> Stream:
         """Connect to the expected node and return a socket that is ready for requests."""
         network, address = self._network, self.address
         if network.neighbour:
@@ -327,7 +328,7 @@ class RealChannel:
             raise ConnectionLost(f"the connection timed out after {CONNECT_SECONDS_MAX} s")
         return await self._handshake(sock, must_say_who=False)
 
-    async def _handshake(self, sock: socket.socket, *, must_say_who: bool) -> socket.socket:
+    async def _handshake(self, sock: socket.socket, *, must_say_who: bool) -> Stream:
         """Perform the TLS or hello handshake that identifies both sides. Close the socket on failure."""
         network = self._network
         with trio.move_on_after(OPENING_SECONDS_MAX):
@@ -338,14 +339,15 @@ class RealChannel:
             return sock
         raise ConnectionLost(f"the handshake timed out after {OPENING_SECONDS_MAX} s")
 
-    async def _secure(self, sock: socket.socket, context: ssl.SSLContext) -> socket.socket:
+    async def _secure(self, sock: socket.socket, context: ssl.SSLContext) -> Stream:
         """Perform the TLS handshake, verify the server and return the TLS socket."""
         check_server, address = self._network.check_server, self.address
-        secured = await tls_handshake(sock, context, address.host)
+        secured = TlsStream(sock, context, address.host)
+        await complete_handshake(secured)
         try:
-            check_certificate(address, secured)
+            check_certificate(address, secured.session)
             if check_server is not None:
-                check_server(address, secured.getpeercert(binary_form=True) or b"")
+                check_server(address, secured.session.getpeercert(binary_form=True) or b"")
         except BaseException:
             secured.close()
             raise

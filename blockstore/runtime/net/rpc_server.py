@@ -64,12 +64,13 @@ from blockstore.runtime.net.listening import ListeningSockets, close_socket
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
 from blockstore.runtime.net.socket_errors import NOT_TLS, translate_socket_error
 from blockstore.runtime.net.sockets import (
+    complete_handshake,
     is_trusted_peer,
     peer_process,
-    tls_handshake,
     tune_tcp,
     tune_unix,
 )
+from blockstore.runtime.net.tls_stream import Stream, TlsStream
 
 Authorize = Callable[[bytes | None, Message | None], Peer]
 """Identifies a client by its certificate (DER) or, without TLS, its hello. Raises PermissionDenied."""
@@ -266,7 +267,7 @@ class RpcServerConnection:
                 await self._rpc_socket.run(sock)
             self._log_close(self._rpc_socket.reason)
         finally:
-            close_socket(self._sock)  # already closed, or TLS has it, unless something failed in between
+            close_socket(self._sock)  # already closed, unless something failed in between
             listener.connections.pop(self, None)
             listener.unauthenticated.pop(self, None)
             listener.traffic.end(self._rpc_socket)
@@ -338,26 +339,22 @@ class RpcServerConnection:
             self._rpc_socket.held_bytes -= held_bytes
             self._rpc_socket.unpause()
 
-    async def _open(self) -> socket.socket | None:
+    async def _open(self) -> Stream | None:
         """Perform the TLS handshake, if any, and authenticate. Return None if the handshake fails."""
         context = self._listener.ssl_context
         if context is None:
             return self._sock
-        secured: ssl.SSLSocket | None = None
+        secured: TlsStream | None = None
         with self._opening:
             try:
-                secured = await tls_handshake(
-                    self._sock,
-                    context,
-                    server_side=True,
-                    on_failure=self._on_tls_failure,
-                    on_heard=self._on_received,
-                )
+                stream = TlsStream(self._sock, context, server_side=True)
+                await complete_handshake(stream, on_failure=self._on_tls_failure, on_heard=self._on_received)
+                secured = stream
             except OSError as error:
                 self._rpc_socket.end(translate_socket_error(error))
         if secured is not None:
             try:
-                self._authenticate(secured.getpeercert(binary_form=True) or b"", None)
+                self._authenticate(secured.session.getpeercert(binary_form=True) or b"", None)
             except BlockStoreError as error:
                 self._rpc_socket.refuse(error)
         return secured

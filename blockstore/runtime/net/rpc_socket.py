@@ -2,8 +2,8 @@
 
 One task receives and parses, and another sends what was queued during a tick. Both are parked while the
 socket is idle. Frames queued in a step (`step.py`) are flushed by its end, and a lone awaited frame is sent
-immediately; neither needs the sender task unless the socket is full. TLS uses a non-blocking `ssl.SSLSocket`
-(2.4 times the throughput of trio's SSLStream), which may need to read in order to write and vice versa.
+immediately; neither needs the sender task unless the socket is full. With TLS (`tls_stream.py`), the two
+directions remain independent.
 
 This module counts queued bytes, and its user decides when to reject more. A server socket `pauses` reading
 while too much is unsent or unanswered. A client socket always reads, so the two cannot deadlock. There are no
@@ -14,8 +14,7 @@ from __future__ import annotations
 
 import errno
 import socket
-import ssl
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final
 
 import trio
@@ -40,6 +39,7 @@ from blockstore.runtime.net.frame_reader import FrameReader, OnFrame
 from blockstore.runtime.net.frame_writer import FrameWriter
 from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import linger
+from blockstore.runtime.net.tls_stream import Stream, socket_of
 
 _TICK_BYTES: Final = 4 * MiB  # bytes received before yielding to other tasks
 
@@ -63,14 +63,12 @@ class RpcSocket:
         "_parked_reader",
         "_parked_writer",
         "_pauses",
-        "_readable",
         "_reading",
         "_refusal",
         "_scope",
         "_sock",
         "_stall",
         "_step",
-        "_writable",
         "held_bytes",
         "reason",
     )  # fmt: skip
@@ -92,7 +90,7 @@ class RpcSocket:
         self._inbox = FrameReader(wire, pool, on_frame)
         self._outbox = FrameWriter()
         self._step = current_step()
-        self._sock: socket.socket | None = None  # set while connected
+        self._sock: Stream | None = None  # set while connected
         self._is_flush_due = False  # a flush is scheduled for the end of this step
         self._n_unsent = 0  # frames queued in this step since the last flush
         self._is_closing = False
@@ -101,8 +99,6 @@ class RpcSocket:
         self._reading = trio.CancelScope()
         self._parked_reader: trio.lowlevel.Task | None = None
         self._parked_writer: trio.lowlevel.Task | None = None
-        self._readable = _SharedWait(trio.lowlevel.wait_readable)
-        self._writable = _SharedWait(trio.lowlevel.wait_writable)
         self._stall = _StallDetector(SEND_STALL_SECONDS_MAX if farewell is None else FRAME_STALL_SECONDS_MAX)
 
     @property
@@ -188,7 +184,7 @@ class RpcSocket:
             return self._stall_error(_send_stall_message(self.queued_bytes))
         return translate_socket_error(error)
 
-    async def run(self, sock: socket.socket) -> None:
+    async def run(self, sock: Stream) -> None:
         """Transfer frames until the connection ends, then close the socket and set `reason`."""
         self._sock = sock
         try:
@@ -212,7 +208,7 @@ class RpcSocket:
             if error is not None:
                 drop_tracebacks(error)
 
-    async def _read(self, sock: socket.socket) -> None:
+    async def _read(self, sock: Stream) -> None:
         """Receive frames until the connection fails or closes, then end it."""
         reason: BlockStoreError = peer_closed()
         try:
@@ -227,7 +223,7 @@ class RpcSocket:
             await self._send_closing_frame(sock, self._closing_frame(reason))
         self.end(reason)
 
-    async def _receive_frames(self, sock: socket.socket) -> None:
+    async def _receive_frames(self, sock: Stream) -> None:
         """Receive and dispatch frames until the end of the stream. Raise if the stream is invalid."""
         await trio.lowlevel.checkpoint()  # a connection that is already refused must not process any frame
         inbox = self._inbox
@@ -235,12 +231,9 @@ class RpcSocket:
         while True:
             try:
                 received = inbox.receive(sock)
-            except (BlockingIOError, ssl.SSLWantReadError):
-                await self._readable.wait(sock)
+            except BlockingIOError:
+                await trio.lowlevel.wait_readable(sock)
                 quota = _TICK_BYTES
-                continue
-            except ssl.SSLWantWriteError:
-                await self._writable.wait(sock)
                 continue
             if received == 0:
                 if inbox.is_inside_frame and self._pauses:
@@ -251,7 +244,7 @@ class RpcSocket:
                     await self._pause()
             quota -= received
             if inbox.drained:
-                await self._readable.wait(sock)
+                await trio.lowlevel.wait_readable(sock)
                 quota = _TICK_BYTES
             elif quota <= 0:
                 await trio.lowlevel.checkpoint()
@@ -305,7 +298,7 @@ class RpcSocket:
 
         await trio.lowlevel.wait_task_rescheduled(abort)
 
-    async def _write(self, sock: socket.socket) -> None:
+    async def _write(self, sock: Stream) -> None:
         """Send queued data whenever the socket allows, until the connection closes."""
 
         def abort(_: object) -> trio.lowlevel.Abort:
@@ -318,11 +311,9 @@ class RpcSocket:
                 flushed = outbox.flush(sock)
                 self.unpause()
                 if flushed == "until writable":
-                    await self._writable.wait(sock)
-                elif flushed == "until readable":
-                    await self._readable.wait(sock)
+                    await trio.lowlevel.wait_writable(sock)
                 elif self._is_closing:
-                    sock.shutdown(socket.SHUT_WR)
+                    socket_of(sock).shutdown(socket.SHUT_WR)
                     return
                 else:
                     self._parked_writer = trio.lowlevel.current_task()
@@ -341,12 +332,12 @@ class RpcSocket:
             self._parked_writer = None
             trio.lowlevel.reschedule(writer)
 
-    async def _send_closing_frame(self, sock: socket.socket, farewell: bytes) -> None:
+    async def _send_closing_frame(self, sock: Stream, farewell: bytes) -> None:
         """Send the final frame and give the peer time to read it."""
         self._outbox.put(farewell, (), None)
         self._is_closing = True
         self._wake_writer()
-        await linger(sock)
+        await linger(socket_of(sock))
 
 
 class TrafficCounters:
@@ -374,34 +365,6 @@ class TrafficCounters:
         yield gauge("lane_queued_bytes", "Bytes waiting to be sent on RPC connections.", queued, side=side)
         yield counter("lane_received_bytes_total", "Bytes received on RPC connections.", received, side=side)
         yield counter("lane_sent_bytes_total", "Bytes sent on RPC connections.", sent, side=side)
-
-
-class _SharedWait:
-    """A wait for socket readiness that several tasks can share.
-
-    trio allows one waiter per direction, but with TLS the reader and the writer may need the same one. The
-    second task wakes with the first and retries.
-    """
-
-    __slots__ = ("_is_taken", "_lot", "_wait")
-
-    def __init__(self, wait: Callable[[socket.socket], Awaitable[None]]) -> None:
-        self._wait = wait
-        self._is_taken = False
-        self._lot = trio.lowlevel.ParkingLot()
-
-    async def wait(self, sock: socket.socket) -> None:
-        """Wait for socket readiness, sharing one underlying wait among all tasks."""
-        if self._is_taken:
-            await self._lot.park()
-            return
-        self._is_taken = True
-        try:
-            await self._wait(sock)
-        finally:
-            self._is_taken = False
-            if self._lot:
-                self._lot.unpark_all()
 
 
 class _StallDetector:

@@ -21,6 +21,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.runtime.file_creation import chown_socket
 from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.runtime.net.name_lookup import resolve_host
+from blockstore.runtime.net.tls_stream import TlsStream, socket_of
 
 UNIX_BUFFER_BYTES: Final = 4 * MiB
 """The default of 208 KiB needs 20 wake-ups for 4 MiB. The kernel may grant less (net.core.wmem_max)."""
@@ -76,11 +77,22 @@ async def tls_handshake(
     except OSError:
         sock.close()
         raise
+    await complete_handshake(secured, on_failure=on_failure, on_heard=on_heard)
+    return secured
+
+
+async def complete_handshake(
+    secured: ssl.SSLSocket | TlsStream,
+    *,
+    on_failure: Callable[[ssl.SSLError], bytes] | None = None,
+    on_heard: Callable[[], None] = lambda: None,
+) -> None:
+    """Perform the handshake of a TLS socket or stream, and close it on failure. See `tls_handshake`."""
     try:
         while True:
             try:
                 secured.do_handshake()
-                return secured
+                return
             except ssl.SSLWantReadError:
                 await trio.lowlevel.wait_readable(secured)
                 on_heard()
@@ -93,8 +105,9 @@ async def tls_handshake(
                 with suppress(OSError):
                     if farewell:
                         os.write(secured.fileno(), farewell)  # bypass TLS
-                    secured.shutdown(socket.SHUT_WR)  # this turns it into a plain socket
-                    await linger(secured)
+                    sock = socket_of(secured)
+                    sock.shutdown(socket.SHUT_WR)  # this turns an `SSLSocket` into a plain socket
+                    await linger(sock)
         finally:  # `linger` may be cancelled
             trio.lowlevel.notify_closing(secured)
             secured.close()

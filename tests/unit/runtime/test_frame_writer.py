@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from blockstore.runtime.net.frame_writer import FrameWriter
+from blockstore.runtime.net.tls_stream import Stream, TlsStream
 from tests.support.certificates import ThrowawayAuthority
 
 sizes = st.sampled_from([0, 1, 5, 1_000, 16_384, 16_385, 40_000, 300_000])
@@ -35,13 +36,14 @@ def test_tls_sends_small_and_large_pieces(tmp_path: Path) -> None:
     server = authority.server_context().wrap_socket(
         peer_socket, server_side=True, do_handshake_on_connect=False
     )
-    client = authority.client_context().wrap_socket(ours, do_handshake_on_connect=False)
-    with server, client:
-        for end in (server, client):
-            end.setblocking(False)
-        finished: set[ssl.SSLSocket] = set()
+    client = TlsStream(ours, authority.client_context())
+    with server, ours:
+        server.setblocking(False)
+        ours.setblocking(False)
+        finished: set[ssl.SSLSocket | TlsStream] = set()
+        ends: tuple[TlsStream, ssl.SSLSocket] = (client, server)
         while len(finished) < 2:
-            for end in (client, server):
+            for end in ends:
                 try:
                     end.do_handshake()
                     finished.add(end)
@@ -64,9 +66,7 @@ def test_tls_sends_small_and_large_pieces(tmp_path: Path) -> None:
         assert_all_arrives(client, frames, read)
 
 
-def assert_all_arrives(
-    sock: socket.socket, frames: list[tuple[int, list[int]]], read: Callable[[], bytes]
-) -> None:
+def assert_all_arrives(sock: Stream, frames: list[tuple[int, list[int]]], read: Callable[[], bytes]) -> None:
     outbox = FrameWriter()
     expected, notified = b"", list[int]()
     for number, (frame_bytes, pieces) in enumerate(frames):

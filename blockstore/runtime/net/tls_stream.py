@@ -1,0 +1,184 @@
+"""TLS over a non-blocking socket, with many records per system call.
+
+`ssl.SSLSocket` makes one system call to send a 16 KiB record and two to receive it, which costs as much as
+the cipher. Here OpenSSL works on memory buffers, and the ciphertext moves in batches. The bytes on the wire
+are ordinary TLS, so the peer may use either method.
+
+The stream wraps its socket instead of inheriting from it, so that no method can send plaintext by mistake.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from contextlib import suppress
+from typing import Final
+
+from blockstore.ids import KiB
+
+RECORD_BYTES: Final = 16 * KiB
+"""The most plaintext that one TLS record holds (RFC 8446, section 5.1)."""
+
+BATCH_BYTES: Final = 256 * KiB
+"""The bytes per system call. Larger batches leave the CPU cache, and OpenSSL never shrinks its buffers."""
+
+
+class TlsStream:
+    """A TLS connection that owns a connected, non-blocking socket. No method blocks."""
+
+    __slots__ = (
+        "_error", "_incoming", "_is_closed_by_peer", "_is_established", "_outgoing", "_scratch", "_tls",
+        "_unsent", "_was_short", "sock",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        sock: socket.socket,
+        context: ssl.SSLContext,
+        server_name: str | None = None,
+        *,
+        server_side: bool = False,
+    ) -> None:
+        """Take ownership of `sock`. `server_name` is used only if the context checks host names."""
+        self.sock = sock
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        try:
+            self._tls = context.wrap_bio(
+                self._incoming, self._outgoing, server_side, server_name if context.check_hostname else None
+            )
+        except BaseException:
+            sock.close()
+            raise
+        self._scratch = memoryview(bytearray(4 * KiB))  # grows whenever a `recv` fills it
+        self._unsent = memoryview(b"")  # ciphertext that precedes the content of `_outgoing`
+        self._error: ssl.SSLError | None = None
+        self._is_established = self._is_closed_by_peer = self._was_short = False
+
+    def fileno(self) -> int:
+        """Return the socket's descriptor."""
+        return self.sock.fileno()
+
+    def close(self) -> None:
+        """Close the socket without a TLS alert, which makes this safe after a fork."""
+        self.sock.close()
+
+    @property
+    def session(self) -> ssl.SSLObject:
+        """The TLS session, which has the peer's certificate after the handshake."""
+        return self._tls
+
+    def do_handshake(self) -> None:
+        """Advance the handshake, and return once it is complete and sent.
+
+        Raises:
+            ssl.SSLWantReadError: Call again when the socket is readable.
+            ssl.SSLWantWriteError: Call again when the socket is writable.
+            OSError: The handshake failed.
+        """
+        while True:
+            if not self._is_established:
+                try:
+                    self._tls.do_handshake()
+                    self._is_established = True
+                except ssl.SSLWantReadError:
+                    pass
+                except ssl.SSLError:
+                    with suppress(OSError):
+                        self.flush()  # the alert tells the peer why
+                    raise
+            if not self.flush():
+                raise ssl.SSLWantWriteError
+            if self._is_established:
+                return
+            try:
+                if not self._fill():
+                    self._incoming.write_eof()
+            except BlockingIOError:
+                raise ssl.SSLWantReadError from None
+
+    # --- sending
+
+    def encrypt(self, data: memoryview) -> None:
+        """Encrypt `data` for the next `flush`. The caller bounds the amount between two flushes."""
+        count = self._tls.write(data)
+        while count < data.nbytes:
+            count += self._tls.write(data[count:])
+
+    def flush(self) -> bool:
+        """Send the ciphertext. Return False if the socket is full and some of it remains."""
+        while self._unsent or self._outgoing.pending:
+            unsent = self._unsent = self._unsent or memoryview(self._outgoing.read())
+            try:
+                sent = self.sock.send(unsent)
+            except BlockingIOError:
+                return False
+            self._unsent = unsent[sent:] if sent < unsent.nbytes else memoryview(b"")  # frees the batch
+        return True
+
+    # --- receiving
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether the caller may wait for the socket: nothing is buffered, and the last `recv` was short."""
+        return self._was_short and not self._has_input()
+
+    def recv_into(self, buffer: memoryview) -> int:
+        """Decrypt into a nonempty buffer, and return the byte count, or 0 at the end of the stream.
+
+        Data that precedes an alert, a damaged record or the end of the stream is returned first.
+
+        Raises:
+            BlockingIOError: No complete record has arrived.
+            OSError: The connection failed.
+        """
+        while not (self._has_input() and (count := self._decrypt_into(buffer))):
+            if self._error is not None:
+                raise self._error
+            if self._is_closed_by_peer or not self._fill():
+                return 0
+        return count
+
+    def _has_input(self) -> bool:
+        """Return True if `recv_into` has something to process that the socket does not signal."""
+        return bool(self._incoming.pending or self._tls.pending() or self._error or self._is_closed_by_peer)
+
+    def _decrypt_into(self, buffer: memoryview) -> int:
+        """Decrypt the buffered records that fit, and return the byte count. Record a failure for later."""
+        if self._error is not None:
+            return 0
+        read, incoming = self._tls.read, self._incoming
+        filled, size = 0, buffer.nbytes
+        try:
+            while True:
+                count: int = read(size - filled, buffer[filled:])  # type: ignore[assignment]
+                filled += count
+                if not count:
+                    self._is_closed_by_peer = True
+                if not count or filled == size or not incoming.pending:
+                    break
+        except ssl.SSLWantReadError:
+            pass  # OpenSSL keeps the incomplete record
+        except ssl.SSLZeroReturnError:
+            self._is_closed_by_peer = True
+        except ssl.SSLError as error:
+            self._error = error
+        return filled
+
+    def _fill(self) -> int:
+        """Receive ciphertext once, and return the byte count, or 0 at the end of the stream."""
+        scratch = self._scratch
+        count = self.sock.recv_into(scratch)
+        self._incoming.write(scratch[:count])
+        self._was_short = count < scratch.nbytes
+        if not self._was_short and count < BATCH_BYTES:
+            self._scratch = memoryview(bytearray(min(4 * count, BATCH_BYTES)))
+        return count
+
+
+Stream = socket.socket | TlsStream
+"""The byte stream of an RPC connection."""
+
+
+def socket_of(stream: Stream) -> socket.socket:
+    """Return the underlying socket, for operations that transfer no data to or from the application."""
+    return stream.sock if isinstance(stream, TlsStream) else stream
