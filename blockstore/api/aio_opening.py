@@ -21,10 +21,10 @@ from blockstore.api.shared_directory import SharedDirectory
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.timeouts import TimeLimit
-from blockstore.daemon.setup.embedded_directories import find_directories
 from blockstore.errors import InvalidRequest
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import is_under_asyncio
+from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 
 
 @public("blockstore.aio")
@@ -92,6 +92,9 @@ def open(
     if isinstance(target, ClusterLocation):
         check_not_read_only(read_only)
         return Store(DeferredOpen(target, timeout), target)
+    with no_forks_in_imports:  # This imports the control plane, which a client of a cluster does not need.
+        from blockstore.daemon.setup.embedded_directories import find_directories
+
     paths = find_directories(
         target.paths, create=create, read_only=read_only, accept_empty_disks=accept_empty_disks
     )

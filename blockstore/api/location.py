@@ -15,9 +15,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from blockstore.client.config_parser import parse_config
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Address, host_port
+from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
 DEFAULT_PORT = 7440
@@ -188,6 +188,9 @@ def read_config(environment: Mapping[str, str]) -> dict[str, str]:
         return {}
     except OSError as error:
         raise InvalidRequest(f"Cannot read {path}: {error.strerror}.") from error
+    with no_forks_in_imports:  # Without a configuration file, the TOML parser is never imported.
+        from blockstore.client.config_parser import parse_config
+
     try:
         return parse_config(content)
     except ValueError as error:

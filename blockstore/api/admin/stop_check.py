@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from blockstore.api.admin.node_info import NodeVitals
 from blockstore.codec.messages import MachineStatus, NodeStatus, Status
-from blockstore.control.health.data_ports import why_ports_forbid_stop
+from blockstore.control.health.port_stop_rule import why_ports_forbid_stop
 from blockstore.errors import NotFound
 
 

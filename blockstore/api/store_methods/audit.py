@@ -16,7 +16,7 @@ from blockstore.codec.messages import (
     SetDeleteLogging,
 )
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
-from blockstore.control.state.audit_trail import KINDS
+from blockstore.control.state.audit_kinds import KINDS
 from blockstore.errors import Unavailable
 
 AUDIT_CODES = tuple(KINDS)

@@ -20,9 +20,9 @@ from dataclasses import dataclass
 
 from blockstore.codec.messages import Fact, MachineMargins, NodeStatus, Rebalancing
 from blockstore.control.health.checks import ClusterObservation, run_checks
-from blockstore.control.health.data_ports import why_ports_forbid_stop
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute, with_node_mutes
+from blockstore.control.health.port_stop_rule import why_ports_forbid_stop
 from blockstore.control.health.rebalancing import assess_rebalancing
 from blockstore.control.health.safety import DataSafety, NodeReport
 from blockstore.control.health.summary import SEVERITIES, FailureMargins, build_summary, format_volume_names

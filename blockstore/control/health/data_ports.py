@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from blockstore.codec.messages import Fact
 from blockstore.control.health.links import Link, link
+from blockstore.control.health.port_stop_rule import list_nodes
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
@@ -74,16 +75,6 @@ def find_blocked_ports(
     return blocked
 
 
-def why_ports_forbid_stop(node: NodeId, blocked: Collection[NodeId]) -> str:
-    """Return why `node` must keep running while the data ports of `blocked` are unreachable, or "".
-
-    Spare copies do not make a stop safe: the volumes of the stopped node, or the leadership of the control
-    plane, can pass to the unreachable node. That node itself may stop.
-    """
-    others = sorted(set(blocked) - {node})
-    return f"the data port of {_list_nodes(others)} is unreachable" if others else ""
-
-
 def check_data_ports(views: Views, blocked: Mapping[NodeId, Collection[NodeId]]) -> Iterator[Fact]:
     """Yield a health finding for each node whose data port is unreachable."""
     for record in views.nodes():
@@ -92,7 +83,7 @@ def check_data_ports(views: Views, blocked: Mapping[NodeId, Collection[NodeId]])
                 "port-unreachable",
                 "warning",
                 f"Node {record.node} sends heartbeats, but its data port is unreachable from "
-                f"{_list_nodes(blocked[record.node])}.",
+                f"{list_nodes(blocked[record.node])}.",
                 0.0,
                 "No data is lost, but the data on this node and the volumes that it serves may be "
                 "unavailable. Do not stop any other node.",
@@ -101,8 +92,3 @@ def check_data_ports(views: Views, blocked: Mapping[NodeId, Collection[NodeId]])
                 f"{record.node} so that the others take over its volumes.",
                 subject=str(record.node),
             )
-
-
-def _list_nodes(nodes: Collection[NodeId]) -> str:
-    """Format node IDs as "node 1" or "nodes 1, 2"."""
-    return f"node{'' if len(nodes) == 1 else 's'} {', '.join(map(str, nodes))}"

@@ -20,12 +20,12 @@ from blockstore.codec.access_key import is_access_key
 from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import AuditRecord, Transaction, decode_record, encode_record
 from blockstore.codec.messages import AuditEvent, AuditTrail, FetchAuditTrail
+from blockstore.control.state.audit_kinds import CHANGES, KINDS, OBJECTS, RESTORES, ROUTINE
 from blockstore.control.state.machine import VersionedValue
 from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Peer
 
-CHANGES, RESTORES, ROUTINE, OBJECTS = "audit-changes/", "audit-restores/", "audit-routine/", "audit-objects/"
 EVENTS_MAX = {CHANGES: 5_000, RESTORES: 1_000, ROUTINE: 2_000, OBJECTS: 5_000}
 """The size of each log. The role `edit` cannot write to `CHANGES`."""
 
@@ -33,26 +33,6 @@ CATCH_UP_MAX: Final = 32
 """The most events that one append drops in addition to those that it replaces."""
 PAGE_BYTES_MAX = 64 * 1_024
 
-KINDS: Final = {
-    "snapshot-deleted": (CHANGES, "Snapshot {subject!r} of {volume!r} was deleted"),
-    "hold-released": (CHANGES, "The hold on snapshot {subject!r} of {volume!r} was released"),
-    "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
-    "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
-    "schedule": (CHANGES, "The {detail}"),
-    "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
-    "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),
-    "credential-created": (CHANGES, "Credential {subject!r} was created with the role {detail}"),
-    "credential-rotated": (CHANGES, "Credential {subject!r} was rotated with an overlap of {detail}"),
-    "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),
-    "node-key": (CHANGES, "A new key for node {subject} was {detail}"),
-    "restored": (RESTORES, "Data in {volume!r} was restored from {detail}"),
-    "device-forced": (RESTORES, "An operation on {volume!r}, in use on host {subject!r}, was forced"),
-    "snapshot-expired": (ROUTINE, "Snapshot {subject!r} of {volume!r} was deleted by its schedule"),
-    "backup-snapshot": (ROUTINE, "The backup snapshot {subject!r} of {volume!r} was {detail}"),
-    "bucket-setting": (ROUTINE, "The {subject} setting of {volume!r} was {detail}"),
-    "object-deleted": (OBJECTS, "{subject!r}{detail} was deleted from {volume!r}"),
-}
-"""The log and the description of each event code."""
 
 _CREDENTIAL_NAME = re.compile(r"[a-z0-9._-]{1,63}")
 

@@ -1,0 +1,31 @@
+"""The kinds of audit events and the logs that hold them (see `audit_trail.py`).
+
+Clients need the kinds too, so this module does not import the control plane's state.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+CHANGES, RESTORES, ROUTINE, OBJECTS = "audit-changes/", "audit-restores/", "audit-routine/", "audit-objects/"
+
+KINDS: Final = {
+    "snapshot-deleted": (CHANGES, "Snapshot {subject!r} of {volume!r} was deleted"),
+    "hold-released": (CHANGES, "The hold on snapshot {subject!r} of {volume!r} was released"),
+    "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
+    "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
+    "schedule": (CHANGES, "The {detail}"),
+    "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
+    "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),
+    "credential-created": (CHANGES, "Credential {subject!r} was created with the role {detail}"),
+    "credential-rotated": (CHANGES, "Credential {subject!r} was rotated with an overlap of {detail}"),
+    "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),
+    "node-key": (CHANGES, "A new key for node {subject} was {detail}"),
+    "restored": (RESTORES, "Data in {volume!r} was restored from {detail}"),
+    "device-forced": (RESTORES, "An operation on {volume!r}, in use on host {subject!r}, was forced"),
+    "snapshot-expired": (ROUTINE, "Snapshot {subject!r} of {volume!r} was deleted by its schedule"),
+    "backup-snapshot": (ROUTINE, "The backup snapshot {subject!r} of {volume!r} was {detail}"),
+    "bucket-setting": (ROUTINE, "The {subject} setting of {volume!r} was {detail}"),
+    "object-deleted": (OBJECTS, "{subject!r}{detail} was deleted from {volume!r}"),
+}
+"""The log and the description of each event code."""
