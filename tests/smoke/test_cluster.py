@@ -17,6 +17,7 @@ import blockstore
 import blockstore.asyncio
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from blockstore.ids import KiB, MiB
+from tests.support.command_start import record_start
 from tests.support.embedded_cli import read_files, write_files
 from tests.support.processes.command import CommandRunner, command
 from tests.support.processes.fixtures import cluster, configured
@@ -53,6 +54,15 @@ def test_commands_copy_snapshot_and_restore(command: CommandRunner, tmp_path: Pa
     command("cp", "-r", "manual:docs", tmp_path / "out")
     assert read_files(str(tmp_path / "out")) == files
     command.wait_until_healthy()
+
+
+def test_stat_imports_no_event_loop_and_no_server(store: blockstore.Store) -> None:
+    store.create_bucket("imports").put("a", b"1")
+    modules = record_start("stat", "imports:a").modules
+    assert not modules & {"trio", "asyncio", "zmq"}
+    servers = ("control.state.views", "consensus", "volume.serving", "daemon.embedded", "gateway", "backup")
+    assert not modules & {f"blockstore.{name}" for name in servers}
+    assert sum(name.startswith("blockstore") for name in modules) <= 290  # Each costs about 0.5 ms.
 
 
 def test_s3_gateway_process_shares_objects_with_the_api(store: blockstore.Store) -> None:
