@@ -15,11 +15,13 @@ import sys
 from datetime import date
 from pathlib import Path
 
+from benchmarks import ceph_cluster
 from benchmarks.markdown import paragraph
 from blockstore_cli.bench.markdown_report import source_version
 
 SECTIONS = {
     "cluster": "builtin:measure_cluster",
+    "ceph": "ceph:measure",
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",
     "volumes": "many_volumes:measure",
@@ -37,7 +39,7 @@ SECTIONS = {
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
 }
-PROGRAMS = ("restic", "borg", "fio", "qemu-nbd", "nbdcopy")
+PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
 
 
@@ -49,14 +51,15 @@ def introduction() -> str:
             paragraph(
                 f"""`make benchmarks` measured everything on this page on {date.today()}, at
                 {source_version()}. The machine had {os.cpu_count()} cores, {memory_gib:.0f} GiB of memory and
-                one disk, and ran Python {platform.python_version()} on {platform.system()}. All clusters used
-                the default configuration: TLS is on, and every write is synced before it is acknowledged."""
+                one disk, and ran Python {platform.python_version()} on {platform.system()}. Every write was
+                synced before it was acknowledged, and TLS was on unless a section says otherwise."""
             ),
             paragraph(
                 """**The client and all nodes shared this one machine.** They competed for its cores and its
-                disk, and there was no network latency. A client on a node's machine also reads the node's
-                files directly when it uses `read_many` or a block device. Expect lower read rates from a
-                remote client."""
+                disk, and there was no network latency. In "Objects and block devices" and "Comparison with
+                Ceph", the client is *remote*: with `BLOCKSTORE_REMOTE=1`, all processes use TCP and none
+                reads another's files. In the other sections, the client uses Unix sockets and can read the
+                nodes' files directly, so expect lower read rates from another machine."""
             ),
             "Each figure is a median. The lowest and highest results follow in parentheses.",
         ]

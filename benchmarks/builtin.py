@@ -9,6 +9,7 @@ import sys
 import tempfile
 from typing import Any
 
+from benchmarks import tls_cost
 from benchmarks.markdown import section, spread, table
 from blockstore.formatting import format_size
 from blockstore.ids import MiB
@@ -44,15 +45,16 @@ def measure_cluster() -> str:
     raw = runs[0]["raw"]
     return section(
         "Objects and block devices",
-        f"""One Python client uses a cluster of six nodes. Each scenario runs three times for one second, and
-        reads use a warm page cache. `read_many` fetches 64 objects per call, and its rate counts objects. For
-        comparison, the disk wrote {raw["disk_write_fdatasync_direct_bytes_per_second"] / 1e6:,.0f} MB/s with
-        direct I/O and completed {raw["disk_syncs_per_second"]:,} synced 4 KiB writes per second. TCP over
-        loopback reached {raw["loopback_tcp_bytes_per_second"] / 1e6:,.0f} MB/s.""",
+        f"""One remote Python client uses six nodes with TLS. Each scenario runs three times for one second,
+        and reads use a warm page cache. `read_many` fetches 64 objects per call, and its rate counts objects.
+        For comparison, the disk wrote {raw["disk_write_fdatasync_direct_bytes_per_second"] / 1e6:,.0f} MB/s
+        with direct I/O and completed {raw["disk_syncs_per_second"]:,} synced 4 KiB writes per second. TCP
+        over loopback reached {raw["loopback_tcp_bytes_per_second"] / 1e6:,.0f} MB/s.""",
         table(
             ["Throughput", "Concurrent requests", *(f"`{policy}`" for policy in BUCKETS)],
             [[*row, *(rates.get(policy, "") for policy in BUCKETS)] for row, rates in cells.items()],
         ),
+        tls_cost.measure(),
     )
 
 

@@ -361,7 +361,7 @@ async def _measure(
             buckets[policy] = await store.create_bucket(BUCKETS[policy], policy=policy)
         filled = {(scenario.policy, scenario.size) for scenario in scenarios if not scenario.uses_device}
         for policy, size in sorted(filled):
-            await _fill(buckets[policy], size, content)
+            await fill_bucket(buckets[policy], size, content)
         devices: dict[str, aio.BlockDevice] = {}
         for policy in {scenario.policy for scenario in scenarios if scenario.uses_device}:
             devices[policy] = await store.create_block_device(
@@ -376,32 +376,32 @@ async def _measure(
                         devices[scenario.policy], scenario.operation, content[: scenario.size]
                     )
                 else:
-                    request = _build_request(buckets[scenario.policy], scenario, content)
+                    request = build_request(buckets[scenario.policy], scenario, content)
                 await wait_until_idle(cluster)
                 if scenario.operation == "device read":
                     await device_workloads.warm(devices[scenario.policy])
                 if not scenario.is_write:
-                    await _measure_rate(request, scenario.n_in_flight, seconds / 2)  # Warm the cache.
-                rate = await _measure_rate(request, scenario.n_in_flight, seconds)
+                    await measure_rate(request, scenario.n_in_flight, seconds / 2)  # Warm the cache.
+                rate = await measure_rate(request, scenario.n_in_flight, seconds)
                 rates[scenario].append(rate)
-                print_notice(f"  run {round_number + 1}: {scenario}: {_format_rate(scenario, rate)}")
+                print_notice(f"  run {round_number + 1}: {scenario}: {format_scenario_rate(scenario, rate)}")
 
 
-async def _fill(bucket: aio.Bucket, size: int, content: bytes) -> None:
+async def fill_bucket(bucket: aio.Bucket, size: int, content: bytes) -> None:
     """Write all the benchmark objects of one size to the bucket."""
 
     async def put(number: int) -> None:
-        await bucket.put(_object_name(size, number), content[:size])
+        await bucket.put(object_name(size, number), content[:size])
 
     await run_concurrently(range(N_OBJECTS[size]), put)
 
 
-def _build_request(bucket: aio.Bucket, scenario: BenchScenario, content: bytes) -> BenchRequest:
+def build_request(bucket: aio.Bucket, scenario: BenchScenario, content: bytes) -> BenchRequest:
     """Return a function that makes one request of the scenario and returns its object count."""
     rng = random.Random(0)
     size, n_objects = scenario.size, N_OBJECTS[scenario.size]
     value = content[:size]
-    names = [_object_name(size, number) for number in range(n_objects)]
+    names = [object_name(size, number) for number in range(n_objects)]
 
     async def put() -> int:
         await bucket.put(rng.choice(names), value)
@@ -419,7 +419,7 @@ def _build_request(bucket: aio.Bucket, scenario: BenchScenario, content: bytes) 
     return {"put": put, "get": get, "read_many": read_many}[scenario.operation]
 
 
-async def _measure_rate(request: BenchRequest, n_in_flight: int, seconds: float) -> float:
+async def measure_rate(request: BenchRequest, n_in_flight: int, seconds: float) -> float:
     """Send requests for `seconds`, and return the objects per second up to the last response."""
     began = time.perf_counter()
     deadline = began + seconds
@@ -439,7 +439,7 @@ async def _measure_rate(request: BenchRequest, n_in_flight: int, seconds: float)
     return n_done / (last_response - began)
 
 
-def _object_name(size: int, number: int) -> str:
+def object_name(size: int, number: int) -> str:
     return f"{size}/{number:05d}"
 
 
@@ -560,6 +560,6 @@ def format_results(results: dict[str, Any]) -> str:
     )
 
 
-def _format_rate(scenario: BenchScenario, rate: float) -> str:
+def format_scenario_rate(scenario: BenchScenario, rate: float) -> str:
     """Format a rate in MB/s for sizes of 1 MiB or more, and in operations per second otherwise."""
     return f"{rate * scenario.size / MB:,.0f} MB/s" if scenario.size >= MiB else f"{rate:,.0f}/s"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 import trio
@@ -18,18 +19,18 @@ IDLE_WAIT_SECONDS_MAX = 10.0
 
 async def wait_until_idle(cluster: LocalCluster) -> None:
     """Wait up to `IDLE_WAIT_SECONDS_MAX` for the daemons to finish packing and reclaiming space."""
+    await wait_until_processes_idle([node.pid for node in cluster.nodes])
+
+
+async def wait_until_processes_idle(pids: Sequence[int]) -> None:
+    """Wait up to `IDLE_WAIT_SECONDS_MAX` for the processes to use less than `IDLE_SHARE` of a core."""
     deadline = time.monotonic() + IDLE_WAIT_SECONDS_MAX
-    used = _read_total_cpu_seconds(cluster)
+    used = sum(map(read_cpu_seconds, pids))
     while time.monotonic() < deadline:
         await trio.sleep(IDLE_POLL_SECONDS)
-        before, used = used, _read_total_cpu_seconds(cluster)
+        before, used = used, sum(map(read_cpu_seconds, pids))
         if used - before < IDLE_SHARE * IDLE_POLL_SECONDS:
             return
-
-
-def _read_total_cpu_seconds(cluster: LocalCluster) -> float:
-    """Return the total CPU time that the cluster's node processes have used."""
-    return sum(read_cpu_seconds(node.pid) for node in cluster.nodes)
 
 
 def read_cpu_seconds(pid: int) -> float:
