@@ -37,6 +37,7 @@ from blockstore.errors import (
     from_wire,
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
+from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
 from blockstore.runtime.interfaces import Address, Caller, Payload, RpcResponse
 
 T = TypeVar("T")
@@ -98,6 +99,8 @@ class ChunkReader:
         self._rng = rng
         self._local = local
         self._hedge = HedgeDelay()
+        self._combiner = ReadCombiner[Address, SingleRead, bytes](caller)
+        self._n_single_reads = 0
 
     async def read(
         self,
@@ -345,13 +348,31 @@ class ChunkReader:
         """Perform a single-member read, and return None if the response is late or invalid."""
         outcome: RpcResponse | BlockStoreError
         self.begin(read)
+        self._n_single_reads += 1
         try:
+            if self._n_single_reads >= CONCURRENT_READS_MIN and read.range.length <= COMBINED_BYTES_MAX:
+                return await self._combiner.submit(read.address, read, read.until, self._read_combined)
             outcome = await self._caller.call(read.address, read.message, (), read.until)
         except BlockStoreError as error:
             outcome = error
         finally:
+            self._n_single_reads -= 1
             self.end(read)
         return self.take_one(read, outcome)
+
+    async def _read_combined(
+        self, address: Address, reads: Sequence[SingleRead], until: float
+    ) -> list[bytes | None]:
+        """Perform the reads of several tasks with one request, and return None for each that failed."""
+        outcome: RpcResponse | BlockStoreError
+        message = ReadFragments(tuple([read.range for read in reads]))
+        try:
+            outcome = await self._caller.call(address, message, (), until)
+        except BlockStoreError as error:
+            outcome = error
+        if isinstance(outcome, RpcResponse | DeadlineExceeded):
+            self._hedge.on_read(reads[0].range.length, self._caller.now() - reads[0].sent)
+        return self._take(reads, outcome)
 
     def begin(self, read: SingleRead) -> None:
         """Count the read toward its node's load until `end`, so that other reads prefer other members."""

@@ -63,6 +63,10 @@ class LocationCache:
         if len(entry.extents) == 1 and not is_segmented(entry.extents):
             self._locations.keep(key, CachedLocation(entry, placements, changed, through))
 
+    def forget(self, key: bytes) -> None:
+        """Drop the location of a key's value, if it is cached."""
+        self._locations.pop(key, None)
+
     def record_lease(self, requested_at: float, changed: int, seconds: float) -> None:
         """Record a read lease: `changed` stays the last change for `seconds` after the request."""
         if seconds:

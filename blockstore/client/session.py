@@ -29,10 +29,10 @@ from blockstore.client.cluster import (
     ClusterSession,
     may_retry,
 )
+from blockstore.client.combined_gets import CombiningSession
 from blockstore.client.lost_data import LossCheck
 from blockstore.client.segment_reader import SegmentReader
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
-from blockstore.client.speculative_read import SpeculativeReadSession
 from blockstore.client.stream_sessions import StreamSessions
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.checksum import crc32c
@@ -137,7 +137,7 @@ class RewriteBudget:
             ) from error
 
 
-class VolumeSession(SpeculativeReadSession):
+class VolumeSession(CombiningSession):
     """A session that reads and writes the values of one volume."""
 
     def __init__(
@@ -276,10 +276,29 @@ class VolumeSession(SpeculativeReadSession):
         The range is clipped to the value, and an `end` of -1 means the end of the value. `timeout` applies to
         each piece of a large value.
         """
-        if not at and (cached := await self.fetch_cached(key, start, end, timeout)) is not None:
+        self._n_gets += 1
+        try:
+            result = await self._fetch(key, at, start, end, timeout)
+        finally:
+            self._n_gets -= 1
+        self._last_get_bytes = len(result[1])
+        return result
+
+    async def _fetch(
+        self, key: bytes, at: int, start: int, end: int, timeout: TimeLimit
+    ) -> tuple[int, bytes]:
+        """Read a value through a combined lookup, its cached location or a lookup of its own."""
+        combined = None
+        if self._should_combine(key, at, timeout):
+            deadline = self._deadline(timeout)
+            combined = await self._look_up_combined(key, at, start, end)
+            if combined is None:
+                timeout = max(0.0, deadline - self._caller.now())
+        elif not at and (cached := await self.fetch_cached(key, start, end, timeout)) is not None:
             return cached[0].sequence, cached[1]
         while True:
-            lookup, data = await self.fetch_inline(key, at, start, end, timeout)
+            lookup, data = combined or await self.fetch_inline(key, at, start, end, timeout)
+            combined = None
             if data is None:
                 first, last = clip(start, end, lookup.entry.size)
                 try:

@@ -46,7 +46,11 @@ class SpeculativeReadSession(OwnerSession):
         if location is None:
             return None
         data = await self._fetch_from(location, key, start, end, timeout, through)
-        return None if data is None else (location.entry, data)
+        if data is None:
+            # The regular lookup does not replace the location if it returns the value inline.
+            self._locations.forget(key)
+            return None
+        return location.entry, data
 
     async def _fetch_from(
         self,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Sequence
 from contextlib import AbstractContextManager
@@ -63,6 +64,9 @@ class TrioNotifier:
 
     async def wait(self, until: float) -> None:
         """Wait for the notification or until the time `until`."""
+        if until == math.inf:
+            await self._event.wait()
+            return
         with trio.move_on_after(max(0.0, until - self._clock.now())):
             await self._event.wait()
 

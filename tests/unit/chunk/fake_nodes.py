@@ -45,6 +45,8 @@ from blockstore.errors import (
 )
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Address, Buffer, Message, Notifier, Payload, RpcResponse
+from blockstore.runtime.loop.real_clock import RealClock
+from blockstore.runtime.trio_caller import TrioNotifier
 
 T = TypeVar("T")
 VOLUME = VolumeId(7)
@@ -157,7 +159,8 @@ class FakeCluster:
             await trio.sleep_until(when)
 
     def new_notifier(self) -> Notifier:
-        raise AssertionError("so much is never under way here that something waits to begin")
+        assert not self.blocking, "blocking calls never wait for each other"
+        return TrioNotifier(RealClock())
 
     def shield(self, seconds: float) -> AbstractContextManager[object]:
         return nullcontext()
