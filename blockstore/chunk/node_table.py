@@ -6,6 +6,7 @@ slow is avoided briefly, long before the control plane declares it dead. The cal
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Iterable
 
@@ -23,9 +24,12 @@ nodes, and only one replica occupies a page cache.
 SUSPECT_SECONDS = 1.0
 """Ten heartbeats, after which the control plane has detected a dead node and a slow disk has had a break."""
 
+PROBE_SECONDS_MIN = 0.01
+"""The wait before the first probe of a node that was late. It doubles after each probe."""
+
 
 class _Node:
-    __slots__ = ("address", "live", "load_bytes", "local", "suspect_until")
+    __slots__ = ("address", "live", "load_bytes", "local", "probe_at", "probe_seconds", "suspect_until")
 
     def __init__(self) -> None:
         self.address = Address("", 0)
@@ -33,6 +37,8 @@ class _Node:
         self.local = False
         self.load_bytes = 0
         self.suspect_until = 0.0
+        self.probe_at = math.inf  # finite only if the node is avoided for being late
+        self.probe_seconds = PROBE_SECONDS_MIN
 
 
 _SPREAD = 0x9E37_79B1
@@ -103,7 +109,34 @@ class NodeTable:
         """Avoid the disk's node for a while because it disconnected or was slow."""
         node = self._by_disk.get(disk)
         if node is not None:
+            node.suspect_until, node.probe_at = now + SUSPECT_SECONDS, math.inf
+
+    def note_late(self, disk: DiskId, now: float) -> None:
+        """Avoid the disk's node like `suspect`, but only until it answers a probe in time.
+
+        Reading around a node costs k times the transfer under erasure coding. After a brief pause of one
+        node, that load would make the next node late, and so on.
+        """
+        node = self._by_disk.get(disk)
+        if node is not None:
+            if node.suspect_until <= now:
+                node.probe_at, node.probe_seconds = now + PROBE_SECONDS_MIN, PROBE_SECONDS_MIN
             node.suspect_until = now + SUSPECT_SECONDS
+
+    def claim_probe(self, disk: DiskId, now: float) -> bool:
+        """Return True if the caller should probe the disk's late node now, and schedule the next probe."""
+        node = self._by_disk.get(disk)
+        if node is None or not node.live or not node.probe_at <= now < node.suspect_until:
+            return False
+        node.probe_seconds = min(2 * node.probe_seconds, SUSPECT_SECONDS)
+        node.probe_at = now + node.probe_seconds
+        return True
+
+    def note_probe_answered(self, disk: DiskId) -> None:
+        """Stop avoiding the disk's node, unless it has failed since the probe was sent."""
+        node = self._by_disk.get(disk)
+        if node is not None and node.probe_at != math.inf:
+            node.suspect_until, node.probe_at = 0.0, math.inf
 
     def add_load(self, disk: DiskId, n_bytes: int) -> None:
         """Adjust the bytes outstanding at the disk's node.

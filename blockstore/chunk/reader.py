@@ -42,6 +42,8 @@ class MemberRead:
     end: int
     crc: int
     """The checksum of the requested bytes, if known."""
+    is_probe: bool = False
+    """Whether the request tests an avoided member. The read does not wait for it while others can answer."""
 
     @property
     def offset(self) -> int:
@@ -84,6 +86,13 @@ class ExtentRead:
         If `is_late` is true, the requests in flight are overdue and should be hedged.
         """
         raise NotImplementedError
+
+    def probes(self, claim_probe: Callable[[DiskId], bool]) -> list[MemberRead]:
+        """Return extra requests to avoided members. Call this after the first `next_requests`.
+
+        Replicas are not probed, because another replica costs the same.
+        """
+        return []
 
     def on_data(self, request: MemberRead, data: memoryview, crc: int) -> None:
         """Process a member's data and checksum, treating wrong bytes as a failure of the member."""
@@ -220,7 +229,7 @@ class StripeRead(ExtentRead):
             if self.is_stuck:
                 self._search()
             return requests
-        waited = () if is_late and not requests else self._open
+        waited = [] if is_late and not requests else [sent for sent in self._open if not sent.is_probe]
         lost = [part for part in self._needed if not self._find(*part) and not _covers(waited, *part)]
         if not lost:
             return requests
@@ -236,6 +245,17 @@ class StripeRead(ExtentRead):
             requests += [self._request(member, *window) for member in candidates[:n_short]]
         elif not self._open:
             self._complete()
+        return requests
+
+    def probes(self, claim_probe: Callable[[DiskId], bool]) -> list[MemberRead]:
+        """Request the needed ranges that are being reconstructed, from members for which a probe is due."""
+        requests: list[MemberRead] = []
+        if self._window is not None:
+            for shard, start, end in self._needed:
+                disk = self._disk_of.get(shard)
+                if disk is not None and not _covers(self._open, shard, start, end) and claim_probe(disk):
+                    requests.append(self._request((shard, disk), start, end))
+                    requests[-1].is_probe = True
         return requests
 
     def _candidates(self, window: tuple[int, int]) -> list[Member]:

@@ -553,7 +553,7 @@ class _HedgedRead:
         self._deadline = deadline
         self._n_open = len(reads)
         try:
-            self._send_next_requests(reads, is_late=False)
+            self._send_next_requests(reads, is_late=False, may_probe=True)
             while self._n_open:
                 completed = await self._flight.next(self._next_wakeup())
                 self._now = self._caller.now()
@@ -567,7 +567,7 @@ class _HedgedRead:
             for batch in self._in_flight:
                 # slower than others, not just overload
                 if batch.is_late and batch.sent < self._newest_answered:
-                    self._nodes.suspect(batch.member_reads[0].disk, self._now)
+                    self._nodes.note_late(batch.member_reads[0].disk, self._now)
             self._flight.abandon()
             for batches in (self._in_flight, *self._queued.values()):
                 for batch in batches:
@@ -583,12 +583,17 @@ class _HedgedRead:
 
     # --- requests
 
-    def _send_next_requests(self, reads: Iterable[ExtentRead], *, is_late: bool) -> None:
+    def _send_next_requests(
+        self, reads: Iterable[ExtentRead], *, is_late: bool, may_probe: bool = False
+    ) -> None:
         """Send the next requests of these reads, batched by node."""
         by_address: dict[Address, list[MemberRead]] = {}
         unknown: list[MemberRead] = []
         for read in reads:
-            for member_read in read.next_requests(is_late, self._in_order, self._is_healthy):
+            member_reads = read.next_requests(is_late, self._in_order, self._is_healthy)
+            if may_probe and member_reads:
+                member_reads += read.probes(self._claim_probe)
+            for member_read in member_reads:
                 address = self._nodes.address_of_disk(member_read.disk)
                 if address is None:
                     unknown.append(member_read)
@@ -619,6 +624,9 @@ class _HedgedRead:
 
     def _is_healthy(self, disk: DiskId) -> bool:
         return self._nodes.is_healthy(disk, self._now)
+
+    def _claim_probe(self, disk: DiskId) -> bool:
+        return self._nodes.claim_probe(disk, self._now)
 
     def _send(self, address: Address, member_reads: list[MemberRead]) -> None:
         """Queue the reads for a node in batches and send those that fit its in-flight limit."""
@@ -682,6 +690,10 @@ class _HedgedRead:
         if isinstance(outcome, RpcResponse):
             self._payloads.append(outcome.payload)
             self._newest_answered = max(self._newest_answered, batch.sent)
+            if self._now - batch.sent <= self._hedge.delay(batch.n_bytes):
+                for member_read in batch.member_reads:
+                    if member_read.is_probe:
+                        self._nodes.note_probe_answered(member_read.disk)
             self._hedge.on_read(batch.n_bytes, self._now - batch.sent)
             self._take(batch, outcome)
         else:

@@ -178,6 +178,47 @@ def test_member_is_avoided_only_if_others_are_faster() -> None:
     assert passed_over() == [3]
 
 
+def make_first_shard_late() -> StoredTestValue:
+    """Return a stripe whose reader avoids node 1, which still takes 3 s to respond."""
+    stored = StoredTestValue(4, 2, DATA[: 4 * MiB])
+    for node in stored.cluster.nodes.values():
+        node.delay = 0.002
+    for _ in range(40):
+        stored.read(0, KiB)
+    stored.node(1).delay = 3.0
+    stored.read(0, KiB)
+    assert not stored.nodes.is_healthy(DiskId(1), stored.cluster.now())
+    return stored
+
+
+def test_reconstruction_ends_soon_after_a_brief_pause() -> None:
+    stored = make_first_shard_late()
+    stored.node(1).delay = 0.001
+    before = stored.n_messages()
+    for _ in range(100):
+        assert stored.read(0, KiB) == DATA[:KiB]
+    assert stored.n_messages() - before <= 100 + 30  # reconstructing every read takes 400
+
+
+def test_probes_of_a_slow_member_are_rare_and_delay_no_read() -> None:
+    stored = make_first_shard_late()
+    before, started = stored.node(1).n_messages, stored.cluster.now()
+    for _ in range(400):
+        assert stored.read(0, KiB) == DATA[:KiB]
+    assert stored.cluster.now() - started == pytest.approx(400 * 0.002)
+    assert 1 <= stored.node(1).n_messages - before <= 7
+
+
+def test_probe_does_not_end_the_avoidance_of_a_failed_member() -> None:
+    stored = make_first_shard_late()
+    disk, now = DiskId(1), stored.cluster.now() + 0.1
+    assert stored.nodes.claim_probe(disk, now)
+    stored.nodes.suspect(disk, now)
+    stored.nodes.note_probe_answered(disk)
+    assert not stored.nodes.is_healthy(disk, now)
+    assert not stored.nodes.claim_probe(disk, now + 0.5)
+
+
 def test_hedging_stops_when_everything_is_slow() -> None:
     stored = StoredTestValue(1, 2, DATA[:MiB])
     for node in stored.cluster.nodes.values():
