@@ -11,8 +11,9 @@ from collections.abc import Callable
 import trio
 
 from blockstore.codec.files.journal_record import JournalRecord
-from blockstore.codec.messages import FIRST_VISIBLE_KEY, Watch, WatchResponse
+from blockstore.codec.messages import FIRST_VISIBLE_KEY, VolumeCall, Watch, WatchResponse
 from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.ids import SessionId
 from blockstore.runtime.interfaces import Clock, IncomingCall
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.state import CHANGES, keys_of
@@ -27,7 +28,8 @@ class WatchDriver:
         """Create the handler. `check_lease()` raises an error if there may be a newer owner."""
         self._clock, self._check_lease = clock, check_lease
         self._change_log: KeyChangeLog | None = None
-        self._waiting: list[tuple[float, IncomingCall, int]] = []  # Deadline, call and last seen sequence.
+        self._waiting: list[tuple[float, IncomingCall, int, SessionId]] = []
+        """The deadline, the call, the last seen sequence and the session of each waiting watch."""
         self._wakeup = trio.Event()
 
     @property
@@ -42,10 +44,14 @@ class WatchDriver:
             self._change_log = KeyChangeLog(core.state.changed)
             core.on_applied = self._note
         changes = self._change_log.since(op.since)
-        if changes is not None or not op.seconds:
+        assert isinstance(call.message, VolumeCall)
+        seconds, watcher = op.seconds, call.message.request.session
+        if changes is not None:
+            seconds = min(seconds, self._change_log.delay_seconds(changes, op.since, watcher))
+        if not seconds:
             call.respond(changes or WatchResponse(op.since))
             return
-        self._waiting.append((self._clock.now() + op.seconds, call, op.since))
+        self._waiting.append((self._clock.now() + seconds, call, op.since, watcher))
         self._wakeup.set()
 
     def _note(self, sequence: int, record: JournalRecord) -> None:
@@ -54,7 +60,7 @@ class WatchDriver:
             visible_keys = [key for key in keys_of(record) if key >= FIRST_VISIBLE_KEY]
             if not visible_keys:
                 return
-            self._change_log.note(sequence, visible_keys)
+            self._change_log.note(sequence, visible_keys, record.request.session)
             if self._waiting:
                 self._wakeup.set()
 
@@ -66,17 +72,20 @@ class WatchDriver:
             self._wakeup = trio.Event()
             self._respond()
             if self._waiting:
-                seconds = min(until for until, _, _ in self._waiting) - self._clock.now()
+                seconds = min(until for until, *_ in self._waiting) - self._clock.now()
                 with trio.move_on_after(max(0.0, seconds)):
                     await self._wakeup.wait()
 
     def _respond(self) -> None:
-        """Answer the watches that have changes or have timed out."""
+        """Answer the watches that have timed out or have changes that cannot wait."""
         waiting, self._waiting, now = self._waiting, [], self._clock.now()
-        for until, call, since in waiting:
-            changes = None if self._change_log is None else self._change_log.since(since)
-            if changes is None and now < until:
-                self._waiting.append((until, call, since))
+        change_log = self._change_log
+        for deadline, call, since, watcher in waiting:
+            until, changes = deadline, None
+            if change_log is not None and (changes := change_log.since(since)) is not None:
+                until = min(deadline, now + change_log.delay_seconds(changes, since, watcher))
+            if now < until:
+                self._waiting.append((until, call, since, watcher))
                 continue
             try:
                 self._check_lease()
@@ -87,4 +96,4 @@ class WatchDriver:
     def abandon_all(self) -> list[IncomingCall]:
         """Abandon and return the waiting calls when the owner stops."""
         waiting, self._waiting = self._waiting, []
-        return [call for _, call, _ in waiting]
+        return [call for _, call, *_ in waiting]
