@@ -14,13 +14,14 @@ from __future__ import annotations
 import logging
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import Any
 
 from blockstore.backoff import backoff_delay
+from blockstore.chunk.gathered import GatheredValue, ValueView
 from blockstore.chunk.hedging import Quantile
 from blockstore.chunk.node_table import NodeTable
-from blockstore.chunk.striping import data_shards, next_append, unit_of
+from blockstore.chunk.striping import data_shards, next_append, piece_bytes_max, unit_of
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.erasure import erasure_code
@@ -143,24 +144,28 @@ class DataWriter:
         """
         return frozenset[ChunkId]().union(*self._used_by_writes.values())
 
-    async def write(self, data: Buffer, deadline: float, part_bytes: int | None = None) -> tuple[Extent, ...]:
+    async def write(
+        self, data: Buffer | GatheredValue, deadline: float, part_bytes: int | None = None
+    ) -> tuple[Extent, ...]:
         """Write `data` and return its extents, which are durable on their entire write sets.
 
         With `part_bytes`, no extent crosses a multiple of that size, and complete parts share stripes with
-        one part per shard. `data` must not change during the call.
+        one part per shard. Under replication, the parts of a `GatheredValue` share appends. `data` must not
+        change during the call.
 
         Raises `DeadlineExceeded`, the error of the grant, or a member's error if chunks fail repeatedly. Data
         already written is then garbage that the owner tracks.
         """
+        view = data if isinstance(data, GatheredValue) else memoryview(data).cast("B")
         self._n_writes = write_id = self._n_writes + 1
         used = self._used_by_writes[write_id] = set[ChunkId]()
         try:
-            return await self._write(memoryview(data).cast("B"), deadline, part_bytes, used)
+            return await self._write(view, deadline, part_bytes, used)
         finally:
             del self._used_by_writes[write_id]
 
     async def _write(
-        self, view: memoryview, deadline: float, part_bytes: int | None, used: set[ChunkId]
+        self, view: ValueView, deadline: float, part_bytes: int | None, used: set[ChunkId]
     ) -> tuple[Extent, ...]:
         """Append all of `view`, switching chunks after failures, and return the extents."""
         extents: list[Extent] = []
@@ -285,7 +290,7 @@ class DataWriter:
     async def _append(
         self,
         chunk: _Chunk,
-        view: memoryview,
+        view: ValueView,
         position: int,
         extents: list[Extent],
         deadline: float,
@@ -341,7 +346,7 @@ class DataWriter:
         self,
         chunk: _Chunk,
         flight: CallGroup,
-        view: memoryview,
+        view: ValueView,
         start: int,
         deadline: float,
         part_bytes: int | None,
@@ -353,6 +358,12 @@ class DataWriter:
         core = chunk.core
         k, m = core.placement.k, core.placement.m
         length, is_in_parts = next_append(start, min(view.nbytes, start + k * core.capacity), k, part_bytes)
+        n_parts = 1
+        if k == 1 and length == part_bytes and isinstance(view, GatheredValue):
+            # One append for several parts saves each member their messages and most of their syncs.
+            n_bytes_max = min(view.nbytes - start, piece_bytes_max(k), core.capacity - core.reserved)
+            n_parts = max(1, n_bytes_max // length)
+            length *= n_parts
         unit = unit_of(length, k)
         addresses: list[Address] = []
         for shard_index, disk in core.members:
@@ -375,26 +386,28 @@ class DataWriter:
         except FragmentFull:
             self._close(chunk)
             return None
-        piece = view[start : start + length]
         parity: list[bytearray] = []
-        shards: list[Buffer] = [piece] * len(core.placement.disks)
-        if k > 1:
-            shards = data_shards(piece, k, unit)
+        payloads: list[tuple[Buffer, ...]]
+        if k == 1:
+            parts = _split(view, start, length, n_parts)
+            extents, crc = _replicated_extents(core.chunk, offset, parts)
+            payloads, crcs = [parts] * (k + m), [crc] * (k + m)
+        else:
+            parts = _split(view, start, length, k if is_in_parts else 1)
+            shards: list[Buffer] = list(parts) if is_in_parts else data_shards(parts[0], k, unit)
             parity = erasure_code(k, m).encode(shards, self._take_shards(unit, m))
             shards += parity
-            crcs = [crc32c(shard) for shard in shards]
-        else:
-            crcs = [crc32c(piece)] * len(shards)
-        if is_in_parts:
-            extents = [Extent(core.chunk, offset, unit, unit, crcs[shard], shard) for shard in range(k)]
-        else:
-            extents = [Extent(core.chunk, offset, length, unit, crc32c(piece) if k > 1 else crcs[0])]
+            payloads, crcs = [(shard,) for shard in shards], [crc32c(shard) for shard in shards]
+            if is_in_parts:
+                extents = [Extent(core.chunk, offset, unit, unit, crcs[shard], shard) for shard in range(k)]
+            else:
+                extents = [Extent(core.chunk, offset, length, unit, crc32c(parts[0]))]
         posted = _Piece(extents, length, start + length, offset + unit, now, parity)
         # There must be no await between `reserve` and queuing the last member's append.
         for (shard_index, disk), address in zip(core.members, addresses, strict=True):
             crc, spec = crcs[shard_index], core.spec(shard_index, offset)
             message = AppendFragment(disk, core.chunk, core.epoch, offset, crc, spec, core.token)
-            flight.start((posted, shard_index, disk), address, message, (shards[shard_index],), deadline)
+            flight.start((posted, shard_index, disk), address, message, payloads[shard_index], deadline)
         chunk.in_flight_bytes += length
         return posted
 
@@ -404,7 +417,7 @@ class DataWriter:
         flight: CallGroup,
         oldest: _Piece,
         deadline: float,
-        view: memoryview,
+        view: ValueView,
         position: int,
     ) -> None:
         """Process one response, or fail the members that are late."""
@@ -445,7 +458,7 @@ class DataWriter:
         else:
             self._member_failed(chunk, shard_index, disk, outcome)
 
-    def _timeout_error(self, view: memoryview, position: int, detail: str = "") -> DeadlineExceeded:
+    def _timeout_error(self, view: ValueView, position: int, detail: str = "") -> DeadlineExceeded:
         return DeadlineExceeded(f"The write timed out after {position} of {view.nbytes} bytes.{detail}")
 
     # --- parity buffer pool: allocating fresh memory costs more than computing the parity
@@ -461,6 +474,24 @@ class DataWriter:
         """Return parity buffers to the pool once every member has stored them and no connection uses them."""
         if parity and len(parity[0]) == SHARD_UNIT_BYTES and len(self._spare_shards) < _SPARE_SHARDS_MAX:
             self._spare_shards += parity
+
+
+def _split(view: ValueView, start: int, length: int, n_parts: int) -> tuple[memoryview, ...]:
+    """Return `length` bytes from `start` as `n_parts` views of equal length."""
+    part_bytes = length // n_parts
+    return tuple(view[at : at + part_bytes] for at in range(start, start + length, part_bytes))
+
+
+def _replicated_extents(chunk: ChunkId, offset: int, parts: Sequence[memoryview]) -> tuple[list[Extent], int]:
+    """Return an extent for each part of an append at `offset`, and the checksum of the whole append."""
+    extents: list[Extent] = []
+    append_crc = 0
+    for part in parts:
+        crc = crc32c(part)
+        append_crc = crc32c(part, append_crc) if extents else crc
+        extents.append(Extent(chunk, offset, part.nbytes, part.nbytes, crc))
+        offset += part.nbytes
+    return extents, append_crc
 
 
 def _is_transient(error: BlockStoreError) -> bool:

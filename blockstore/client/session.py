@@ -15,6 +15,7 @@ import msgspec
 from blockstore import config
 from blockstore.bounded_cache import BoundedDict
 from blockstore.chunk.client import DataWriter, ValueRange
+from blockstore.chunk.gathered import ValueView
 from blockstore.client.batch_read import (
     FetchedVersion,
     RemoteRead,
@@ -210,7 +211,7 @@ class VolumeSession(CombiningSession):
         return ExtentCollector(self, self._session, timeout)
 
     async def write_extents(
-        self, data: memoryview, piece_bytes: int | None, timeout: TimeLimit
+        self, data: ValueView, piece_bytes: int | None, timeout: TimeLimit
     ) -> tuple[Extent, ...]:
         """Write `data` into granted chunks and return its extents, to be committed through this session.
 

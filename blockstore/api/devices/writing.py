@@ -23,6 +23,7 @@ from blockstore.api.devices.reading import (
     fetch_versions,
     read_range,
 )
+from blockstore.chunk.gathered import GatheredValue
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
@@ -53,7 +54,7 @@ SMALL = WriteClass(target_blocks=8, max_blocks=BLOCKS_PER_BATCH)
 """With 16 writes in flight, two batches alternate: one is sent while the other is acknowledged."""
 
 SPANS = WriteClass(target_blocks=4 * block.BLOCKS_PER_SPAN, max_blocks=4 * block.BLOCKS_PER_SPAN)
-"""Writes of one full span. Four of them fill a stripe under ec(4,m), with one shard each."""
+"""Writes of one full span. Four of them fill a replicated append, or a stripe under ec(4,m)."""
 
 CHANGES_PER_BATCH = 900
 """The number of changes without values that stays below the owner's batch limit."""
@@ -125,8 +126,8 @@ class DeviceWriter:
             for run in _consecutive_runs(full_spans):
                 for index in range(0, len(run), SPANS_PER_WAVE):
                     wave = run[index : index + SPANS_PER_WAVE]
-                    begin = wave[0] * block.SPAN_BYTES - start
-                    await self._write_spans(wave, data[begin : begin + len(wave) * block.SPAN_BYTES])
+                    offsets = [span * block.SPAN_BYTES - start for span in wave]
+                    await self._write_spans(wave, [data[at : at + block.SPAN_BYTES] for at in offsets])
             if self._writer.confirmed < started_at:  # Zeroing a hole sends no batch, so check for a takeover.
                 await self._writer.confirm_unheld(self._session, self._timeout)
 
@@ -232,10 +233,10 @@ class DeviceWriter:
         await self._commit(changes, values)
 
     async def _put_spans(self, shares: Sequence[BatchedWrite]) -> None:
-        """Write one full span for each of the writes, so that they share stripes."""
+        """Write one full span for each of the writes, so that they share appends."""
         shares = sorted(shares, key=lambda share: share.start)
-        data = shares[0].data if len(shares) == 1 else memoryview(b"".join(share.data for share in shares))
-        await self._write_spans([share.start // block.SPAN_BYTES for share in shares], data)
+        spans = [share.start // block.SPAN_BYTES for share in shares]
+        await self._write_spans(spans, [share.data for share in shares])
 
     # --- Partial spans
 
@@ -299,8 +300,8 @@ class DeviceWriter:
 
     # --- Full spans
 
-    async def _write_spans(self, spans: Sequence[int], data: memoryview) -> None:
-        """Replace the content of the sorted `spans` with `data`.
+    async def _write_spans(self, spans: Sequence[int], values: Sequence[memoryview]) -> None:
+        """Replace the content of the sorted `spans` with `values`.
 
         The caller has exclusive access to these spans. Their keys therefore stay unchanged until the batch
         that records the new extents deletes their block keys.
@@ -309,15 +310,14 @@ class DeviceWriter:
         block_keys = await self._block_keys(spans)
         refusals = RewriteBudget(session, self._timeout)
         while True:
-            written = await session.write_extents(data, block.SPAN_BYTES, self._timeout)
+            written = await session.write_extents(GatheredValue(values), block.SPAN_BYTES, self._timeout)
             extents = list(written)
             try:
                 changes: list[KeyWrite] = []
-                for index, (span, keys) in enumerate(zip(spans, block_keys, strict=True)):
+                for span, value, keys in zip(spans, values, block_keys, strict=True):
                     if len(changes) + 1 + len(keys) > CHANGES_PER_BATCH:
                         await self._commit(changes)
                         changes = []
-                    value = data[index * block.SPAN_BYTES : (index + 1) * block.SPAN_BYTES]
                     span_extents = _take_bytes(extents, block.SPAN_BYTES)
                     crc = span_extents[0].crc if len(span_extents) == 1 else crc32c(value)
                     key = block.span_key(span)
