@@ -13,6 +13,7 @@ from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES, RESERVE_RUN_
 from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, QuorumLost, Unavailable, from_wire
 from blockstore.ids import ChunkId, DiskId, RequestId
+from blockstore.placement.balance import local_replica_disks
 from blockstore.placement.policy import Policy
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.chunks.open_groups import groups_for_new_chunk
@@ -23,6 +24,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.writer_driver import JournalDriver, avoidable_slow_disks, is_full
 from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
+from blockstore.volume.maintenance.repair_driver import find_disk_loads
 
 
 class RecordSubmitter:
@@ -163,10 +165,17 @@ class RecordSubmitter:
         avoided = world.unhealthy_disks().union(avoid)
         vital_bytes = RESERVE_RUN_BYTES if purpose == RUN else RESERVE_CHUNK_BYTES
         bytes_max = vital_bytes if uses_reserve else CHUNK_BYTES_MAX
-        preferred = world.local_disks() if purpose == RUN else frozenset[DiskId]()  # Lookups read run blocks.
+        preferred = self._preferred_disks(policy, purpose)
         return owner.build_open_record(
             policy, purpose, request, settled, groups, live, avoided, now, bytes_max, preferred
         )
+
+    def _preferred_disks(self, policy: Policy, purpose: str) -> frozenset[DiskId]:
+        """Return the owner's disks if lookups will read the chunk: run blocks, or packed small values."""
+        world = self._services
+        if purpose == PACKED and policy.k == 1:
+            return local_replica_disks(world.local_disks(), find_disk_loads(world))
+        return world.local_disks() if purpose == RUN else frozenset()
 
 
 def send_result(call: IncomingCall, result: Result | BlockStoreError) -> None:
