@@ -3,7 +3,7 @@
 Its arguments are:
 
 TREE DIRECTORY -o
-store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,alone][,allow_other][,ro][,noexec]...
+store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,alone][,allow_other][,stored-by-fsync][,ro]...
 
 As mount(8) specifies, `-f` mounts nothing and `-s` ignores unknown options.
 """
@@ -20,7 +20,13 @@ from blockstore_cli.main import run
 EXIT_MOUNT_FAILED = 32  # mount(8)
 _WITH_VALUE = {"store", "credentials", "at"}
 _HOST = re.compile(r"[^=]+:\d+")
-_FLAGS = {"ro": "--read-only", "allow_other": "--allow-other", "alone": "--alone"}
+_FLAGS = {
+    "ro": "--read-only",
+    "allow_other": "--allow-other",
+    "alone": "--alone",
+    "stored-by-fsync": "--stored-by-fsync",
+    "stored_by_fsync": "--stored-by-fsync",
+}
 
 
 def translate_arguments(arguments: Sequence[str]) -> list[str]:

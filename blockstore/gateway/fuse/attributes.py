@@ -10,6 +10,7 @@ from collections.abc import Callable
 from typing import Any
 
 from blockstore.api.trees.storage import is_stored_at
+from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import FuseNode
@@ -18,6 +19,12 @@ from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
+    ATIME,
+    CTIME,
+    GID,
+    MODE,
+    MTIME,
+    UID,
     Inode,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
@@ -114,11 +121,15 @@ class AttributeHandlers:
                 refuse(errno.ESTALE, "it")
             new = transform(seen.inode)
             updated[:] = [VersionedInode(new, 0)]
+            if may_batch and new.is_directory and new.xattrs == seen.inode.xattrs:
+                return _update_directory(node.home, seen.inode, new)
             change = TreeTransaction()
             change.take(node.home, node.home, (), seen.sequence, new)
             return change
 
-        sequence = await self._state.access.change(judge)
+        # A flush in progress changes the file's version without updating the cache.
+        may_batch = self._state.access.stored_by_fsync and not (node.file and node.file.busy.locked())
+        sequence = await self._state.access.change(judge, may_batch=may_batch)
         if node.file is not None:
             node.file.adopt(VersionedInode(updated[0].inode, sequence))
         return updated[0].inode
@@ -166,6 +177,17 @@ class AttributeHandlers:
             return inode._replace(xattrs=xattrs, ctime=time.time_ns())
 
         await self._change_inode(node, become)
+
+
+def _update_directory(home: bytes, old: Inode, new: Inode) -> TreeTransaction:
+    """Return a change of a directory's attributes that does not conflict with changes of its entries."""
+    before, after = old[:12], new[:12]
+    change = TreeTransaction(
+        bounds=[(home, field, before[field], before[field]) for field in (MODE, UID, GID)]
+    )
+    fields = [field for field in (MODE, UID, GID, ATIME, MTIME, CTIME) if after[field] != before[field]]
+    change.take(home, home, tuple((field, SET, after[field]) for field in fields))
+    return change
 
 
 def _encode_xattrs(r: FuseRequest, inode: Inode) -> bytes:

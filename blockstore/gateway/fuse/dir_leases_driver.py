@@ -69,7 +69,7 @@ class DirectoryLeaseDriver:
             )
 
     async def _release(self, directories: list[int]) -> None:
-        """Flush the deferred files in these directories, and then release the leases.
+        """Store pending changes and these directories' deferred files, and then release the leases.
 
         Errors are ignored, because a client that needs a directory repeats its request.
         """
@@ -78,6 +78,7 @@ class DirectoryLeaseDriver:
             if directory in directories:
                 with suppress(OSError, BlockStoreError):  # close() will report the error
                     await file.flush()
+        await self._state.access.batches.drain()
         with suppress(BlockStoreError):
             await release_leases(self._state.tree._session, leases.mount, directories, TIMEOUT_SECONDS)
             for directory in directories:

@@ -128,6 +128,7 @@ class FileHandlers:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(r.node)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
+        await node.access.wait_until_stored(node.home)
         byte_range = (0, 0) if truncates else (0, SPAN_BYTES)
         result = await node.access.find(node, byte_range)
         if result is not None:
@@ -196,6 +197,7 @@ class FileHandlers:
         node = self._state.nodes.note(access, inode, spot.key)
         file = self._open_file(node, inode, 0)
         file.dirty_since = access.now()
+        is_reserved = self._state.is_alone or access.leases.is_leased(parent.ino)
         guards = access.guards if flags & os.O_EXCL else []
 
         async def be_born(inode: Inode, content: bytes) -> tuple[Inode, int]:
@@ -226,7 +228,7 @@ class FileHandlers:
                 node.ino, node.home = existing.ino, spot.inode_key
                 return change
 
-            sequence = await access.change(judge, lambda: file.guards)
+            sequence = await access.change(judge, lambda: file.guards, may_batch=is_reserved)
             self._state.deferred.pop((parent.ino, name), None)
             self._state.invalidate_attributes(parent.id)
             return created[0], sequence
@@ -258,6 +260,7 @@ class FileHandlers:
             self._put(file, start, data, appends=appends)
         if flags & SYNC_FLAGS:
             await file.flush()
+            await self._state.access.store_pending()
         return p.WRITE_OUT.pack(n_bytes, 0)
 
     async def _free_buffer(self, file: OpenFile[FuseNode]) -> None:
@@ -286,6 +289,8 @@ class FileHandlers:
             file.node.cached = content_stamp(file.inode) if is_cache_valid else None
         if r.op == FuseOp.FLUSH:
             await self._locks.release_process_locks(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
+        else:
+            await self._state.access.store_pending()
         return b""
 
     async def _release(self, r: FuseRequest) -> bytes:

@@ -165,6 +165,7 @@ class LockHandlers:
         Raises:
             OSError: With ENOLCK if one of the holder's locks has expired. Unlocking it clears the error.
         """
+        await self._state.access.batches.drain()  # the next holder must see what was done under the lock
         async with self._busy:
             held = self._held.get(holder, [])
             if exclusive is None and not held:
@@ -256,9 +257,10 @@ class LockHandlers:
                     await waiting.withdraw()
 
     async def _store(self, node: FuseNode) -> None:
-        """Flush the node's buffered writes unless the file is unlinked."""
+        """Flush the node's buffered writes unless the file is unlinked, and store all pending changes."""
         if node.file is not None and not node.home.startswith(b"g"):
             await node.file.flush()
+        await self._state.access.store_pending()
 
     # --- the mount's lock on the tree
 

@@ -1,6 +1,7 @@
 """FUSE handlers that create, link, remove and rename directory entries.
 
-Each operation is one atomic change, which is durable before the reply is sent.
+Each operation is one atomic change, which is durable before the reply is sent. With `--stored-by-fsync`,
+creating and unlinking may instead queue the change (`cache/batch_driver.py`).
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class NamespaceHandlers:
             return change
 
         try:
-            sequence = await self._state.access.change(judge)
+            sequence = await self._state.access.change(judge, may_batch=True)
             for folder in folders:
                 leases.finish_acquire(folder, self._state.access.now(), is_new=False)
         finally:
@@ -108,7 +109,7 @@ class NamespaceHandlers:
 
         leases.begin_acquire(number)
         try:
-            await self._state.access.change(judge)
+            await self._state.access.change(judge, may_batch=True)
             leases.finish_acquire(created[0], self._state.access.now(), is_new=True)
         finally:
             leases.abort_acquire(number)
@@ -183,7 +184,7 @@ class NamespaceHandlers:
             return rules.unlink(spots[0], rules.SUPERUSER, time.time_ns(), is_open=was_open)
 
         async with self._state.hold_deferred(parent.ino, name) as unborn:
-            await self._state.access.change(judge)
+            await self._state.access.change(judge, may_batch=True)
             if unborn is not None:
                 self._state.unlink_deferred(unborn)
         await self._finish_unlink(spots[0], was_open=was_open)
@@ -204,6 +205,7 @@ class NamespaceHandlers:
             removed[:] = [spot.inode] if spot.inode is not None else []
             return rules.remove_directory(spot, rules.SUPERUSER, time.time_ns())
 
+        await self._state.access.store_pending()  # the entry count of a pending directory is an estimate
         await self._state.access.change(judge)
         self._state.nodes.removed(removed[0])
         return b""
@@ -257,6 +259,7 @@ class NamespaceHandlers:
         await self._flush_name(source_parent, names[0])
         if flags & p.RENAME_EXCHANGE:
             await self._flush_name(target_parent, names[1])
+        await self._state.access.store_pending()
         async with self._state.hold_deferred(target_parent.ino, names[1]) as unborn:
             is_done = await self._state.access.change(judge)
             if is_done and unborn is not None:

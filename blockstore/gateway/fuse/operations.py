@@ -39,7 +39,7 @@ class FuseDispatcher:
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
         self._handlers: HandlerTable = {
-            FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._no_op,
+            FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._sync_directory,
             FuseOp.STATFS: self._statfs, **names.handlers, **self._files.handlers,
             **DirectoryHandlers(mounted).handlers,
             **self._attributes.handlers,
@@ -158,6 +158,11 @@ class FuseDispatcher:
             0,
             extended_features,
         )
+
+    async def _sync_directory(self, r: FuseRequest) -> bytes:
+        """Handle FSYNCDIR by storing the pending changes of the entire mount."""
+        await self._state.access.store_pending()
+        return b""
 
     async def _no_op(self, r: FuseRequest) -> bytes:
         """Reply with success without doing anything."""

@@ -33,6 +33,7 @@ async def serve(
     flags: int = FORCED_FLAGS,
     is_alone: bool = False,
     allow_other: bool = False,
+    stored_by_fsync: bool = False,
     on_ready: Callable[[], None] = lambda: None,
     on_busy: Callable[[], None] = lambda: None,
 ) -> None:
@@ -40,7 +41,10 @@ async def serve(
 
     SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
     `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
-    itself.
+    itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches.
+
+    Raises:
+        Unavailable: Buffered writes or acknowledged changes could not be stored.
     """
 
     async def space() -> tuple[int, int]:
@@ -55,7 +59,8 @@ async def serve(
         return total * policy.k // policy.n, max(0, total - used) * policy.k // policy.n
 
     is_fixed = bool(tree._at or flags & READ_ONLY)
-    mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed)
+    mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
+    batches = mounted.access.batches
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, space)
     if not is_fixed:
@@ -74,6 +79,7 @@ async def serve(
                     async for _ in signals:
                         with suppress(OSError, BlockStoreError):  # the final flush retries
                             await background.flush_all()
+                        await batches.drain()
                         try:
                             await trio.to_thread.run_sync(unmount, directory, abandon_on_cancel=True)
                         except OSError as error:
@@ -88,16 +94,22 @@ async def serve(
                 if not is_fixed:
                     nursery.start_soon(background.maintain_orphans)
                     nursery.start_soon(background.lease_driver.run)
+                    nursery.start_soon(batches.run)
                 on_ready()
                 await connection.run()
                 nursery.cancel_scope.cancel()
             try:  # a second Ctrl-C does not interrupt the final flush
                 await background.flush_all()
             except (OSError, BlockStoreError) as error:
-                raise Unavailable(f"Some buffered writes could not be stored: {error}") from error
+                if batches.failure is None:
+                    raise Unavailable(f"Some buffered writes could not be stored: {error}") from error
+            finally:
+                await batches.drain()
             with trio.move_on_after(CLEANUP_SECONDS):
                 await operations.locks.exit()
                 await background.end()
+            if batches.failure is not None:
+                raise Unavailable(batches.failure.message)
     finally:
         with trio.move_on_after(CLEANUP_SECONDS):
             await operations.locks.exit()

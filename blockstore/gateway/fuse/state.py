@@ -65,14 +65,17 @@ class FuseFileHandle:
 
 
 class MountState:
-    def __init__(self, tree: FileTree, *, is_alone: bool = False, is_fixed: bool = False) -> None:
+    def __init__(
+        self, tree: FileTree, *, is_alone: bool = False, is_fixed: bool = False, stored_by_fsync: bool = False
+    ) -> None:
         """Create the state of a mount.
 
         `is_alone` means that no other client may write. `is_fixed` means that this mount is read-only, even
-        if `remount` tells the kernel otherwise.
+        if `remount` tells the kernel otherwise. `stored_by_fsync` lets small changes be stored in batches.
         """
         self.tree, self.is_alone, self.is_fixed = tree, is_alone, is_fixed
-        self.access = TreeAccess(tree)
+        self.access = TreeAccess(tree, stored_by_fsync=stored_by_fsync)
+        self.access.batches.on_stored = self._resolve_versions
         self.nodes = FuseNodeTable(self.access)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.read_ahead = FileReadAhead()
@@ -88,6 +91,10 @@ class MountState:
 
         A process that opens or locks a file must see its current size.
         """
+
+    def _resolve_versions(self) -> None:
+        for file in self.files:
+            file.resolve_version()
 
     def seconds(self, access: TreeAccess) -> int:
         """Return how long the kernel may cache entries and attributes of this view of the tree."""
@@ -222,6 +229,7 @@ class MountState:
         node = self.nodes.find(number)
         if self.is_fixed or node.access.at or node.is_snapshot_list:
             refuse(errno.EROFS, "it")
+        self.access.batches.check()
         return node
 
     def add_handle(self, handle: FuseFileHandle | DirectoryHandle) -> int:

@@ -15,9 +15,10 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.errors import InvalidRequest, NotFound, in_use
+from blockstore.errors import InvalidRequest, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
-from blockstore.gateway.fuse.mount_options import READ_ONLY, REMOUNT, parse_flags
+from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
+from blockstore.gateway.fuse.mount_sync_driver import sync_mount
 from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
 from blockstore.gateway.fuse.server import serve
 from blockstore_cli.files.transfers import open_async_store
@@ -38,6 +39,11 @@ from blockstore_cli.timestamps import check_unambiguous, parse_times
 @click.option(
     "--alone", is_flag=True, help="Prevent other mounts from writing, which makes this mount much faster."
 )
+@click.option(
+    "--stored-by-fsync",
+    is_flag=True,
+    help="Store small changes in batches, which is faster. A closed file is durable only after fsync.",
+)
 @click.option("--allow-other", is_flag=True, help="Allow access by other users, subject to file permissions.")
 @click.option(
     "--options",
@@ -55,6 +61,7 @@ def mount(
     directory: Path,
     at: str | None,
     alone: bool,
+    stored_by_fsync: bool,
     allow_other: bool,
     options: str,
     background: bool,
@@ -69,6 +76,8 @@ def mount(
     snapshot.
     """
     flags = parse_flags(options.split(",") if options else ()) | READ_ONLY * settings().read_only
+    if stored_by_fsync and flags & (FLAGS["sync"] | FLAGS["dirsync"]):
+        raise InvalidRequest("--stored-by-fsync contradicts the options sync and dirsync. Omit one of them.")
     if flags & REMOUNT:
         remount(directory, flags)
         print_result(
@@ -80,7 +89,9 @@ def mount(
         _start_in_background()
         return
     blockstore.keep_freed_memory()
-    trio.run(partial(_mount, settings(), name, directory, at, alone, allow_other, flags, detached))
+    trio.run(
+        partial(_mount, settings(), name, directory, at, alone, stored_by_fsync, allow_other, flags, detached)
+    )
     print_result({"directory": str(directory), "mounted": False}, f"Unmounted {escape_name(str(directory))}.")
 
 
@@ -108,6 +119,7 @@ async def _mount(
     directory: Path,
     at: str | None,
     alone: bool,
+    stored_by_fsync: bool,
     allow_other: bool,
     flags: int,
     detached: bool,
@@ -140,7 +152,7 @@ async def _mount(
 
         await serve(
             store, tree, directory, flags=flags, is_alone=alone, allow_other=allow_other,
-            on_ready=announce,
+            stored_by_fsync=stored_by_fsync, on_ready=announce,
             on_busy=lambda: print_notice(
 "The mount is still in use. All files that were closed have been stored."
 ),
@@ -181,6 +193,7 @@ def umount(directory: Path, lazy: bool) -> None:
     """
     if not is_tree_mounted(directory):
         raise InvalidRequest(f"No file tree is mounted on {escape_name(str(directory))}.")
+    sync_error = 0 if lazy else sync_mount(directory)
     try:
         unmount(directory, lazily=lazy)
     except OSError as error:
@@ -192,4 +205,11 @@ def umount(directory: Path, lazy: bool) -> None:
             f"{escape_name(str(directory))} is in use.",
             "Stop the processes that use it (`fuser -vm DIRECTORY` lists them), or pass --lazy.",
         ) from error
+    if sync_error in (errno.EIO, errno.ENOSPC):
+        raise Unavailable(
+            f"{escape_name(str(directory))} was unmounted, but its last changes could not be stored: "
+            f"{os.strerror(sync_error)}. Repeat what was written since the last successful fsync."
+        )
+    if sync_error == errno.ETIMEDOUT:
+        print_notice("The mount did not respond. With --stored-by-fsync, it may still be storing changes.")
     print_result({"directory": str(directory), "mounted": False}, f"Unmounted {escape_name(str(directory))}.")

@@ -260,6 +260,10 @@ def test_misspelled_mount_option_is_refused(tmp_path: Path) -> None:
     assert translate_arguments(["home", str(tmp_path), "-f", "-o", "noexec"]) == [], "it mounts nothing"
 
 
+def test_stored_by_fsync_is_an_fstab_option() -> None:
+    assert translate_arguments(["home", "/mnt", "-o", "stored_by_fsync"])[-1] == "--stored-by-fsync"
+
+
 def test_mount_takes_several_hosts_from_fstab() -> None:
     message = translate_arguments(["home", "/mnt", "-o", "rw,store=tcp://a:1,b:2,alone,_netdev"])
     assert message == ["mount", "home", "/mnt", "--background", "--store", "tcp://a:1,b:2", "--alone"]

@@ -142,8 +142,8 @@ class NameHolders:
 
 
 @asynccontextmanager
-async def mounted_tree(store: aio.Store) -> AsyncGenerator[SimKernel]:
-    mounted = MountState(await store.file_tree("t", timeout=60.0))
+async def mounted_tree(store: aio.Store, *, stored_by_fsync: bool = False) -> AsyncGenerator[SimKernel]:
+    mounted = MountState(await store.file_tree("t", timeout=60.0), stored_by_fsync=stored_by_fsync)
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _no_space)
     await operations.locks.enter()
     async with trio.open_nursery() as nursery:
@@ -152,9 +152,12 @@ async def mounted_tree(store: aio.Store) -> AsyncGenerator[SimKernel]:
         nursery.start_soon(background.flush_old)
         nursery.start_soon(background.lease_driver.run)
         nursery.start_soon(operations.locks.renew)
+        if stored_by_fsync:
+            nursery.start_soon(mounted.access.batches.run)
         yield SimKernel(operations, mounted.tree.session)
         nursery.cancel_scope.cancel()
     await background.flush_all()
+    await mounted.access.batches.drain()
     await operations.locks.exit()
     await background.end()
 
@@ -330,6 +333,8 @@ def try_dead_mount() -> float:
 def with_mount(
     work: Callable[[SimKernel, aio.FileTree, SimMachine, SimCluster], Awaitable[None]],
     settings: dict[str, int | float] | None = None,
+    *,
+    stored_by_fsync: bool = False,
 ) -> None:
     """Call `work` with a mount, an API handle of the same tree, the mount's machine and the cluster."""
 
@@ -339,7 +344,10 @@ def with_mount(
         is_mounted, kernels = trio.Event(), list[SimKernel]()
 
         async def mount() -> None:
-            async with case.cluster.open_store(machine) as store, mounted_tree(store) as kernel:
+            async with (
+                case.cluster.open_store(machine) as store,
+                mounted_tree(store, stored_by_fsync=stored_by_fsync) as kernel,
+            ):
                 kernels.append(kernel)
                 is_mounted.set()
                 await ended.wait()

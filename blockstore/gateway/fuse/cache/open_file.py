@@ -122,6 +122,10 @@ class OpenFile(Generic[NodeT]):
             self.inode = self._stored = seen.inode
             self._version = seen.sequence
 
+    def resolve_version(self) -> None:
+        """Replace a provisional version whose change is no longer pending."""
+        self._version = self._access.batches.pending.resolve(self.node.home, self._version)
+
     def read_now(self, start: int, n_bytes: int) -> bytes | None:
         """Read from memory, or return None if the read needs I/O or must wait for a flush."""
         end = min(start + n_bytes, self.inode.size)
@@ -225,7 +229,10 @@ class OpenFile(Generic[NodeT]):
     # --- flushing
 
     async def flush(self) -> None:
-        """Store all buffered changes. They are durable and visible to other clients when this returns."""
+        """Store all buffered changes. They are durable and visible to other clients when this returns.
+
+        With `--stored-by-fsync`, a new file may remain pending until `TreeAccess.store_pending`.
+        """
         if self.is_clean and not self.busy.locked():
             return
         async with self.busy:
@@ -369,6 +376,7 @@ class OpenFile(Generic[NodeT]):
 
     async def _store_large(self) -> None:
         """Store the truncation, the written ranges and the attributes, in that order."""
+        await self._access.store_pending()
         if self._truncated_to is not None and self._truncated_to < self._stored.size:
             await self._retry(partial(self._cut, self._truncated_to))
             await self.reload()
@@ -393,6 +401,7 @@ class OpenFile(Generic[NodeT]):
             async with self.busy:
                 if not self.is_clean:  # written to since the flush
                     continue
+                await self._access.store_pending()
                 await self._retry(
                     lambda: punch_hole(self._session, self._location(), start, end, now, TIMEOUT_SECONDS)
                 )
@@ -469,6 +478,7 @@ class OpenFile(Generic[NodeT]):
 
         The inode and the data are read at the same point in time.
         """
+        await self._access.wait_until_stored(self.node.home)
         at, cache, home = self._access.at, self._access.inode_cache, self.node.home
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             load, seen = cache.begin(), list[tuple[bytes, VersionedInode]]()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
 from blockstore.api.file_tree import FileTree
@@ -18,12 +19,15 @@ from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
 from blockstore.errors import Busy, NotFound, PreconditionFailed, QuorumLost, Unavailable
+from blockstore.gateway.fuse.cache.batch_driver import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
+from blockstore.gateway.fuse.cache.pending_changes import is_batchable, is_directory_key
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import (
     PARENT,
     ROOT,
+    WRITES,
     Inode,
     decode_inode,
     directory_prefix,
@@ -38,6 +42,8 @@ TIMEOUT_SECONDS = 300.0
 UNREACHABLE_ERRORS = (Busy, QuorumLost, Unavailable)
 """Errors that mean the store stayed unreachable. All other errors concern the request itself."""
 LOOKUP_BATCH_KEYS = 250
+CONFIRMED_SECONDS = 5.0
+"""Changes are batched only this long after a successful commit, which shows that the mount has its lock."""
 
 ChangeBuilder = Callable[[bool], Awaitable[TreeTransaction | None]]
 Guard = tuple[bytes, int, int, int]
@@ -72,7 +78,7 @@ async def _nothing() -> None:
 class TreeAccess:
     """A cached view of the live tree or of one snapshot."""
 
-    def __init__(self, tree: FileTree) -> None:
+    def __init__(self, tree: FileTree, *, stored_by_fsync: bool = False) -> None:
         self.tree, self.session, self.at = tree, tree._session, tree._at
         self.inode_cache = InodeCache(is_fixed=bool(tree._at))
         self.leases = DirectoryLeases()
@@ -82,6 +88,10 @@ class TreeAccess:
         """Reacquires the mount's lock after it was lost, or raises Unavailable."""
         self.settle_locks: Callable[[], Awaitable[None]] = _nothing
         """Waits until this mount's lock changes in progress have finished."""
+        self.stored_by_fsync = stored_by_fsync
+        self.batches = BatchDriver(self._commit_batch, self._fetch_stored)
+        """The changes that were acknowledged before being stored. There are none by default."""
+        self._confirmed_at = float("-inf")  # when the last successful commit was sent
         self._caller = tree._session.cluster.caller
 
     def now(self) -> float:
@@ -92,18 +102,19 @@ class TreeAccess:
 
     def find_cached_entry(self, directory: int, name: bytes) -> ResolvedEntry | None:
         """Return a directory entry from the cache, or None on a cache miss."""
-        now, key = self.now(), entry_key(directory, name)
-        entry = self.inode_cache.find(key, now)
+        key = entry_key(directory, name)
+        entry = self.find_cached_inode(key)
         if entry is None:
             return None
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
         home = inode_key(entry.inode.ino)
-        seen = self.inode_cache.find(home, now)
+        seen = self.find_cached_inode(home)
         return None if seen is None else ResolvedEntry(seen.inode, home, seen.sequence, entry.sequence)
 
     def find_cached_inode(self, home: bytes) -> VersionedInode | None:
-        return self.inode_cache.find(home, self.now())
+        pending = self.batches.pending.inodes
+        return pending[home] if home in pending else self.inode_cache.find(home, self.now())
 
     async def fetch_entry(self, directory: int, name: bytes) -> ResolvedEntry | None:
         """Fetch a directory entry from the owner, or return None if the name does not exist.
@@ -123,6 +134,14 @@ class TreeAccess:
         return None if seen is None else ResolvedEntry(seen.inode, home, seen.sequence, entry.sequence)
 
     async def fetch(self, keys: Sequence[bytes]) -> list[VersionedInode | None]:
+        """Fetch the inodes at these keys, with None for each missing key. Pending changes take precedence."""
+        pending = self.batches.pending.inodes
+        inodes = {key: pending[key] for key in keys if key in pending}
+        if others := [key for key in keys if key not in inodes]:
+            inodes.update(zip(others, await self._fetch_stored(others), strict=True))
+        return [inodes[key] for key in keys]
+
+    async def _fetch_stored(self, keys: Sequence[bytes]) -> list[VersionedInode | None]:
         """Fetch the inodes at these keys from the owner, with None for each missing key."""
         return [
             None if result is None else result[1]
@@ -138,6 +157,7 @@ class TreeAccess:
         """
         homes = [node.home, inode_key(node.ino)] + [orphan_key(node.ino)] * (node.file is not None)
         for home in dict.fromkeys(homes):
+            await self.wait_until_stored(home)
             [result] = await self.fetch_with_data([home], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, home):
                 node.home = home
@@ -186,6 +206,8 @@ class TreeAccess:
             the next page, which is empty after the last page.
         """
         prefix = directory_prefix(directory)
+        if any(key.startswith(prefix) for key in self.batches.pending.inodes):
+            await self.batches.drain()
         load = self.inode_cache.begin()
         seen: list[tuple[bytes, VersionedInode]] = []
         try:
@@ -197,7 +219,8 @@ class TreeAccess:
                 for entry in page.entries
             ]
         finally:
-            self.inode_cache.end(load, seen)
+            # Later pages show the past, and a batched change must not be built on an outdated version.
+            self.inode_cache.end(load, () if at and self.stored_by_fsync else seen)
         inode_keys = [inode_key(entry.inode.ino) for _, entry in seen if entry.inode.is_elsewhere]
         inodes = dict(zip(inode_keys, await self.fetch(inode_keys) if inode_keys else (), strict=True))
         entries: list[tuple[bytes, Inode, bytes]] = []
@@ -209,6 +232,16 @@ class TreeAccess:
         return entries, page.at, page.next if page.more else b""
 
     # --- changes
+
+    async def wait_until_stored(self, key: bytes) -> None:
+        """Wait until the owner has the pending changes of `key`, so that its data can be fetched."""
+        if key in self.batches.pending.inodes:
+            await self.batches.drain()
+
+    async def store_pending(self) -> None:
+        """Store all pending changes. Raise OSError if any change of this mount has ever been discarded."""
+        await self.batches.drain()
+        self.batches.check()
 
     async def directory(self, number: int, *, refresh: bool) -> Inode:
         """Return a directory's inode, bypassing the cache if `refresh` is set. Raise ENOENT if it is gone."""
@@ -260,11 +293,14 @@ class TreeAccess:
             chain.append(parent)
         return tuple(reversed(chain))
 
-    async def change(self, build: ChangeBuilder, guards: Callable[[], Sequence[Guard]] = tuple) -> int:
+    async def change(
+        self, build: ChangeBuilder, guards: Callable[[], Sequence[Guard]] = tuple, *, may_batch: bool = False
+    ) -> int:
         """Commit the change that `build` builds, and retry on conflicts.
 
         On retries, `build` is called with True and must bypass the cache. Return the change's sequence, or 0
-        if there was nothing to do.
+        if there was nothing to do. With `may_batch`, a mount with `--stored-by-fsync` may only queue the
+        change, and return a provisional version.
         """
         if self.at:
             refuse(errno.EROFS, self.tree.name)
@@ -275,6 +311,8 @@ class TreeAccess:
             if change is None:
                 return 0
             change.bounds += guards()
+            if may_batch and not refresh and (version := await self._try_batch(change)):
+                return version
             sequence = await self.try_change(change)
             if sequence:
                 await reclaim_removed_files(self.session, change, TIMEOUT_SECONDS)
@@ -285,6 +323,31 @@ class TreeAccess:
                 await self.check_guards(guards)
                 await retry.pause()
             refresh = True
+
+    async def _try_batch(self, change: TreeTransaction) -> int:
+        """Queue a change that the owner is expected to accept. Return its provisional version, or else 0."""
+        if not self.stored_by_fsync or not is_batchable(change):
+            return 0
+        for key, mutation in change.mutations.items():
+            if is_directory_key(key) and mutation.source and self.find_cached_inode(key) is None:
+                await self.fetch([key])
+        await self.batches.wait_for_turn(change)
+        # Only a lease keeps other clients from adding the same name. An exclusive mount takes no leases.
+        extended = [int.from_bytes(key[1:], "big") for key, field, _, _ in change.bounds if field == WRITES]
+        if self.leases.mount and not all(map(self.leases.is_leased, extended)):
+            return 0
+        if self.now() - self._confirmed_at > CONFIRMED_SECONDS:
+            return 0
+        queued = TreeTransaction(change.mutations, change.values, bounds=self.leases.bounds(change.bounds))
+        version = self.batches.add(queued, self.find_cached_inode)
+        if version:
+            self.leases.note_change(change.mutations)
+        return version
+
+    async def _commit_batch(self, batch: TreeTransaction) -> int:
+        """Commit a batch once, on condition that the mount has its lock."""
+        batch.bounds += self.guards
+        return await self._commit(batch)
 
     async def _recall_leases(self, change: TreeTransaction) -> None:
         """Recall directory leases of other mounts that may have caused a change to be rejected.
@@ -317,12 +380,19 @@ class TreeAccess:
 
     async def try_change(self, change: TreeTransaction) -> int:
         """Commit a change once and return its sequence, or 0 if a condition failed and nothing changed."""
-        change.bounds = self.leases.bounds(change.bounds) + self.guards
-        self.leases.note_change(change.mutations)
+        async with self.batches.unbatched(change) if self.stored_by_fsync else nullcontext():
+            change.bounds = self.leases.bounds(change.bounds) + self.guards
+            self.leases.note_change(change.mutations)
+            return await self._commit(change)
+
+    async def _commit(self, change: TreeTransaction) -> int:
+        """Send a change and update the cache. Return its sequence, or 0 if a condition failed."""
+        sent_at = self.now()
         load, new_inodes = self.inode_cache.begin(), list[tuple[bytes, VersionedInode | None]]()
         try:
             sequence = await commit(self.session, change, TIMEOUT_SECONDS)
             self.inode_cache.note_own(sequence)
+            self._confirmed_at = sent_at
             for key, mutation in change.mutations.items():
                 self.inode_cache.note(key, sequence)
                 is_inode = mutation.meta is not None and not key.startswith(b"d")

@@ -1,0 +1,34 @@
+"""Syncing a mount from outside before it is unmounted, because the kernel does not wait for its process."""
+
+from __future__ import annotations
+
+import errno
+import subprocess
+import sys
+from pathlib import Path
+
+SYNC_SECONDS = 10.0
+_PROGRAM = """
+import os, sys
+try:
+    os.fsync(os.open(sys.argv[1], os.O_RDONLY))
+except OSError as error:
+    sys.exit(error.errno)
+"""
+
+
+def sync_mount(directory: Path) -> int:
+    """Call fsync on a mount point, and return 0, the errno, or ETIMEDOUT after `SYNC_SECONDS`.
+
+    A child process makes the call, because only a fatal signal ends the wait for an unresponsive mount.
+    """
+    child = subprocess.Popen([sys.executable, "-I", "-S", "-c", _PROGRAM, directory])
+    try:
+        return child.wait(SYNC_SECONDS)
+    except subprocess.TimeoutExpired:
+        child.kill()
+    try:
+        child.wait(SYNC_SECONDS)  # its open directory keeps the mount busy
+    except subprocess.TimeoutExpired:
+        return errno.EBUSY
+    return errno.ETIMEDOUT
