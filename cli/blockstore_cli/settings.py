@@ -15,6 +15,7 @@ import blockstore
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, resolve
 from blockstore.errors import InvalidRequest
 from blockstore_cli.short_help import FullSummaryCommand
+from blockstore_cli.startup_gc import without_collections
 from blockstore_cli.suggestions import SuggestingGroup
 
 OptionValue = TypeVar("OptionValue")
@@ -56,12 +57,13 @@ class CliSettings:
         if self.opened is not None:
             store, self.opened = self.opened, None
             return store
-        return blockstore.open(
-            self.store or None,
-            credentials=self.credentials or None,
-            create=create,
-            read_only=self.read_only,
-        )
+        with without_collections():
+            return blockstore.open(
+                self.store or None,
+                credentials=self.credentials or None,
+                create=create,
+                read_only=self.read_only,
+            )
 
 
 def settings() -> CliSettings:

@@ -6,6 +6,8 @@ Imports create many objects and almost no garbage, so collecting during them is 
 from __future__ import annotations
 
 import gc
+from collections.abc import Generator
+from contextlib import contextmanager
 
 _is_paused = False
 
@@ -25,3 +27,15 @@ def resume_collector() -> None:
         _is_paused = False
         gc.freeze()
         gc.enable()
+
+
+@contextmanager
+def without_collections() -> Generator[None]:
+    """Disable the collector for a later step that consists mostly of imports, such as opening a store."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
