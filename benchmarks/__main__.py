@@ -38,6 +38,7 @@ SECTIONS = {
     "backups": "builtin:measure_backups",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
+    "start": "command_start:measure",
 }
 PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
