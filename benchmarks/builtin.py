@@ -64,6 +64,8 @@ def measure_embedded() -> str:
         [
             name,
             f"{result['gets_per_second'][name]:,.0f}",
+            f"{result['cached_4k_gets_per_second'][name]:,.0f}",
+            f"{result['reopened_4k_gets_per_second'][name]:,.0f}",
             f"{result['puts_per_second'][name]:,.0f}",
             f"{1e3 * result['seconds_to_open'][name]:.1f} ms",
         ]
@@ -72,8 +74,19 @@ def measure_embedded() -> str:
     return section(
         "Embedded store",
         """One thread reads and writes 1 KB values, in rounds that alternate between the stores. All three
-        stores sync every write. SQLite uses its write-ahead log.""",
-        table(["Store", "Gets per second", "Puts per second", "Open, read and close"], rows),
+        stores sync every write. SQLite uses its write-ahead log. The 4 KiB columns are gets per second in
+        random order: the first read of each value after reopening the store, and a second, cached read.""",
+        table(
+            [
+                "Store",
+                "Gets per second",
+                "4 KiB, cached",
+                "4 KiB, reopened",
+                "Puts per second",
+                "Open, read and close",
+            ],
+            rows,
+        ),
     )
 
 

@@ -2,13 +2,15 @@
 
 Each store writes values of 1,000 bytes one at a time, and every write is durable when the call returns.
 SQLite uses a write-ahead log and `synchronous=full`. The stores take turns because the machine's speed varies
-over time, and the results are medians.
+over time, and the results are medians. Gets of 4 KiB values are measured separately: the first read of each
+value after reopening the store, and a second read, which the store may have cached.
 """
 
 from __future__ import annotations
 
 import importlib
 import os
+import random
 import resource
 import sqlite3
 import statistics
@@ -23,13 +25,16 @@ from typing import Any, Final, Protocol
 
 import blockstore
 from blockstore.formatting import format_size
-from blockstore.ids import MiB
+from blockstore.ids import KiB, MiB
 from blockstore_cli.output import format_table, print_notice
 
 VALUE: Final = b"v" * 1_000
 ROUNDS: Final = 30
 CALLS: Final = 100
 """Number of calls per round."""
+SMALL_VALUE_BYTES: Final = 4 * KiB
+SMALL_VALUES: Final = 2_000
+SMALL_ROUNDS: Final = 9
 OPEN_CYCLES: Final = 100
 QUIET_SECONDS: Final = 60.0
 """Time for an embedded store to finish its background work."""
@@ -120,6 +125,7 @@ def measure_embedded(folder: Path) -> dict[str, Any]:
     results["further_bytes"] = _measure_volumes(folder / "volumes")
     print_notice("  measuring gets and puts")
     results |= _measure_rates(openers, folder)
+    results |= measure_small_gets(openers, folder)
     results["processor_seconds"] = {
         "import blockstore": _measure_cpu_seconds("import blockstore"),
         "blockstore --version": _measure_cpu_seconds(
@@ -187,6 +193,37 @@ def _measure_rates(openers: Mapping[str, StoreOpener], folder: Path) -> dict[str
     }
 
 
+def measure_small_gets(openers: Mapping[str, StoreOpener], folder: Path) -> dict[str, dict[str, float]]:
+    """Return each store's median rate of 4 KiB gets in random order, after reopening and when cached."""
+    rng = random.Random(0)
+    contents = {f"{number}": rng.randbytes(SMALL_VALUE_BYTES) for number in range(SMALL_VALUES)}
+    for name, opener in openers.items():
+        with opener(folder / f"{name}-4k") as values:
+            values.put("first", VALUE)
+            for key, value in contents.items():
+                values.put(key, value)
+    keys = list(contents)
+    rates: dict[str, dict[str, list[float]]] = {
+        field: {name: [] for name in openers}
+        for field in ("reopened_4k_gets_per_second", "cached_4k_gets_per_second")
+    }
+    for _ in range(SMALL_ROUNDS):
+        rng.shuffle(keys)
+        for name, opener in openers.items():
+            with opener(folder / f"{name}-4k") as values:
+                values.get("first")  # The time to open a store is measured separately.
+                for by_store in rates.values():
+                    began = time.perf_counter()
+                    for key in keys:
+                        value_read = values.get(key)
+                    by_store[name].append(len(keys) / (time.perf_counter() - began))
+                    assert value_read == contents[key]
+    return {
+        field: {name: statistics.median(samples) for name, samples in by_store.items()}
+        for field, by_store in rates.items()
+    }
+
+
 def _put(values: KeyValueStore, number: int) -> None:
     """Store the benchmark value under a numbered key."""
     values.put(f"{number}", VALUE)
@@ -242,6 +279,11 @@ def format_embedded_results(results: dict[str, Any]) -> str:
     initial_key, growth_key = results["bytes"]["blockstore"]
     rows: list[tuple[str, Callable[[str], str]]] = [
         ("sequential gets per second", lambda name: f"{results['gets_per_second'][name]:,.0f}"),
+        ("4 KiB gets per second, cached", lambda name: f"{results['cached_4k_gets_per_second'][name]:,.0f}"),
+        (
+            "4 KiB gets per second, after reopening",
+            lambda name: f"{results['reopened_4k_gets_per_second'][name]:,.0f}",
+        ),
         ("sequential durable puts per second", lambda name: f"{results['puts_per_second'][name]:,.0f}"),
         (
             "time to open, read one object and close",
