@@ -67,6 +67,11 @@ class BlockingReadMethods(HidesNames):
     def get(
         self, name: str, *, start: int = 0, end: int | None = None, timeout: TimeLimit = OPERATION_SECONDS
     ) -> bytes:
+        is_whole = end is None and type(start) is int and not start
+        if is_whole and not self._at and (timeout is None or timeout > 0):
+            value = self._bridge.read_direct(self._volume, name)
+            if value is not None:
+                return value
         return self._read(lambda objects: objects.get(name, start=start, end=end, timeout=timeout))
 
     @overload

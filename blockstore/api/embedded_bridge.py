@@ -13,12 +13,16 @@ from typing import TypeVar
 import trio
 
 from blockstore.api.bridge import ThreadWake, Work
+from blockstore.api.direct_reads import DirectReader
 from blockstore.api.opening import new_rng
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.value_source import run_inline
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
+from blockstore.ids import VolumeId
+from blockstore.models.bucket import key_of
 from blockstore.models.write_scheduler import WakeEvent
+from blockstore.runtime.loop.deferred_signals import defer_signals
 from blockstore.runtime.loop.idle_clock import IdleClock
 from blockstore.runtime.loop.inline_loop import InlineLoop, LoopEnded
 from blockstore.runtime.net.blocking_caller import run
@@ -49,14 +53,19 @@ class EmbeddedBridge:
         self._ready = threading.Event()
         self._opened: StoreResources | None = None
         self._loop: InlineLoop | None = None
+        self._reader: DirectReader | None = None
         self._free: list[Store] = []  # No lock is needed, because append and pop are atomic.
         self._token: trio.lowlevel.TrioToken | None = None
         self._stop: trio.Event | None = None
         self._is_closed = False
         self._failure: BaseException | None = None
         self._thread = threading.Thread(target=self._main, name="blockstore", daemon=True)
-        self._thread.start()
         try:
+            resume_signals = defer_signals()  # After an interrupted `start`, the thread may or may not run.
+            try:
+                self._thread.start()
+            finally:
+                resume_signals()
             self._ready.wait()
         except BaseException:  # On Ctrl-C, a starting node stops as soon as it has started.
             self.close()
@@ -82,6 +91,11 @@ class EmbeddedBridge:
         self._free.append(client)  # Not reached after an external exception, which can corrupt the client.
         return result
 
+    def read_direct(self, volume: VolumeId, name: str) -> bytes | None:
+        """Return a small object without a request, or None if the caller must send one."""
+        reader = self._reader
+        return None if reader is None else reader.read(volume, key_of(name))
+
     def new_wake(self) -> WakeEvent:
         """Return a new event that blocks the waiting thread until it is set."""
         return ThreadWake()
@@ -101,7 +115,8 @@ class EmbeddedBridge:
     def close(self) -> None:
         """Stop the node. Calls in flight in other threads fail."""
         self.close_nowait()
-        self._thread.join(STOP_SECONDS)
+        if self._thread.is_alive():
+            self._thread.join(STOP_SECONDS)
 
     def close_nowait(self) -> None:
         """Request that the node stop. This neither waits nor locks, so it is safe in a finalizer."""
@@ -126,7 +141,7 @@ class EmbeddedBridge:
         except BaseException as failure:  # Reported by `__init__` or by later calls.
             self._failure = failure
         finally:
-            self._opened = None
+            self._opened = self._reader = None
             if self._loop is not None:
                 self._loop.end()
             self._ready.set()
@@ -137,6 +152,8 @@ class EmbeddedBridge:
         self._loop = InlineLoop()
         async with self._opening() as opened:
             self._opened, self._stop = opened, stop
+            if opened.host is not None:
+                self._reader = DirectReader(self._loop, opened.host.find_service)
             self._token = trio.lowlevel.current_trio_token()
             self._ready.set()
             if not self._is_closed:

@@ -11,6 +11,7 @@ import ssl
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.api.store_methods.base import StoreResources
@@ -27,6 +28,9 @@ from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
 from blockstore.version import RELEASE
 from blockstore.volume.memory.shares import to_budget_bytes
+
+if TYPE_CHECKING:
+    from blockstore.volume.serving.hosting_driver import VolumeHost
 
 LOCAL_BACKOFF_SECONDS_MAX = 0.05
 """The maximum retry delay for a server on this machine, which is cheap to probe."""
@@ -198,12 +202,14 @@ async def open_embedded(
     from blockstore.daemon.embedded import run_embedded
 
     paths = [os.fspath(path) for path in place.paths]
+    hosts: list[VolumeHost] = []
     async with run_embedded(
         paths,
         lock,
         read_only=read_only,
         accept_empty_disks=place.accept_empty_disks,
         memory_bytes=place.memory_bytes,
+        on_host=hosts.append,
     ) as (caller, address):
         cluster = ClusterSession(caller, (address,), new_rng(), max_backoff=IN_PROCESS_BACKOFF_SECONDS_MAX)
-        yield StoreResources(cluster, trio.to_thread.run_sync, None)
+        yield StoreResources(cluster, trio.to_thread.run_sync, None, host=hosts[0])

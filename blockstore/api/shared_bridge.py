@@ -36,6 +36,7 @@ from blockstore.api.shared_takeover import serve_or_connect, stand_by
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.ids import VolumeId
 from blockstore.models.write_scheduler import WakeEvent
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork
 from blockstore.runtime.machine.green_threads import check_real_threads
@@ -56,7 +57,7 @@ class SharedBridge:
         """Open the store. Raise `StoreLocked` if its holder neither responds nor releases it in time."""
         self._store = store = _SharedStore(directory, timeout)
         self.run, self.new_wake, self.close = store.run, store.new_wake, store.close
-        self.close_nowait = store.close_nowait
+        self.close_nowait, self.read_direct = store.close_nowait, store.read_direct
         self._reduce = store.reduce
 
     def __reduce__(self) -> tuple[Callable[..., SharedBridge], tuple[object, ...]]:
@@ -132,6 +133,11 @@ class _SharedStore:
     def run(self, work: Work[T]) -> T:
         """Run `work` through the current bridge, creating a bridge first if there is none."""
         return (self._bridge or self._find_bridge()).run(work)
+
+    def read_direct(self, volume: VolumeId, name: str) -> bytes | None:
+        """Return a small object if this process runs the node, which a forked child does not."""
+        bridge = self._bridge
+        return None if bridge is None else bridge.read_direct(volume, name)
 
     def new_wake(self) -> WakeEvent:
         """Return a new event that either a thread or a trio task can wait for."""

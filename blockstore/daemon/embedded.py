@@ -8,7 +8,7 @@ socket in the directory (docs/design/embedded.md).
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from functools import partial
@@ -33,6 +33,7 @@ from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.trio_caller import TrioCaller
+from blockstore.volume.serving.hosting_driver import VolumeHost
 
 BACKUP_DELAY_SECONDS = 10.0
 """The delay before scheduled backups start, because a short-lived process would interrupt them."""
@@ -46,12 +47,14 @@ async def run_embedded(
     read_only: bool = False,
     accept_empty_disks: bool = False,
     memory_bytes: int | None = None,
+    on_host: Callable[[VolumeHost], None] = lambda _: None,
 ) -> AsyncGenerator[tuple[TrioCaller, Address]]:
     """Open or create the store in `directories` (one disk each), and run its node until the block exits.
 
     Yield the application's caller and the node's address. `lock` is the lock of `control/`, or None if it has
     not been taken yet. It is always released. With `accept_empty_disks`, an empty directory in place of a
     disk is treated as a replacement disk. `memory_bytes` is the node's budget, or None for the default.
+    `on_host` receives the host of the node's volumes before the block starts.
 
     Raises `NotAStore`, `StoreLocked` or `UnknownFormat` if the store cannot be opened.
     """
@@ -78,6 +81,7 @@ async def run_embedded(
         budget_bytes = memory_bytes or read_embedded_budget()
         backend = EmbeddedBackend(first, node_file, lock, read_only=read_only, memory_bytes=budget_bytes)
         async with open_node(node_file, backend) as node:
+            on_host(node.host)
             background = OwnedNursery()
             await background.open()
             if not read_only:

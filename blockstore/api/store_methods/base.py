@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
@@ -19,6 +19,9 @@ from blockstore.errors import (
 )
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
+
+if TYPE_CHECKING:
+    from blockstore.volume.serving.hosting_driver import VolumeHost
 
 KIND = "bucket"
 
@@ -33,6 +36,8 @@ class StoreResources:
     offload: Offload
     credentials: str | None  # The path of the credential file, if any.
     wall: Callable[[], float] = time.time
+    host: VolumeHost | None = None
+    """The host of the volumes, if the node runs in this process."""
 
     @cached_property
     def volumes(self) -> VolumeSessions:

@@ -82,6 +82,8 @@ class InlineLoop:
 
     def __init__(self) -> None:
         self.is_borrowed = False
+        self.version = 1
+        """A sequence lock: it grows when work in the loop begins or ends, and is even only between work."""
         self._lock = threading.Lock()
         self._gate = threading.Lock()  # held while waiting for the lock, so the loop's thread cannot starve
         self._holder = 0
@@ -94,7 +96,7 @@ class InlineLoop:
         try:
             inside = _TrioInternals()
             # The assignment raises AttributeError if the attribute is read-only.
-            inside.runner.io_manager = _UnlockingIoManager(inside.runner.io_manager, self._lock, self._gate)
+            inside.runner.io_manager = _UnlockingIoManager(inside.runner.io_manager, self)
         except (AttributeError, ImportError):
             return  # `do` passes all work to the loop's thread, which needs only trio's public API.
         self._lock.acquire()
@@ -183,6 +185,7 @@ class InlineLoop:
         if self._has_ended:
             self._lock.release()
             raise LoopEnded
+        self.version += 1
         saved_context = dict(context)  # this thread may be running, and blocking, a trio loop of its own
         context["runner"] = runner
         needs_wakeup = self._mark_active()
@@ -202,6 +205,7 @@ class InlineLoop:
             context.clear()
             context.update(saved_context)
             chores, self._jobs = self._jobs, []
+            self.version += 1
             self._lock.release()
             if needs_wakeup:
                 with suppress(trio.RunFinishedError):
@@ -212,20 +216,22 @@ class InlineLoop:
 class _UnlockingIoManager:
     """A wrapper for trio's I/O manager that releases the loop's lock while waiting for events."""
 
-    def __init__(self, inner: Any, lock: threading.Lock, gate: threading.Lock) -> None:
-        self._inner, self._lock, self._gate = inner, lock, gate
+    def __init__(self, inner: Any, loop: InlineLoop) -> None:
+        self._inner, self._loop, self._lock, self._gate = inner, loop, loop._lock, loop._gate
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._inner, name)
 
     def get_events(self, timeout: float) -> Any:
         """Wait for I/O events with the loop's lock released."""
+        self._loop.version += 1
         self._lock.release()
         try:
             return self._inner.get_events(timeout)
         finally:
             with self._gate:
                 self._lock.acquire()
+            self._loop.version += 1
 
 
 _INLINE_LOOP: Final = trio.lowlevel.RunVar[InlineLoop | None]("lent", default=None)

@@ -74,6 +74,19 @@ class ValueCache:
             self._values.move_to_end(location)
         return value
 
+    def find_concurrently(self, extent: Extent) -> bytes | None:
+        """Like `find`, but safe while another thread changes the cache. A miss is not counted."""
+        values, location = self._values, (extent.chunk, extent.offset, extent.shard)
+        value = values.get(location)
+        if value is not None:
+            self.hits += 1
+            try:
+                values.move_to_end(location)
+            except KeyError as error:  # The value was just evicted, unless a signal handler raised this.
+                if error.args != (location,):
+                    raise
+        return value
+
     def put(self, chunk: ChunkId, offset: int, value: bytes, shard: int = -1) -> None:
         """Cache a value, and evict if the pool is full."""
         values, pool, location = self._values, self._pool, (chunk, offset, shard)

@@ -195,6 +195,23 @@ class VersionedMap:
         """
         return _visible(self.state_of(key), at)
 
+    def find_cached(self, key: bytes) -> StoredVersion | None:
+        """Return the current version, or None if the key is absent or its state is not in memory.
+
+        This changes nothing. If another thread changes the map meanwhile, the result is arbitrary.
+        """
+        state = self._recent.states.get(key)
+        if state is None and (frozen := self._frozen) is not None:
+            state = frozen.states.get(key)
+        if state is not None:
+            return _visible(state, 0)
+        if key not in self._pins and (state := self._cached_states.find(key)) is not None:
+            word, mask = hash_key(key)
+            for run in self._runs:
+                if run.filter.may_have(word, mask):
+                    return _visible(state, 0)
+        return None
+
     def find_many(self, keys: Iterable[bytes], at: int = 0) -> list[StoredVersion | None]:
         """Return each key's version at sequence `at` (0 for the newest), or None if it is absent."""
         return [_visible(state, at) for state in self.states_of(keys)]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Entry, Extent, Found, Lookup, LookupMany, LookupManyResponse, clip
 from blockstore.codec.segments import is_segmented
@@ -19,6 +20,7 @@ from blockstore.runtime.interfaces import Buffer, IncomingCall
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.value_cache import ValueCache
+from blockstore.volume.lsm.sorted_run import BlocksMissing
 from blockstore.volume.serving.requests import check_read
 
 OnValue = Callable[[bytes | None], None]
@@ -125,6 +127,41 @@ class LookupHandler:
         else:
             read(data)
 
+    def find_value(self, key: bytes) -> bytes | None:
+        """Return the key's current, verified value if it is cached, otherwise None.
+
+        This may run outside the loop and be interrupted anywhere. The caller must discard the result if the
+        loop ran meanwhile.
+        """
+        version = self._state.map.find_cached(key)
+        if version is None or len(version.extents) != 1:
+            return None
+        return _verified(self._cache.find_concurrently(version.extents[0]), version)
+
+    def read_value_now(self, key: bytes) -> bytes | None:
+        """Return the key's current, verified value if it is small and needs no waiting, otherwise None."""
+        try:
+            version = self._state.map.find(key)
+        except BlocksMissing:
+            return None
+        if version is None or len(version.extents) != 1:
+            return None
+        extent = version.extents[0]
+        if extent.length > INLINE_BYTES_MAX or extent.unit != extent.length:
+            return None
+        value = self._cache.find(extent.chunk, extent.offset, extent.shard)
+        if value is None:
+            local = self._services.local
+            for disk in self._disks_with(extent):
+                if disk in self._own_disks:
+                    value = local.read_matching_now(
+                        disk, extent.chunk, extent.offset, extent.length, extent.crc
+                    )
+                    break
+            if value is not None:
+                self._cache.put(extent.chunk, extent.offset, value, extent.shard)
+        return _verified(value, version)
+
     def _disks_with(self, extent: Extent) -> tuple[DiskId, ...]:
         """Return the disks that hold the entire extent."""
         placement = self._state.chunks.find_placement(extent.chunk)
@@ -212,6 +249,13 @@ class _MultiLookupResponse:
         values = [value for value in self._values if value is not None]
         response = LookupManyResponse(tuple(self._entries), placements, self._changed, self._lease_seconds)
         self._call.respond(response, values)
+
+
+def _verified(value: bytes | None, version: StoredVersion) -> bytes | None:
+    """Return the value if it has the version's size and checksum (invariant 5), otherwise None."""
+    return (
+        value if value is not None and len(value) == version.size and crc32c(value) == version.crc else None
+    )
 
 
 def _check_reads_segments(op: Lookup | LookupMany, key: bytes) -> None:

@@ -161,7 +161,7 @@ class VolumeService:
         self.state = taken.state
         had_any = self._is_remnant and taken.state.forget()
         self.state.map.cache.read_local = self._blocks.read_now
-        self._reads = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
+        self.lookups = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
         journal = Journal(session, taken.state.sequence + 1, taken.to_seal)
         places = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
         self.core = OwnerCore(taken.state, journal, places, record.epoch, world.clock.wall(), self._cache.put)
@@ -367,6 +367,17 @@ class VolumeService:
             self._control_record.holds_journal and not isinstance(message.op, POSITION_FREE_OPS)
         )
 
+    def admit_direct_reads(self) -> bool:
+        """Return True if this process may read through `lookups` without a call, which counts as a use."""
+        control, now = self._services.control, self._services.clock.now()
+        record = control.views.volume(self.record.volume)  # A deletion stops the owner only in a later step.
+        if record is None or is_deleted_parent(record):
+            return False
+        if self.activity.phase is not Phase.AWAKE or not control.lease_valid(now):
+            return False
+        self._called_at = self.used_at = now
+        return True
+
     def _grant_read_lease(self) -> float:
         """Grant a read lease and return its duration in seconds, or 0 if none can be granted."""
         return 0.0 if self.core.n_pending else self._read_leases.grant_lease(self._services.clock.now())
@@ -441,9 +452,9 @@ class VolumeService:
         """Dispatch a read operation to its handler."""
         match op:
             case Lookup():
-                self._reads.lookup(call, op)
+                self.lookups.lookup(call, op)
             case LookupMany():
-                self._reads.lookup_many(call, op)
+                self.lookups.lookup_many(call, op)
             case ListKeys():
                 call.respond(list_keys(op, self.state, self._services.clock.now()))
             case SnapshotList():

@@ -39,7 +39,7 @@ def test_interrupted_open_leaves_no_thread() -> None:
             await trio.sleep(0.001)
         signal.pthread_kill(main_thread, signal.SIGINT)
         await trio.sleep(0.1)
-        yield cast(Any, None)
+        yield StoreResources(cast(Any, None), cast(Any, None), None)
 
     def is_waiting_for_opening() -> bool:
         names = [frame.name for frame in traceback.extract_stack(sys._current_frames()[main_thread])]
@@ -49,3 +49,21 @@ def test_interrupted_open_leaves_no_thread() -> None:
     with pytest.raises(KeyboardInterrupt):
         EmbeddedBridge(opening, "here")
     assert not [thread for thread in set(threading.enumerate()) - threads if thread.name == "blockstore"]
+
+
+def test_interrupt_while_the_thread_starts_leaves_no_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    @asynccontextmanager
+    async def opening() -> AsyncGenerator[StoreResources]:
+        yield StoreResources(cast(Any, None), cast(Any, None), None)
+
+    def start_and_interrupt(thread: threading.Thread) -> None:
+        start(thread)
+        if thread.name == "blockstore":
+            started.append(thread)
+            signal.raise_signal(signal.SIGINT)
+
+    start, started = threading.Thread.start, list[threading.Thread]()
+    monkeypatch.setattr(threading.Thread, "start", start_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        EmbeddedBridge(opening, "here")
+    assert [thread.is_alive() for thread in started] == [False]
