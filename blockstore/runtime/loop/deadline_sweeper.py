@@ -31,13 +31,16 @@ class DeadlineSweeper:
 
     async def run(self) -> None:
         """Call the sweep function whenever it is due, until cancelled."""
+        was_woken = False
         while True:
             now = self._clock.now()
             self._due = math.inf
             self.schedule(self._sweep(now))
+            if was_woken:  # The call may have ended already. The next one should not wake this task again.
+                self.schedule(now + STALL_CHECK_SECONDS)
             with trio.CancelScope() as self._sleep_scope:
                 if self._due == math.inf:
                     await trio.sleep_forever()
                 soonest, latest = now + DEADLINE_SWEEP_SECONDS, now + STALL_CHECK_SECONDS
                 await self._clock.sleep_until(min(max(self._due, soonest), latest))
-            self._sleep_scope = None
+            was_woken, self._sleep_scope = self._sleep_scope.cancelled_caught, None
