@@ -167,6 +167,8 @@ class DirectoryHandlers:
             page, listing.at, listing.start = await node.access.list_names(
                 node.ino, listing.at, listing.start
             )
+            if not node.access.at:
+                self._state.small_files.note_listing(page)
             listing.names += [entry for entry in page if entry[0] not in listing.deferred]
         listing.is_begun = True
 

@@ -130,7 +130,10 @@ class FileHandlers:
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
         await node.access.wait_until_stored(node.home)
         byte_range = (0, 0) if truncates else (0, SPAN_BYTES)
-        result = await node.access.find(node, byte_range)
+        result = None
+        if flags & os.O_ACCMODE == os.O_RDONLY and not node.access.at:
+            result = await self._state.small_files.find(node)
+        result = result or await node.access.find(node, byte_range)
         if result is not None:
             looked, seen = result
             file = self._open_file(node, seen.inode, seen.sequence)

@@ -177,7 +177,7 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction | None:
             nonlocal was_open
-            spots[:] = [await self._state.access.resolve(parent.ino, name, refresh=refresh)]
+            spots[:] = [await self._state.access.resolve(parent.ino, name, refresh=refresh, is_removal=True)]
             if unborn is not None and spots[0].inode is None:
                 return None
             was_open = self._is_open(spots[0])

@@ -16,6 +16,7 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode, FuseNodeTable, SnapshotRoot, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
+from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.models.tree import (
@@ -79,6 +80,7 @@ class MountState:
         self.nodes = FuseNodeTable(self.access)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.read_ahead = FileReadAhead()
+        self.small_files = SmallFileReadAhead(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
         """Files whose creation is deferred until their first flush, by directory and name."""
         self.handles: dict[int, FuseFileHandle | DirectoryHandle] = {}

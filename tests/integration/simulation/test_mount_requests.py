@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 
 import pytest
 import trio
 
+from blockstore import aio
 from blockstore.client.owner_session import OwnerSession
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache import small_files
+from blockstore.gateway.fuse.protocol import FuseOp
+from blockstore.ids import MiB
 from blockstore.volume.serving import watch
+from tests.integration.simulation.test_small_writes import REAL_SIZES
 from tests.support.simulation.mounts import SimKernel, with_mount
 
 N_FILES = 40
@@ -33,7 +40,7 @@ async def write_file(kernel: SimKernel, directory: int, name: str) -> None:
     await kernel.close(handle)
 
 
-def test_creating_costs_little_more_than_the_change(monkeypatch) -> None:
+def test_creating_and_unlinking_cost_little_more_than_the_change(monkeypatch) -> None:
     monkeypatch.setattr(watch, "OWN_CHANGES_SECONDS", 0.2)  # simulated disks are slow
 
     async def work(kernel, *_) -> None:
@@ -42,6 +49,11 @@ def test_creating_costs_little_more_than_the_change(monkeypatch) -> None:
         requests = count_requests(kernel, monkeypatch)
         for number in range(N_FILES):
             await write_file(kernel, directory, str(number))
+        assert requests["ChangeKeys"] == N_FILES
+        assert requests.total() <= 1.3 * N_FILES, requests
+        requests.clear()
+        for number in range(N_FILES):
+            await kernel.unlink(directory, str(number))
         assert requests["ChangeKeys"] == N_FILES
         assert requests.total() <= 1.3 * N_FILES, requests
 
@@ -64,3 +76,86 @@ def test_own_changes_do_not_delay_those_of_other_clients(monkeypatch) -> None:
                 await kernel.look_up(1, "theirs")
 
     with_mount(work)
+
+
+async def read_file(kernel: SimKernel, node: int) -> bytes:
+    reply = await kernel.request(FuseOp.OPEN, node, p.OPEN_IN.pack(os.O_RDONLY, 0))
+    handle = p.OPEN_OUT.unpack_from(reply)[0]
+    data = await kernel.request(FuseOp.READ, 0, p.READ_IN.pack(handle, 0, MiB, 0, 0, 0, 0))
+    await kernel.close(handle)
+    return data
+
+
+async def list_idle_files(kernel: SimKernel, tree: aio.FileTree) -> list[int]:
+    """Create and list files that contain their names, and return their nodes once leases are granted."""
+    names = [f"{number:02}" for number in range(N_FILES)]
+    for name in names:
+        await tree.write(f"/{name}", name.encode())
+    await trio.sleep(1.5)
+    await kernel.list(1)
+    return [await kernel.look_up(1, name) for name in names]
+
+
+def stop_watching(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Withhold all reports of changes, so that only the lease protects prefetched files."""
+    monkeypatch.setattr(watch.KeyChangeLog, "since", lambda *_: None)
+
+
+def test_files_read_in_listing_order_share_requests(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        nodes = await list_idle_files(kernel, tree)
+        requests = count_requests(kernel, monkeypatch)
+        for number, node in enumerate(nodes):
+            assert await read_file(kernel, node) == b"%02d" % number
+            if number == N_FILES // 2:
+                await trio.sleep(0.1)  # The lease expires.
+        assert requests["LookupMany"] == 3, requests
+
+    with_mount(work, REAL_SIZES)
+
+
+@pytest.mark.parametrize("pause_seconds", [0.0, 1.5])
+def test_open_sees_changes_to_prefetched_files(pause_seconds, monkeypatch) -> None:
+    """After the pause, the owner grants a new lease, which must not revive the older files."""
+    large = bytes(range(256)) * (small_files.FILE_BYTES_MAX // 128)
+
+    async def work(kernel, tree, *_) -> None:
+        nodes = await list_idle_files(kernel, tree)
+        stop_watching(monkeypatch)
+
+        async def overwrite(number: int, data: bytes) -> None:
+            handle = await tree.open_file(f"/{number:02}", os.O_RDWR)
+            await handle.write(0, memoryview(data))
+            await handle.close()
+
+        await overwrite(2, large)  # It was small when it was listed.
+        await trio.sleep(1.5)
+        assert [await read_file(kernel, node) for node in nodes[:3]] == [b"00", b"01", large]
+        await overwrite(3, b"theirs")
+        await overwrite(4, b"theirs")
+        handle = await kernel.open(nodes[5])
+        await kernel.write(handle, b"mine")
+        await kernel.close(handle)
+        await tree.unlink("/06")
+        await tree.rename("/08", "/07")
+        await trio.sleep(pause_seconds)
+        assert [await read_file(kernel, node) for node in nodes[3:6]] == [b"theirs", b"theirs", b"mine"]
+        for node in nodes[6:8]:
+            with pytest.raises(OSError, match="Stale file handle"):
+                await read_file(kernel, node)
+
+    with_mount(work, REAL_SIZES)
+
+
+def test_prefetched_files_are_bounded(monkeypatch) -> None:
+    monkeypatch.setattr(small_files, "PREFETCHED_FILES_MAX", 5)
+
+    async def work(kernel, tree, *_) -> None:
+        nodes = await list_idle_files(kernel, tree)
+        assert [await read_file(kernel, node) for node in nodes[:2]] == [b"00", b"01"]
+        requests = count_requests(kernel, monkeypatch)
+        for node in nodes[:-7:-1]:
+            await read_file(kernel, node)
+        assert requests["LookupMany"] == 1
+
+    with_mount(work, REAL_SIZES)

@@ -7,6 +7,7 @@ on the state from which it was built, and is rebuilt from the owner's current st
 from __future__ import annotations
 
 import errno
+import stat
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
@@ -260,18 +261,22 @@ class TreeAccess:
         return seen.inode
 
     async def resolve(
-        self, directory: int, name: bytes, *, refresh: bool, is_new: bool = False
+        self, directory: int, name: bytes, *, refresh: bool, is_new: bool = False, is_removal: bool = False
     ) -> ResolvedPath:
         """Resolve a name into the form that the tree's rules take.
 
         `refresh` bypasses the cache. `is_new` means that the kernel has just found the name missing, so the
-        first attempt skips the lookup.
+        first attempt skips the lookup. With `is_removal`, the first attempt does not fetch the directory's
+        inode, which every change of an entry outdates: a removal needs only its number.
         """
         entry = None
         if refresh or not is_new:
             entry = None if refresh else self.find_cached_entry(directory, name)
             entry = entry or await self.fetch_entry(directory, name)
-        folder = await self.directory(directory, refresh=refresh)
+        if is_removal and not refresh:
+            folder = Inode(directory, stat.S_IFDIR)
+        else:
+            folder = await self.directory(directory, refresh=refresh)
         text = name.decode(errors="replace")
         if entry is None:
             key = entry_key(directory, name)
