@@ -21,7 +21,7 @@ KEYS_MAX = 20_000
 """Limit for the keys of all logged changes."""
 RESPONSE_KEYS_MAX = 2_000
 """Limit for the keys in one response. A client that has missed more clears its entire cache."""
-OWN_CHANGES_SECONDS = 0.02
+OWN_CHANGES_SECONDS = 0.1
 OWN_KEYS_MAX = RESPONSE_KEYS_MAX // 4
 """Own changes of this many keys are reported immediately, before they can overflow a response."""
 
