@@ -273,7 +273,7 @@ class TreeAccess:
         if refresh or not is_new:
             entry = None if refresh else self.find_cached_entry(directory, name)
             entry = entry or await self.fetch_entry(directory, name)
-        if is_removal and not refresh:
+        if is_removal and not refresh and not self.stored_by_fsync:  # a batch needs the cached inode
             folder = Inode(directory, stat.S_IFDIR)
         else:
             folder = await self.directory(directory, refresh=refresh)
