@@ -32,6 +32,7 @@ SECTIONS = {
     "dataset": "dataset_scale:measure",
     "checkpoint": "checkpoint:measure",
     "mounts": "builtin:measure_mounts",
+    "small_files": "small_files:measure",
     "s3": "s3_rates:measure",
     "nbd": "nbd_rates:measure",
     "aging": "aging:measure",
