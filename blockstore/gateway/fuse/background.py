@@ -102,7 +102,7 @@ class MountBackgroundTasks:
             names = [key for key, last in changed.keys if memory.is_stale_entry(key, last, of_files=of_files)]
             if not changed.is_all:
                 names = memory.names(of_files=of_files)
-                memory.clear()
+                memory.clear(changed.sequence)
             remote_changes = {key: last for key, last in changed.keys if not memory.is_own(last)}
             self._note_changed(remote_changes, names, is_all=changed.is_all)
             self.lease_driver.on_remote_changes(remote_changes, is_all=changed.is_all)

@@ -44,3 +44,14 @@ def test_deleted_entry_is_evicted() -> None:
     memory.end(memory.begin(), [(b"k", OLD)])
     memory.end(memory.begin(), [(b"k", None)])
     assert memory.find(b"k", 0.5) is None
+
+
+def test_later_page_of_a_listing_is_not_cached_after_a_change() -> None:
+    for report in (lambda memory: memory.note(b"k", 9), lambda memory: memory.clear(9)):
+        memory = InodeCache()
+        memory.last_update_at = 0.0
+        report(memory)  # between the first page and the next
+        memory.end(memory.begin(at=8), [(b"k", OLD)])
+        assert memory.find(b"k", 0.5) is None
+        memory.end(memory.begin(at=9), [(b"k", NEW)])
+        assert memory.find(b"k", 0.5) == NEW

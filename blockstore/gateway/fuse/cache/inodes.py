@@ -41,6 +41,7 @@ class InodeCache:
         self._loads: set[InodeFetch] = set()
         self._own: BoundedDict[int, None] = BoundedDict(OWN_CHANGES_MAX)
         self._is_fixed = is_fixed
+        self._last_change = 0  # The highest sequence that has caused an invalidation.
         self.last_update_at = float("-inf")
         """Time at which the last successful `Watch` request was sent."""
 
@@ -50,9 +51,14 @@ class InodeCache:
             return None
         return self._seen.get(key)
 
-    def begin(self) -> InodeFetch:
-        """Register and return a marker for a fetch that is about to start."""
+    def begin(self, at: int = 0) -> InodeFetch:
+        """Register and return a marker for a fetch that is about to start.
+
+        `at` is the past sequence that the fetch reads, as a later page of a listing does, or 0. Such results
+        are not cached if a later change is already known, because nothing would invalidate them.
+        """
         load = InodeFetch()
+        load.is_void = 0 < at < self._last_change
         self._loads.add(load)
         return load
 
@@ -73,6 +79,7 @@ class InodeCache:
 
     def note(self, key: bytes, sequence: int) -> None:
         """Invalidate the versions of `key` that are older than `sequence`."""
+        self._last_change = max(self._last_change, sequence)
         for load in self._loads:
             load.changed[key] = max(sequence, load.changed.get(key, 0))
         cached = self._seen.get(key)
@@ -103,8 +110,9 @@ class InodeCache:
             if key.startswith(b"e") and (of_files or seen.inode.is_directory)
         ]
 
-    def clear(self) -> None:
-        """Drop all cached inodes and invalidate the fetches in progress."""
+    def clear(self, sequence: int = 0) -> None:
+        """Drop all cached inodes and invalidate the fetches in progress, after changes up to `sequence`."""
+        self._last_change = max(self._last_change, sequence)
         for load in self._loads:
             load.is_void = True
         self._seen.clear()

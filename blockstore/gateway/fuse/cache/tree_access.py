@@ -209,7 +209,7 @@ class TreeAccess:
         prefix = directory_prefix(directory)
         if any(key.startswith(prefix) for key in self.batches.pending.inodes):
             await self.batches.drain()
-        load = self.inode_cache.begin()
+        load = self.inode_cache.begin(at)
         seen: list[tuple[bytes, VersionedInode]] = []
         try:
             page = await self.session.fetch_page(
