@@ -8,6 +8,7 @@ requires the page alignment.
 from __future__ import annotations
 
 import mmap
+from contextlib import suppress
 from functools import partial
 
 from blockstore.config import BUFFER_POOL_BYTES_MAX
@@ -34,6 +35,9 @@ class BufferPool:
         else:
             # MAP_PRIVATE keeps a forked child from reading or overwriting what is received here later.
             buffer = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            if size >= _HUGE_PAGE_BYTES:  # Copies and checksums then miss the TLB less often.
+                with suppress(AttributeError, OSError):  # The system has no transparent huge pages.
+                    buffer.madvise(mmap.MADV_HUGEPAGE)
         return Payload(memoryview(buffer)[:length], partial(self._recycle, size, buffer))
 
     def trim(self) -> bool:
@@ -46,7 +50,15 @@ class BufferPool:
         return True
 
     def _recycle(self, size: int, buffer: mmap.mmap) -> None:
-        """Keep a released buffer for reuse unless the pool is full."""
+        """Keep a released buffer for reuse if it fits, or if unmapping one of another size makes room.
+
+        Otherwise a pool that an earlier workload filled would never keep the sizes in use now.
+        """
+        if size <= self.idle_bytes_max < self.idle_bytes + size:
+            other = max((other for other, idle in self._idle.items() if idle and other != size), default=0)
+            if other:
+                self._idle[other].pop()
+                self.idle_bytes -= other
         if self.idle_bytes + size <= self.idle_bytes_max:
             self.idle_bytes += size
             self._idle.setdefault(size, []).append(buffer)
@@ -64,3 +76,4 @@ def size_class(length: int) -> int:
 
 
 _SMALLEST = 16 * 1024
+_HUGE_PAGE_BYTES = 2 * 1024 * 1024

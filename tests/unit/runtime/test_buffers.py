@@ -38,3 +38,14 @@ def test_idle_buffers_are_bounded() -> None:
     for payload in payloads:
         payload.release()
     assert 0 < pool.idle_bytes <= 1 << 20
+
+
+def test_full_pool_makes_room_for_the_size_in_use() -> None:
+    pool = BufferPool(idle_bytes_max=1 << 20)
+    for payload in [pool.take(1 << 19) for _ in range(2)]:
+        payload.release()
+    small = pool.take(100_000)
+    small.view[:5] = b"xxxxx"
+    small.release()
+    assert pool.idle_bytes <= 1 << 20
+    assert bytes(pool.take(100_000).view[:5]) == b"xxxxx"
