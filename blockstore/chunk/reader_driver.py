@@ -448,7 +448,10 @@ class ChunkReader:
             at = 0
             for index in succeeded:
                 fragment_range = reads[index].range
-                data = bytes(view[at : at + fragment_range.length])
+                if len(reads) == 1:
+                    data = outcome.payload.take_bytes()
+                else:
+                    data = bytes(view[at : at + fragment_range.length])
                 at += fragment_range.length
                 if crc32c(data) == (
                     response.crcs[index] if fragment_range.crc == UNKNOWN_CRC else fragment_range.crc

@@ -132,6 +132,12 @@ class Payload:
         """Whether the buffer has an owner that `release` returns it to."""
         return self._on_release is not None
 
+    def take_bytes(self) -> bytes:
+        """Return the content and release the payload. A `ResultPool` can do this without a copy."""
+        data = bytes(self.view)
+        self.release()
+        return data
+
     def release(self) -> None:
         """Return a borrowed buffer to its owner and empty the view; repeats do nothing."""
         give_back, self._on_release = self._on_release, None

@@ -12,6 +12,8 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # from glibc's malloc.h
 KEPT_BLOCK_BYTES = 32 * MiB
 """Freed blocks up to this size are reused. It is the largest threshold that glibc accepts."""
 
+_kept_bytes = 0
+
 
 @public("blockstore")
 def keep_freed_memory(n_bytes: int = 128 * MiB) -> None:
@@ -22,7 +24,14 @@ def keep_freed_memory(n_bytes: int = 128 * MiB) -> None:
     `blockstore` command call this function; an application may call it once at startup. Without glibc it does
     nothing.
     """
+    global _kept_bytes
     with suppress(OSError, AttributeError):
         mallopt = ctypes.CDLL(None).mallopt
         mallopt(M_MMAP_THRESHOLD, KEPT_BLOCK_BYTES)
         mallopt(M_TRIM_THRESHOLD, n_bytes)
+        _kept_bytes = n_bytes
+
+
+def is_freed_memory_kept() -> bool:
+    """Return True if `keep_freed_memory` has made it cheap to allocate and free several large blocks."""
+    return _kept_bytes >= KEPT_BLOCK_BYTES

@@ -25,7 +25,6 @@ from typing import Any, Final, Self, TypeVar
 from blockstore.config import DEADLINE_SWEEP_SECONDS
 from blockstore.errors import BlockStoreError, ConnectionLost
 from blockstore.ids import MiB
-from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.interfaces import (
     Address,
     Buffer,
@@ -39,6 +38,7 @@ from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.net.blocking_connection import BlockingConnection, PollSet
 from blockstore.runtime.net.blocking_handshake import DialSettings
 from blockstore.runtime.net.peer_identity import CheckServer
+from blockstore.runtime.net.result_pool import ResultPool
 
 T = TypeVar("T")
 Outcome = RpcResponse | BlockStoreError
@@ -102,7 +102,7 @@ class BlockingCaller(BlockingWaits):
         self._watch = PollSet()
         self._connections: dict[Address, BlockingConnection] = {}
         self._next_sweep = 0.0
-        self._pool = BufferPool(_IDLE_BUFFER_BYTES_MAX)
+        self._pool = ResultPool(_IDLE_BUFFER_BYTES_MAX)
 
     def __enter__(self) -> Self:
         return self

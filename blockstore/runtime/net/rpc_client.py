@@ -61,6 +61,7 @@ from blockstore.runtime.net.peer_identity import (
     explain_if_outdated,
     is_rejection,
 )
+from blockstore.runtime.net.result_pool import ResultPool
 from blockstore.runtime.net.rpc_socket import RpcSocket, TrafficCounters
 from blockstore.runtime.net.socket_errors import translate_socket_error
 from blockstore.runtime.net.sockets import complete_handshake, connect_tcp, connect_trusted_unix, connect_unix
@@ -96,7 +97,7 @@ class RealNetwork:
         self.neighbour = neighbour
         self.hello = hello
         self.check_server = check_server
-        self.pool = pool if pool is not None else BufferPool()
+        self.pool = pool if pool is not None else ResultPool()
         self._channels: dict[Address, RealChannel] = {}
         self.traffic = TrafficCounters("client")
         self._tasks = OwnedNursery()

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 
 from blockstore.config import DEADLINE_SWEEP_SECONDS
 from blockstore.errors import ConnectionLost, InvalidRequest
-from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.interfaces import Address, Buffer, Message, OnResponse
 from blockstore.runtime.net.blocking_connection import BlockingConnection, PollSet
 from blockstore.runtime.net.blocking_handshake import IN, OUT, DialSettings
+from blockstore.runtime.net.result_pool import ResultPool
 
 
 class AsyncioConnections:
@@ -26,7 +26,7 @@ class AsyncioConnections:
         self._dialling = dialling
         self._loop = asyncio.get_running_loop()
         self._watch = _LoopPollSet(self._loop)
-        self._pool = BufferPool()
+        self._pool = ResultPool()
         self._connections: dict[Address, BlockingConnection] = {}
         self._unflushed: list[BlockingConnection] = []
         self._sweep_at: asyncio.TimerHandle | None = None
