@@ -241,8 +241,10 @@ class VolumeSession(CombiningSession):
         writer = self._writer
         while n_bytes := memoryview(piece).nbytes:
             check_size_limit(size + n_bytes)
-            await value.add(await writer.write(piece, self._deadline(timeout)))
-            crc = crc32c(piece, crc)
+            extents = await writer.write(piece, self._deadline(timeout))
+            await value.add(extents)
+            is_single_extent = not size and len(extents) == 1  # The writer has checksummed the same bytes.
+            crc = extents[0].crc if is_single_extent else crc32c(piece, crc)
             size += n_bytes
             piece = await source.read(TRANSFER_PIECE_BYTES) if n_bytes == TRANSFER_PIECE_BYTES else b""
         await value.finish()
