@@ -171,11 +171,9 @@ def format_section(theirs: Rates, ours: Rates, version: str, seconds: int) -> st
             memory each), and blockstore from the page cache. BlueStore runs on sparse files instead of raw
             disks, with its SSD settings, 32 placement groups per pool, the default erasure code and no
             scrubbing or balancer. Ceph also runs a monitor and a manager. Its cluster lasts for all rounds,
-            whereas blockstore gets a new one for each. Ceph deletes the new 4 MiB objects between workloads.
-            blockstore keeps them until the round ends, because it would free their space during the next
-            workload and slow that down. The runs are short, so both sides can defer compaction beyond them.
-            All daemons share the client's cores and one disk, so the figures mostly reflect CPU cost and say
-            nothing about scaling."""
+            whereas blockstore gets a new one for each. The runs are short, so both sides can defer compaction
+            beyond them. All daemons share the client's cores and one disk, so the figures mostly reflect CPU
+            cost and say nothing about scaling."""
         ),
     )
 

@@ -34,12 +34,6 @@ WRITE_BYTES = 256 * MiB
 """A device consists of a region for reads, followed by a region for writes."""
 DELETED_BYTES_MIN = 128 * KiB
 """Objects of at least this size are deleted after a put workload. Smaller ones take little space."""
-RETAINED_BYTES_MIN = 4 * MiB
-"""Objects of at least this size remain until the cluster is removed.
-
-An owner frees deleted chunks 2 to 4 s later. Releasing gigabytes would then occupy the disk during the next
-workload, whereas `rados bench` removes its objects before it exits.
-"""
 IDLE_SECONDS_MAX = 2.0
 
 
@@ -130,7 +124,7 @@ async def _measure_bucket(
         return 1
 
     rate = await command.measure_rate(put, workload.n_in_flight, seconds)
-    if DELETED_BYTES_MIN <= size < RETAINED_BYTES_MIN:
+    if size >= DELETED_BYTES_MIN:
         await run_concurrently(names, bucket.delete)
     return rate
 
