@@ -619,12 +619,21 @@ def no_object(key: bytes) -> NotFound:
     return NotFound(f"object {name!r}", "object", name)
 
 
+def file_size_limit_reached(path: str) -> NoSpace:
+    """Return the error for EFBIG, which free space does not cure."""
+    error = NoSpace(f"{path}: the file size limit was reached (see `ulimit -f`)")
+    error.next_step = "Raise the limit, or use a file system that allows larger files."
+    return error
+
+
 def of_path(error: OSError, where: str) -> BlockStoreError:
     """Convert an error from creating or opening a local file or directory.
 
     I/O errors on open data files are converted in `runtime/disk/real_disk.py`.
     """
     path, reason = str(error.filename or where), error.strerror or str(error)
+    if error.errno == errno.EFBIG:
+        return file_size_limit_reached(path)
     if error.errno in NO_SPACE:
         return NoSpace(path)
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):

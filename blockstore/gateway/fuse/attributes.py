@@ -12,6 +12,7 @@ from typing import Any
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.files import FileHandlers
@@ -71,7 +72,7 @@ class AttributeHandlers:
             p.SETATTR_IN.unpack_from(r.body)
         )
         node, now = self._state.writable(r.node), time.time_ns()
-        inode = await self._state.inode(node)
+        await self._state.inode(node)
         updates: dict[str, Any] = {}
         if valid & p.VALID_MODE:
             updates["mode"] = mode & 0o7777
@@ -82,14 +83,14 @@ class AttributeHandlers:
         if valid & (p.VALID_ATIME | p.VALID_MTIME | p.VALID_ATIME_NOW | p.VALID_MTIME_NOW):
             updates["times"] = (
                 now if valid & p.VALID_ATIME_NOW else _signed(atime) * 10**9 + atime_ns
-                if valid & p.VALID_ATIME else inode.atime,
+                if valid & p.VALID_ATIME else None,
                 now if valid & p.VALID_MTIME_NOW else _signed(mtime) * 10**9 + mtime_ns
-                if valid & p.VALID_MTIME else inode.mtime,
+                if valid & p.VALID_MTIME else None,
             )  # fmt: skip
         if valid & p.VALID_SIZE:
             await self._files.truncate(node, size, now)
         if updates:
-            inode = await self._change_attributes(node, now, updates)
+            await self._change_attributes(node, now, updates)
         return self._state.attributes(node, await self._state.inode(node))
 
     async def _change_attributes(self, node: FuseNode, now: int, updates: dict[str, Any]) -> Inode:
@@ -97,16 +98,14 @@ class AttributeHandlers:
         file = node.file
         if file is not None and not file.is_clean:
             async with file.busy:
-                new = rules.with_attributes(file.inode, rules.SUPERUSER, now, "it", **updates)
+                new = _with_updates(file.inode, now, updates)
                 names = (
                     {"mode", "uid", "gid"} if {"uid", "gid"} & updates.keys() else updates.keys() & {"mode"}
                 )
                 names = set(names) | ({"atime", "mtime"} if "times" in updates else set())
                 file.set_attributes(new, names)
             return new
-        return await self._change_inode(
-            node, lambda inode: rules.with_attributes(inode, rules.SUPERUSER, now, "it", **updates)
-        )
+        return await self._change_inode(node, lambda inode: _with_updates(inode, now, updates))
 
     async def _change_inode(self, node: FuseNode, transform: Callable[[Inode], Inode]) -> Inode:
         """Replace the stored inode with `transform(inode)` and return the result. The data is unchanged."""
@@ -119,17 +118,21 @@ class AttributeHandlers:
                 [seen] = await self._state.access.fetch([node.home])
             if seen is None or seen.inode.ino != node.ino:
                 refuse(errno.ESTALE, "it")
+            return build(node.home, seen)
+
+        def build(home: bytes, seen: VersionedInode) -> TreeTransaction:
             new = transform(seen.inode)
             updated[:] = [VersionedInode(new, 0)]
             if may_batch and new.is_directory and new.xattrs == seen.inode.xattrs:
-                return _update_directory(node.home, seen.inode, new)
+                return _update_directory(home, seen.inode, new)
             change = TreeTransaction()
-            change.take(node.home, node.home, (), seen.sequence, new)
+            change.take(home, home, (), seen.sequence, new)
             return change
 
         # A flush in progress changes the file's version without updating the cache.
         may_batch = self._state.access.stored_by_fsync and not (node.file and node.file.busy.locked())
-        sequence = await self._state.access.change(judge, may_batch=may_batch)
+        intent = ChangeIntent(node.home, node.ino, build)
+        sequence = await self._state.access.change(judge, may_batch=may_batch, intent=intent)
         if node.file is not None:
             node.file.adopt(VersionedInode(updated[0].inode, sequence))
         return updated[0].inode
@@ -177,6 +180,15 @@ class AttributeHandlers:
             return inode._replace(xattrs=xattrs, ctime=time.time_ns())
 
         await self._change_inode(node, become)
+
+
+def _with_updates(inode: Inode, now: int, updates: dict[str, Any]) -> Inode:
+    """Return the inode with the updates of a SETATTR request. A time of None keeps its value."""
+    if "times" in updates:
+        atime, mtime = updates["times"]
+        times = (inode.atime if atime is None else atime, inode.mtime if mtime is None else mtime)
+        updates = updates | {"times": times}
+    return rules.with_attributes(inode, rules.SUPERUSER, now, "it", **updates)
 
 
 def _update_directory(home: bytes, old: Inode, new: Inode) -> TreeTransaction:

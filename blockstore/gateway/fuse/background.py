@@ -106,6 +106,10 @@ class MountBackgroundTasks:
             remote_changes = {key: last for key, last in changed.keys if not memory.is_own(last)}
             self._note_changed(remote_changes, names, is_all=changed.is_all)
             self.lease_driver.on_remote_changes(remote_changes, is_all=changed.is_all)
+            if self._state.access.stored_by_fsync:
+                self._state.access.shared_directories.note_remote_changes(
+                    remote_changes, self._state.access.now()
+                )
             for key, last in changed.keys:
                 memory.note(key, last)
             memory.last_update_at = requested_at

@@ -263,7 +263,7 @@ class FileHandlers:
             self._put(file, start, data, appends=appends)
         if flags & SYNC_FLAGS:
             await file.flush()
-            await self._state.access.store_pending()
+            await self._state.access.sync()
         return p.WRITE_OUT.pack(n_bytes, 0)
 
     async def _free_buffer(self, file: OpenFile[FuseNode]) -> None:
@@ -293,7 +293,7 @@ class FileHandlers:
         if r.op == FuseOp.FLUSH:
             await self._locks.release_process_locks(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
         else:
-            await self._state.access.store_pending()
+            await self._state.access.sync()
         return b""
 
     async def _release(self, r: FuseRequest) -> bytes:

@@ -13,6 +13,7 @@ import time
 from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
@@ -184,7 +185,9 @@ class NamespaceHandlers:
             return rules.unlink(spots[0], rules.SUPERUSER, time.time_ns(), is_open=was_open)
 
         async with self._state.hold_deferred(parent.ino, name) as unborn:
-            await self._state.access.change(judge, may_batch=True)
+            await self._state.access.change(
+                judge, may_batch=True, intent=ChangeIntent(entry_key(parent.ino, name))
+            )
             if unborn is not None:
                 self._state.unlink_deferred(unborn)
         await self._finish_unlink(spots[0], was_open=was_open)

@@ -161,7 +161,7 @@ class FuseDispatcher:
 
     async def _sync_directory(self, r: FuseRequest) -> bytes:
         """Handle FSYNCDIR by storing the pending changes of the entire mount."""
-        await self._state.access.store_pending()
+        await self._state.access.sync()
         return b""
 
     async def _no_op(self, r: FuseRequest) -> bytes:

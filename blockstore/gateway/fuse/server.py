@@ -25,6 +25,16 @@ CLEANUP_SECONDS = 3.0
 """Time limit for releasing locks and leases at exit. If the store is unreachable, they expire later."""
 
 
+def changes_lost(message: str) -> Unavailable:
+    """Return the error for acknowledged changes that were not stored. Retrying does not help."""
+    error = Unavailable(message)
+    error.next_step = (
+        "Mount the tree again, and check what was changed since the last successful fsync. "
+        "A mount that runs in the foreground logs the paths."
+    )
+    return error
+
+
 async def serve(
     store: Store,
     tree: FileTree,
@@ -109,7 +119,11 @@ async def serve(
                 await operations.locks.exit()
                 await background.end()
             if batches.failure is not None:
-                raise Unavailable(batches.failure.message)
+                raise changes_lost(batches.failure.message)
+            if batches.n_skipped:
+                raise changes_lost(
+                    f"The mount skipped {batches.n_skipped:,} change(s) that conflicted with another client."
+                )
     finally:
         with trio.move_on_after(CLEANUP_SECONDS):
             await operations.locks.exit()

@@ -38,6 +38,7 @@ from blockstore.errors import (
     DiskFailed,
     NoSpace,
     NotFound,
+    file_size_limit_reached,
     of_store_file,
 )
 from blockstore.runtime.disk.cached_reads import read_cached
@@ -123,7 +124,7 @@ def _sync_file_system(fd: int) -> None:
 def translate_os_error(error: OSError, location: str) -> BlockStoreError:
     """Convert an OSError from I/O on an open store to the corresponding BlockStoreError."""
     if error.errno == errno.EFBIG:
-        return NoSpace(f"{location}: the file size limit was reached (see `ulimit -f`)")
+        return file_size_limit_reached(location)
     if error.errno in NO_SPACE:
         return NoSpace(location)
     if error.errno in (errno.EMFILE, errno.ENFILE):

@@ -15,12 +15,12 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.errors import InvalidRequest, NotFound, Unavailable, in_use
+from blockstore.errors import InvalidRequest, NotFound, in_use
 from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
 from blockstore.gateway.fuse.mount_sync_driver import sync_mount
 from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
-from blockstore.gateway.fuse.server import serve
+from blockstore.gateway.fuse.server import changes_lost, serve
 from blockstore_cli.files.transfers import open_async_store
 from blockstore_cli.output import print_line, print_notice, print_result
 from blockstore_cli.settings import CliSettings, LocalCommand, StoreCommand, example, settings
@@ -194,9 +194,12 @@ def umount(directory: Path, lazy: bool) -> None:
     if not is_tree_mounted(directory):
         raise InvalidRequest(f"No file tree is mounted on {escape_name(str(directory))}.")
     sync_error = 0 if lazy else sync_mount(directory)
+    has_lost_changes = sync_error in (errno.EIO, errno.ENOSPC)
     try:
         unmount(directory, lazily=lazy)
     except OSError as error:
+        if has_lost_changes:  # the mount reports a skipped change only once
+            print_notice("Some changes were not stored. Check what was changed since the last fsync.")
         if error.errno != errno.EBUSY:
             raise InvalidRequest(
                 f"{escape_name(str(directory))} cannot be unmounted: {error.strerror}."
@@ -205,10 +208,14 @@ def umount(directory: Path, lazy: bool) -> None:
             f"{escape_name(str(directory))} is in use.",
             "Stop the processes that use it (`fuser -vm DIRECTORY` lists them), or pass --lazy.",
         ) from error
-    if sync_error in (errno.EIO, errno.ENOSPC):
-        raise Unavailable(
-            f"{escape_name(str(directory))} was unmounted, but its last changes could not be stored: "
-            f"{os.strerror(sync_error)}. Repeat what was written since the last successful fsync."
+    if has_lost_changes:
+        cause = (
+            "the store is full"
+            if sync_error == errno.ENOSPC
+            else "another client changed the same files, or the mount lost its lock or its connection"
+        )
+        raise changes_lost(
+            f"{escape_name(str(directory))} was unmounted, but some changes were not stored: {cause}."
         )
     if sync_error == errno.ETIMEDOUT:
         print_notice("The mount did not respond. With --stored-by-fsync, it may still be storing changes.")

@@ -113,21 +113,24 @@ def test_unmounting_stores_everything(store: blockstore.Store, place, tmp_path, 
         assert tree.stat("/d").st_mtime_ns == 7
 
 
-def test_refused_batch_is_reported_by_fsync_umount_the_log_and_the_exit_status(
-    store, place, tmp_path
-) -> None:
+def test_skipped_unlink_is_reported_by_fsync_umount_and_the_log(store, place, tmp_path) -> None:
     tree = store.create_file_tree("refused")
     with mounted_tree(place, "refused", tmp_path / "m", WITHOUT_TIMER) as mounted:
         shared = mounted.directory / "d" / "shared"
         shared.parent.mkdir()
         shared.write_bytes(b"mine")
+        other = mounted.directory / "e" / "other"
+        other.parent.mkdir()
+        other.write_bytes(b"mine")
         sync(mounted.directory)
         shared.unlink()
         tree.write("/d/shared", b"theirs")
         with pytest.raises(OSError, match="Input/output error"):
             sync(mounted.directory)
         assert shared.read_bytes() == b"theirs"
+        other.unlink()
+        tree.write("/e/other", b"theirs")
         assert run_umount(mounted.directory)
         _, log = mounted.process.communicate(timeout=30)
-        assert mounted.process.returncode
-        assert "name=b'shared'" in log
+        assert "change_skipped path='/d/shared'" in log
+        assert "change_skipped path='/e/other'" in log

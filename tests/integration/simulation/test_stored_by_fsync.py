@@ -122,27 +122,145 @@ def test_timer_stores_without_fsync(monkeypatch) -> None:
     with_batching_mount(work)
 
 
-def test_conflict_keeps_a_prefix_and_is_reported(caplog) -> None:
+async def chmod(kernel: SimKernel, node: int, mode: int) -> None:
+    await kernel.request(FuseOp.SETATTR, node, p.SETATTR_IN.pack(p.VALID_MODE, *[0] * 10, mode, 0, 0, 0, 0))
+
+
+async def begin_shared(kernel: SimKernel) -> tuple[int, int]:
+    """Store /d/shared, and return the nodes of the directory and the file."""
+    directory = await begin(kernel)
+    await write(kernel, directory, "shared")
+    await sync(kernel)
+    return directory, await kernel.look_up(directory, "shared")
+
+
+@pytest.mark.parametrize("after_chmod", [False, True])
+def test_conflicting_unlink_is_skipped_and_reported_once(caplog, after_chmod: bool) -> None:
     async def work(kernel, tree, *_) -> None:
-        directory = await begin(kernel)
-        await write(kernel, directory, "shared")
-        await sync(kernel)
+        directory, node = await begin_shared(kernel)
         await write(kernel, directory, "before")
+        if after_chmod:
+            await chmod(kernel, node, 0o600)
         await kernel.unlink(directory, "shared")
         await write(kernel, directory, "after")
         await tree.write("/d/shared", b"theirs")
-        for call in (sync(kernel), sync(kernel), kernel.unlink(directory, "before")):
-            with pytest.raises(OSError, match="Input/output error"):
-                await call
-        assert await names(tree) == await kernel.list(directory) == {"before", "shared"}
+        await rename(kernel, directory, b"before", b"renamed")
+        with pytest.raises(OSError, match="Input/output error"):
+            await sync(kernel)
+        await write(kernel, directory, "later")
+        await sync(kernel)
+        assert await names(tree) == await kernel.list(directory) == {"renamed", "shared", "after", "later"}
         assert await tree.read("/d/shared") == b"theirs"
+        assert await tree.check() == ([], 0)
 
     with_batching_mount(work)
-    assert "name=b'shared'" in caplog.text
-    assert "name=b'after'" in caplog.text
+    assert "change_skipped path='/d/shared'" in caplog.text
 
 
-def test_full_store_does_not_delete_the_original_of_a_lost_copy(monkeypatch) -> None:
+@pytest.mark.parametrize("event", ["write", "link", "chmod directory"])
+def test_conflicting_chmod_applies_to_the_newer_version(event: str) -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, node = await begin_shared(kernel)
+        await chmod(kernel, node, 0o600)
+        await chmod(kernel, directory, 0o700)
+        await write(kernel, directory, "after")
+        await tree.write("/d/shared", b"theirs")
+        if event == "link":
+            await tree.link("/d/shared", "/link")
+        elif event == "chmod directory":
+            await tree.set_attributes("/d", mode=0o750)
+        await sync(kernel)
+        assert await tree.read("/d/shared") == b"theirs"
+        assert (await tree.stat("/d/shared")).st_mode & 0o777 == 0o600
+        assert (await tree.stat("/d")).st_mode & 0o777 == 0o700
+        assert await names(tree) == {"shared", "after"}
+        assert await tree.check() == ([], 0)
+
+    with_batching_mount(work)
+
+
+def test_unlink_of_a_file_that_is_gone_is_no_error() -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, _ = await begin_shared(kernel)
+        await kernel.unlink(directory, "shared")
+        await write(kernel, directory, "after")
+        await tree.unlink("/d/shared")
+        await sync(kernel)
+        assert await names(tree) == {"after"}
+        assert await tree.check() == ([], 0)
+
+    with_batching_mount(work)
+
+
+def test_delayed_chmod_spares_another_file_of_the_same_name() -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/new", b"theirs")
+        _, node = await begin_shared(kernel)
+        await chmod(kernel, node, 0o400)
+        await tree.rename("/new", "/d/shared")
+        with pytest.raises(OSError, match="Input/output error"):
+            await sync(kernel)
+        assert (await tree.stat("/d/shared")).st_mode & 0o777 != 0o400
+
+    with_batching_mount(work)
+
+
+def test_chmod_of_a_renamed_file_is_reported(caplog) -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, node = await begin_shared(kernel)
+        await chmod(kernel, node, 0o600)
+        await write(kernel, directory, "after")
+        await tree.rename("/d/shared", "/moved")
+        with pytest.raises(OSError, match="Input/output error"):
+            await sync(kernel)
+        assert await names(tree) == {"after"}
+
+    with_batching_mount(work)
+    assert "change_skipped path='/d/shared'" in caplog.text
+
+
+def test_file_that_was_opened_before_its_unlink_was_skipped_spares_other_files() -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, _ = await begin_shared(kernel)
+        await kernel.unlink(directory, "shared")
+        handle = await kernel.create(directory, "shared")
+        await tree.write("/d/shared", b"theirs")
+        with pytest.raises(OSError, match="Input/output error"):
+            await sync(kernel)
+        await trio.sleep(0.5)
+        kernel._operations._state.access.inode_cache.clear()  # as after missed change reports
+        with pytest.raises(FileExistsError):
+            await kernel.close(handle)
+        await write(kernel, directory, "after")
+        await sync(kernel)
+        assert await names(tree) == {"shared", "after"}
+
+    with_batching_mount(work)
+
+
+def test_name_of_a_skipped_unlink_is_not_created_in_a_batch() -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, _ = await begin_shared(kernel)
+        await kernel.unlink(directory, "shared")
+        await tree.write("/d/shared", b"theirs")
+        with pytest.raises(FileExistsError):
+            await kernel.make_directory(directory, "shared")
+
+    with_batching_mount(work)
+
+
+def test_unlink_is_not_batched_where_another_client_is_writing() -> None:
+    async def work(kernel, tree, *_) -> None:
+        directory, _ = await begin_shared(kernel)
+        await tree.write("/d/shared", b"theirs")
+        await trio.sleep(0.5)
+        await kernel.unlink(directory, "shared")
+        assert await names(tree) == set()
+
+    with_batching_mount(work)
+
+
+def test_full_store_does_not_delete_the_original_of_a_lost_copy(monkeypatch, caplog) -> None:
     commit = tree_access.commit
 
     async def refuse_data(session, change, timeout):
@@ -163,6 +281,7 @@ def test_full_store_does_not_delete_the_original_of_a_lost_copy(monkeypatch) -> 
         assert await names(tree) == {"original"}
 
     with_batching_mount(work)
+    assert "change_discarded path='/d/copy'" in caplog.text
 
 
 def test_mount_that_lost_its_lock_while_idle_keeps_working() -> None:

@@ -335,6 +335,7 @@ async def test_file_size_limit_raises_no_space(tmp_path: Path) -> None:
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         assert isinstance(outcome, NoSpace)
+        assert "add disks" not in outcome.next_step
         assert disk.is_out_of_space
         assert disk.names() == ["lock", "short"]
         file.close()

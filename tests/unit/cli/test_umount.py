@@ -42,3 +42,20 @@ def test_busy_mount_does_not_blame_the_cluster(
     message = capsys.readouterr().err
     assert "--lazy" in message
     assert "cluster status" not in message
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_lost_changes_are_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], is_busy: bool
+) -> None:
+    def unmount(directory: Path, lazily: bool) -> None:
+        if is_busy:
+            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+
+    monkeypatch.setattr(mount, "is_tree_mounted", lambda directory: True)
+    monkeypatch.setattr(mount, "sync_mount", lambda directory: errno.EIO)
+    monkeypatch.setattr(mount, "unmount", unmount)
+    assert main.run(["umount", str(tmp_path)])
+    message = capsys.readouterr().err
+    assert "changes were not stored" in message
+    assert "Try again" not in message

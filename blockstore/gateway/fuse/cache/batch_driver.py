@@ -1,29 +1,40 @@
 """Storing the pending changes of a mount with `--stored-by-fsync`.
 
 One batch is in flight at a time, and a change that is not batched waits for all earlier ones. If the owner
-refuses a batch, its changes are sent one by one. The first change that cannot be stored is discarded with all
-later ones, and the mount accepts no more changes. The tree therefore always holds a prefix of the changes: a
-file is never deleted after its copy was lost.
+refuses a batch, its changes are sent one by one. An unlink or attribute change that conflicts with another
+client is rebuilt or skipped (`batch_conflicts.py`). Any other change that cannot be stored is discarded with
+all later ones, and the mount accepts no more changes. A file is therefore never deleted after its copy was
+lost.
 """
 
 from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 import trio
 
+from blockstore.bounded_cache import BoundedDict
 from blockstore.errors import BlockStoreError, NoSpace
+from blockstore.gateway.fuse.cache.batch_conflicts import (
+    ChangeIntent,
+    ConflictOutcome,
+    format_path,
+    resolve_conflict,
+)
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
-from blockstore.gateway.fuse.cache.pending_changes import PendingChanges, is_directory_key
+from blockstore.gateway.fuse.cache.pending_changes import OUTDATED, PendingChanges, is_directory_key
+from blockstore.models.tree import inode_key
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 log = logging.getLogger("blockstore.fuse")
 
 BATCH_DELAY_SECONDS = 0.02
+REBUILD_ATTEMPTS = 10
+SKIPPED_KEYS_MAX = 10_000
 
 
 class BatchFailure(NamedTuple):
@@ -36,14 +47,22 @@ class BatchDriver:
         self,
         commit: Callable[[TreeTransaction], Awaitable[int]],
         fetch: Callable[[Sequence[bytes]], Awaitable[list[VersionedInode | None]]],
+        has_lock: Callable[[], Awaitable[bool]],
+        directory_entries: Mapping[int, bytes],
     ) -> None:
         """Create the driver.
 
         Args:
             commit: Commits a batch, and returns its sequence or 0 for a conflict.
             fetch: Fetches stored inodes.
+            has_lock: Asks the owner whether the mount still has its lock.
+            directory_entries: The known entry keys of directories by inode number.
         """
         self._commit, self._fetch = commit, fetch
+        self._has_lock, self._directory_entries = has_lock, directory_entries
+        self._skipped_keys: BoundedDict[bytes, None] = BoundedDict(SKIPPED_KEYS_MAX)
+        self.n_skipped = 0
+        """The number of skipped changes that no fsync has reported yet."""
         self.pending = PendingChanges()
         self.failure: BatchFailure | None = None
         self.on_stored: Callable[[], None] = lambda: None
@@ -66,6 +85,16 @@ class BatchDriver:
         if self.failure is not None:
             refuse(self.failure.code, "it")
 
+    def report_skipped(self) -> None:
+        """Raise EIO if changes have been skipped since the last call."""
+        if self.n_skipped:
+            self.n_skipped = 0
+            refuse(errno.EIO, "it")
+
+    def may_survive_unlink(self, key: bytes) -> bool:
+        """Return True if an unlink of `key` is pending or was skipped, so that the name may not be free."""
+        return self.pending.is_deleted(key) or key in self._skipped_keys
+
     async def wait_for_turn(self, change: TreeTransaction) -> None:
         """Wait until the queue has room and no unbatched change to the same keys is in progress."""
         while True:
@@ -78,11 +107,16 @@ class BatchDriver:
             else:
                 return
 
-    def add(self, change: TreeTransaction, find: Callable[[bytes], VersionedInode | None]) -> int:
+    def add(
+        self,
+        change: TreeTransaction,
+        find: Callable[[bytes], VersionedInode | None],
+        intent: ChangeIntent | None,
+    ) -> int:
         """Queue a change as `PendingChanges.add` does. Call this directly after `wait_for_turn`."""
         self.check()
         self._has_changes.set()
-        return self.pending.add(change, {key: find(key) for key in change.mutations})
+        return self.pending.add(change, {key: find(key) for key in change.mutations}, intent)
 
     @asynccontextmanager
     async def unbatched(self, change: TreeTransaction) -> AsyncGenerator[None]:
@@ -112,9 +146,16 @@ class BatchDriver:
     async def _store_batch(self) -> None:
         """Send the next batch and record its outcome."""
         batch, n_changes = self.pending.build_batch(1 if self._n_refused else len(self.pending))
-        code, reason = errno.EIO, "another client changed the same file, or the mount lost its lock"
+        code, reason = (
+            errno.EIO,
+            "the mount lost its lock, or another client changed the same directory",
+        )
         try:
             sequence = await self._commit(batch)
+            intent = self.pending.first_intent
+            if not sequence and n_changes == 1 and intent and await self._settle_conflict(intent):
+                # Later changes of this file were built without the other client's, so they must conflict too.
+                sequence, self._n_refused = OUTDATED, 0
         except NoSpace:
             sequence, code, reason = 0, errno.ENOSPC, "the store is full"
         except BlockStoreError as error:  # the batch may have been stored, so it must not be repeated
@@ -129,6 +170,36 @@ class BatchDriver:
         else:
             self._fail(code, reason)
 
+    async def _settle_conflict(self, intent: ChangeIntent) -> bool:
+        """Rebuild or skip a refused change. Return False if the mount has lost its lock."""
+        if not await self._has_lock():
+            return False
+        for _ in range(REBUILD_ATTEMPTS):
+            key = intent.key
+            [current] = await self._fetch([key])
+            if current is not None and current.inode.is_elsewhere and current.inode.ino == intent.ino:
+                key = inode_key(intent.ino)  # the file has gained a hard link
+                [current] = await self._fetch([key])
+            outcome = resolve_conflict(intent, key, current)
+            if outcome is ConflictOutcome.SKIPPED:
+                break
+            if isinstance(outcome, ConflictOutcome) or await self._commit(outcome):
+                return True
+        self.n_skipped += 1
+        if intent.rebuild is None:
+            self._skipped_keys.keep(intent.key, None)
+        log.error("change_skipped path=%r", format_path(intent.key, self._find_directory_entries()))
+        return True
+
+    def _find_directory_entries(self) -> dict[int, bytes]:
+        """Return the entry keys of cached and pending directories by inode number."""
+        pending = {
+            seen.inode.ino: key
+            for key, seen in self.pending.inodes.items()
+            if seen is not None and seen.inode.is_directory and not is_directory_key(key)
+        }
+        return {**self._directory_entries, **pending}
+
     async def _fetch_directories(self, batch: TreeTransaction) -> dict[bytes, VersionedInode]:
         """Fetch the directories that a batch has updated, so that they show other clients' changes too."""
         keys = list(filter(is_directory_key, batch.mutations))
@@ -139,14 +210,14 @@ class BatchDriver:
 
     def _fail(self, code: int, reason: str) -> None:
         """Discard and log all pending changes, and refuse further ones."""
+        directory_entries = self._find_directory_entries()
         changes = self.pending.discard()
         log.error("batch_failed changes=%d reason=%r", len(changes), reason)
         for change in changes:
             key = next(iter(change.mutations))  # the entry, or the directory whose attributes changed
-            log.error("change_discarded directory=%d name=%r", int.from_bytes(key[1:9], "big"), key[9:])
+            log.error("change_discarded path=%r", format_path(key, directory_entries))
         self.failure = BatchFailure(
             code,
-            f"The mount could not store its last {len(changes):,} change(s): {reason}. Mount the tree "
-            "again, and repeat what was written since the last successful fsync.",
+            f"The mount could not store its last {len(changes):,} change(s): {reason}.",
         )
         self.on_stored()

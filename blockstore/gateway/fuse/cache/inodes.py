@@ -16,6 +16,7 @@ from blockstore.models.tree import Inode
 KEYS_MAX = 200_000
 """About 150 MB of memory."""
 OWN_CHANGES_MAX = 10_000
+DIRECTORY_ENTRIES_MAX = 50_000
 TRUST_SECONDS = 1.0
 
 
@@ -40,6 +41,8 @@ class InodeCache:
         self._seen: BoundedDict[bytes, VersionedInode] = BoundedDict(KEYS_MAX)
         self._loads: set[InodeFetch] = set()
         self._own: BoundedDict[int, None] = BoundedDict(OWN_CHANGES_MAX)
+        self.directory_entries: BoundedDict[int, bytes] = BoundedDict(DIRECTORY_ENTRIES_MAX)
+        """The last known entry key of each directory. It may be outdated, so only log messages use it."""
         self._is_fixed = is_fixed
         self._last_change = 0  # The highest sequence that has caused an invalidation.
         self.last_update_at = float("-inf")
@@ -68,9 +71,11 @@ class InodeCache:
         A result of None means that the key does not exist.
         """
         self._loads.discard(load)
-        if load.is_void:
-            return
         for key, seen in results:
+            if seen is not None and key.startswith(b"e") and seen.inode.is_directory:
+                self.directory_entries.keep(seen.inode.ino, key)
+            if load.is_void:
+                continue
             if seen is None:
                 if key not in load.changed:
                     self._seen.pop(key, None)

@@ -23,6 +23,7 @@ from blockstore.api.trees.storage import BATCH_RESERVE_BYTES
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, KeyMutation
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
+from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.ids import MiB
 from blockstore.models.tree import GID, MODE, UID, WRITES, Inode, decode_inode
@@ -46,6 +47,7 @@ class PendingChange(NamedTuple):
     change: TreeTransaction
     version: int
     n_bytes: int
+    intent: ChangeIntent | None
 
 
 def is_directory_key(key: bytes) -> bool:
@@ -100,7 +102,17 @@ class PendingChanges:
         """The number of changes that have been stored or discarded."""
         return self.n_added - len(self._queue)
 
-    def add(self, change: TreeTransaction, cached: Mapping[bytes, VersionedInode | None]) -> int:
+    @property
+    def first_intent(self) -> ChangeIntent | None:
+        """The intent of the oldest change, if it is an unlink or an attribute change."""
+        return self._queue[0].intent
+
+    def add(
+        self,
+        change: TreeTransaction,
+        cached: Mapping[bytes, VersionedInode | None],
+        intent: ChangeIntent | None = None,
+    ) -> int:
         """Queue a batchable change and return its provisional version.
 
         `cached` holds the stored state of the change's keys as far as it is known. Return 0 and queue nothing
@@ -116,15 +128,19 @@ class PendingChanges:
             self.inodes[key] = _apply(mutation, before[key], version)
             self._last_versions[key] = version
             n_bytes += len(key) + len(mutation.meta or b"")
-        self._queue.append(PendingChange(change, version, n_bytes))
+        self._queue.append(PendingChange(change, version, n_bytes, intent))
         self._n_bytes += n_bytes
         return version
+
+    def is_deleted(self, key: bytes) -> bool:
+        """Return True if the last pending change of `key` deletes it."""
+        return key in self.inodes and self.inodes[key] is None
 
     def build_batch(self, n_changes_max: int) -> tuple[TreeTransaction, int]:
         """Merge the oldest changes that fit in one request, and return the batch and their number."""
         batch, n_changes, n_bytes = TreeTransaction(), 0, 0
         bounds: dict[tuple[bytes, int, int, int], None] = {}
-        for change, _, size in islice(self._queue, n_changes_max):
+        for change, _, size, _ in islice(self._queue, n_changes_max):
             n_conditions = len(bounds) + len(batch.conditions) + len(change.bounds) + len(change.mutations)
             if n_changes and (
                 n_bytes + size > BATCH_BYTES_MAX - BATCH_RESERVE_BYTES
@@ -148,7 +164,7 @@ class PendingChanges:
         `directories` holds inodes that were fetched afterwards. They refresh the estimates.
         """
         for _ in range(n_changes):
-            change, version, n_bytes = self._queue.popleft()
+            change, version, n_bytes, _ = self._queue.popleft()
             self._n_bytes -= n_bytes
             for key in change.mutations:
                 if not is_directory_key(key):
@@ -158,7 +174,7 @@ class PendingChanges:
         estimates: dict[bytes, VersionedInode | None] = {
             key: seen for key, seen in directories.items() if key in self.inodes
         }
-        for change, version, _ in self._queue:
+        for change, version, _, _ in self._queue:
             for key in change.mutations.keys() & estimates.keys():
                 estimates[key] = _apply(change.mutations[key], estimates[key], version)
         self.inodes.update(estimates)

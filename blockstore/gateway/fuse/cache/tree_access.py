@@ -20,6 +20,7 @@ from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
 from blockstore.errors import Busy, NotFound, PreconditionFailed, QuorumLost, Unavailable
+from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent, SharedDirectories
 from blockstore.gateway.fuse.cache.batch_driver import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
@@ -90,8 +91,11 @@ class TreeAccess:
         self.settle_locks: Callable[[], Awaitable[None]] = _nothing
         """Waits until this mount's lock changes in progress have finished."""
         self.stored_by_fsync = stored_by_fsync
-        self.batches = BatchDriver(self._commit_batch, self._fetch_stored)
+        self.batches = BatchDriver(
+            self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache.directory_entries
+        )
         """The changes that were acknowledged before being stored. There are none by default."""
+        self.shared_directories = SharedDirectories()
         self._confirmed_at = float("-inf")  # when the last successful commit was sent
         self._caller = tree._session.cluster.caller
 
@@ -244,6 +248,11 @@ class TreeAccess:
         await self.batches.drain()
         self.batches.check()
 
+    async def sync(self) -> None:
+        """Store all pending changes for an fsync, which also reports skipped changes once."""
+        await self.store_pending()
+        self.batches.report_skipped()
+
     async def directory(self, number: int, *, refresh: bool) -> Inode:
         """Return a directory's inode, bypassing the cache if `refresh` is set. Raise ENOENT if it is gone."""
         if not refresh and (folder := self.leases.folder(number)) is not None:
@@ -299,13 +308,18 @@ class TreeAccess:
         return tuple(reversed(chain))
 
     async def change(
-        self, build: ChangeBuilder, guards: Callable[[], Sequence[Guard]] = tuple, *, may_batch: bool = False
+        self,
+        build: ChangeBuilder,
+        guards: Callable[[], Sequence[Guard]] = tuple,
+        *,
+        may_batch: bool = False,
+        intent: ChangeIntent | None = None,
     ) -> int:
         """Commit the change that `build` builds, and retry on conflicts.
 
         On retries, `build` is called with True and must bypass the cache. Return the change's sequence, or 0
         if there was nothing to do. With `may_batch`, a mount with `--stored-by-fsync` may only queue the
-        change, and return a provisional version.
+        change, and return a provisional version. `intent` lets the queued change survive a conflict.
         """
         if self.at:
             refuse(errno.EROFS, self.tree.name)
@@ -316,7 +330,7 @@ class TreeAccess:
             if change is None:
                 return 0
             change.bounds += guards()
-            if may_batch and not refresh and (version := await self._try_batch(change)):
+            if may_batch and not refresh and (version := await self._try_batch(change, intent)):
                 return version
             sequence = await self.try_change(change)
             if sequence:
@@ -329,9 +343,11 @@ class TreeAccess:
                 await retry.pause()
             refresh = True
 
-    async def _try_batch(self, change: TreeTransaction) -> int:
+    async def _try_batch(self, change: TreeTransaction, intent: ChangeIntent | None) -> int:
         """Queue a change that the owner is expected to accept. Return its provisional version, or else 0."""
         if not self.stored_by_fsync or not is_batchable(change):
+            return 0
+        if intent is not None and self.shared_directories.is_shared(intent.key, self.now()):
             return 0
         for key, mutation in change.mutations.items():
             if is_directory_key(key) and mutation.source and self.find_cached_inode(key) is None:
@@ -341,13 +357,18 @@ class TreeAccess:
         extended = [int.from_bytes(key[1:], "big") for key, field, _, _ in change.bounds if field == WRITES]
         if self.leases.mount and not all(map(self.leases.is_leased, extended)):
             return 0
+        if self.leases.mount and any(map(self.batches.may_survive_unlink, change.mutations)):
+            return 0
         if self.now() - self._confirmed_at > CONFIRMED_SECONDS:
             return 0
         queued = TreeTransaction(change.mutations, change.values, bounds=self.leases.bounds(change.bounds))
-        version = self.batches.add(queued, self.find_cached_inode)
+        version = self.batches.add(queued, self.find_cached_inode, intent)
         if version:
             self.leases.note_change(change.mutations)
         return version
+
+    async def _has_lock(self) -> bool:
+        return None not in await self.fetch_sequences([key for key, *_ in self.guards])
 
     async def _commit_batch(self, batch: TreeTransaction) -> int:
         """Commit a batch once, on condition that the mount has its lock."""
