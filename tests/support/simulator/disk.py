@@ -65,6 +65,11 @@ class _Job(NamedTuple):
     takes_time: bool
     times: LatencySamples | None
 
+    @property
+    def is_metadata(self) -> bool:
+        """True if the job creates, resizes, renames or removes a file. Its latency is not sampled."""
+        return self.takes_time and self.times is None
+
 
 class SimDisk:
     """An `interfaces.TopologyDisk` whose behavior depends only on `rng` and the calls it receives."""
@@ -267,12 +272,28 @@ class SimDisk:
         """Queue an operation. Its duration is recorded in `times`, if given."""
         if self.is_off:
             return
-        self._jobs.append(_Job(work, takes_time, times))
+        job = _Job(work, takes_time, times)
+        if self.more_seconds and not job.is_metadata:
+            self._jobs.insert(self._find_data_turn(), job)
+        else:
+            self._jobs.append(job)
         if self._after is not None:
             if not self._is_busy:
                 self._schedule_next(self._after)
         elif self._work is not None:
             self._work.set()
+
+    def _find_data_turn(self) -> int:
+        """Return the queue position at which a read or write alternates with the waiting metadata jobs.
+
+        A real disk has a separate thread for metadata jobs, so their backlog does not hold up reads and
+        writes. Such a backlog forms only on a slow disk.
+        """
+        index = len(self._jobs)
+        while index and self._jobs[index - 1].is_metadata:
+            index -= 1
+        continues_batch = index > 0 and not self._jobs[index - 1].takes_time
+        return index if continues_batch else min(index + 1, len(self._jobs))
 
     def _schedule_next(self, after: Callable[[float, Callable[[], None]], None]) -> None:
         """Schedule the queued steps up to the next one with latency."""

@@ -113,3 +113,16 @@ def test_power_may_fail_by_itself_at_a_step() -> None:
     disk.power_on()
     disk.replace_file("b", b"b")
     assert disk.read_file("b") == b"b"
+
+
+def test_slow_disk_alternates_reads_and_writes_with_file_creations() -> None:
+    disk = SimDisk(Random(1))
+    file = disk.open("a", SIZE)
+    disk.more_seconds = 1.0
+    order: list[str] = []
+    for number in range(5):
+        disk.submit_open(f"new-{number}", SIZE, lambda _: order.append("create"))
+    file.submit_read(0, memoryview(bytearray(4)), lambda _: order.append("read"))
+    file.submit((FileWrite(0, (b"data",)),), lambda _: order.append("write"))
+    disk.settle()
+    assert order == ["create", "read", "create", "create", "write", "create", "create"]
