@@ -6,18 +6,23 @@ from collections import Counter
 
 import pytest
 
-from blockstore.volume.chunks.entry import PACKED
-from blockstore.volume.chunks.table import JOURNAL, ChunkEntry
-from blockstore.volume.maintenance import packing, tasks
+from tests.support.simulation.coverage import (
+    COVERING_SEEDS,
+    RETIRED_PURPOSES,
+    SEARCH_ADVICE,
+    SEARCH_RETIRING_ADVICE,
+    find_gaps,
+    run_retiring_seed,
+)
 from tests.support.simulation.parallel import run_shares, share_seeds
-from tests.support.simulation.plan import ALL_KINDS
-from tests.support.simulation.regression_seeds import REGRESSION_SEED, REGRESSION_SEEDS, RETIRING_SEEDS
+from tests.support.simulation.regression_seeds import (
+    REGRESSION_SEED,
+    REGRESSION_SEEDS,
+    RETIRING_COVERAGE_SEEDS,
+    RETIRING_SEEDS,
+)
 from tests.support.simulation.report import SeedTotals, show
-from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, SeedOutcome, run_seed
-from tests.support.simulation.settings import RETIRING
-
-SEEDS = (748, 1642, 3138, 3787, 4498, 553, 29)
-"""Together they inject every kind of fault. The last one has machines with several nodes."""
+from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, SeedOutcome
 
 N_CHECKED_MIN = 200
 """Minimum of checked operations per seed."""
@@ -29,7 +34,7 @@ pytestmark = pytest.mark.timeout(3600)
 @pytest.fixture(scope="module")
 def outcomes() -> list[SeedOutcome]:
     """Run the seeds. The first runs again after others, in a process with a different hash seed."""
-    return list(run_shares([SEEDS[0::2], [*SEEDS[1::2], SEEDS[0]]]))
+    return list(run_shares([COVERING_SEEDS[0::2], [*COVERING_SEEDS[1::2], COVERING_SEEDS[0]]]))
 
 
 def test_no_seed_has_violations(outcomes: list[SeedOutcome]) -> None:
@@ -51,9 +56,8 @@ def test_seeds_cover_all_fault_kinds_and_checkers(outcomes: list[SeedOutcome]) -
     for outcome in outcomes:
         total.add(outcome)
     print(total.summary())
-    assert all(total.fault_effects.values()), f"some never happened: {total.fault_effects}"
-    assert all(total.seen.values()), f"some were never looked at: {total.seen}"
-    assert [kind for kind in ALL_KINDS if not total.faults[kind]] == []
+    gaps = find_gaps(total)
+    assert not gaps, f"No seed covers {sorted(gaps)}. {SEARCH_ADVICE}"
 
 
 def test_seed_is_deterministic_across_processes(outcomes: list[SeedOutcome]) -> None:
@@ -68,17 +72,9 @@ def test_recorded_seeds() -> None:
     assert not failed, "\n".join(failed)
 
 
-@pytest.mark.parametrize("seed", RETIRING_SEEDS)
-def test_recorded_seed_that_retires_open_chunks(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    purposes = set[str]()
-
-    def pins_garbage(entry: ChunkEntry | None, written_bytes: int = 0) -> bool:
-        is_wasteful = packing.pins_garbage(entry, written_bytes)
-        if entry is not None and is_wasteful:
-            purposes.add(entry.purpose)
-        return is_wasteful
-
-    monkeypatch.setattr(tasks, "pins_garbage", pins_garbage)
-    outcome = run_seed(seed, overrides=RETIRING)
+@pytest.mark.parametrize("seed", sorted({*RETIRING_SEEDS, *RETIRING_COVERAGE_SEEDS}))
+def test_recorded_seed_that_retires_open_chunks(seed: int) -> None:
+    outcome, purposes = run_retiring_seed(seed)
     assert not outcome.violations, show(outcome)
-    assert purposes >= {JOURNAL, PACKED}
+    if seed in RETIRING_COVERAGE_SEEDS:
+        assert purposes >= RETIRED_PURPOSES, SEARCH_RETIRING_ADVICE
