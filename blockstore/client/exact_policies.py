@@ -1,7 +1,7 @@
 """Restoration of the policy texts that nodes simplify for older clients.
 
-Clients below feature level 5 parse `VolumeView.policy` and reject `domain=machine`. Nodes cannot tell a
-client's release, so they send such a policy without its domain, and the full text in `exact_policy`.
+Clients below feature level 5 parse `VolumeView.policy` and reject `domain=machine` and `class=`. Nodes cannot
+tell a client's release, so they send such a policy without these parts, and the full text in `exact_policy`.
 """
 
 from __future__ import annotations

@@ -34,6 +34,7 @@ LEVEL_WITH_AUDIT: Final = 5
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
 LEVEL_WITH_FILE_SYSTEMS: Final = 5
 """The feature level from which disk records name their file system, and nodes answer `CheckDisk`."""
+LEVEL_WITH_DISK_CLASSES: Final = 5
 LEVEL_WITH_DISK_REMOVAL: Final = 5
 """The feature level from which disks can be removed, and a node can run without one of its disks."""
 LEVEL_WITH_EXACT_DIFFS: Final = 5

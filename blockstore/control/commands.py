@@ -48,7 +48,7 @@ from blockstore.control.state.views import (
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, kind_words, replaced
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions
-from blockstore.placement.policy import Policy, without_machine_domain
+from blockstore.placement.policy import Policy, for_older_clients
 from blockstore.placement.target import check_target, choose, target_text
 
 DISKS_PER_NODE_MAX = 256
@@ -203,7 +203,7 @@ def change_policy(
     """
     _check_target(policy, target)
     volume = _find_volume(views, name)
-    if not prefer_zones and policy == without_machine_domain(volume.policy) != volume.policy:
+    if not prefer_zones and policy == for_older_clients(volume.policy) != volume.policy:
         policy = volume.policy  # an older client repeats the text that it was shown
     if policy and Policy.parse(policy).text == volume.policy:
         prefer_zones = False  # stored text keeps its meaning: repeating it must not move data

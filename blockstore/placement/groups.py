@@ -47,6 +47,7 @@ def groups(
     Disks that remain from the `previous` table keep their positions, so their shards do not move. Raises
     InvalidRequest if there are too few domains.
     """
+    topology = topology.of_class(policy.disk_class)
     n_domains = len(topology.domains(policy.domain))
     if n_domains < policy.n:
         raise InvalidRequest(

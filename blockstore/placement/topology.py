@@ -35,6 +35,8 @@ class TopologyDisk:
 
     It is not in the `repr`, from which every release must compute the same digest (`group_table.py`).
     """
+    disk_class: str = field(default="", repr=False)
+    """Only policies of this class place data on the disk. Empty if the disk has no class."""
 
     def unit(self, domain: Domain) -> object:
         """Return a value that is equal for exactly the disks in the same failure domain."""
@@ -62,6 +64,15 @@ class Topology:
         object.__setattr__(self, "disks", ordered)
         machines, nodes = {disk.unit("machine") for disk in ordered}, {disk.node for disk in ordered}
         object.__setattr__(self, "has_shared_machines", len(machines) < len(nodes))
+
+    def classes(self) -> tuple[str, ...]:
+        """Return the sorted classes of the disks that are not gone. The empty string stands for no class."""
+        return tuple(sorted({disk.disk_class for disk in self.disks if disk.state != "gone"}))
+
+    def of_class(self, disk_class: str) -> Topology:
+        """Return the topology of the disks that a policy with this class may use."""
+        disks = [disk for disk in self.disks if disk.disk_class == disk_class]
+        return self if len(disks) == len(self.disks) else Topology(disks)
 
     def domains(self, domain: Domain) -> dict[object, tuple[TopologyDisk, ...]]:
         """Return the disks that accept data, grouped by failure domain."""

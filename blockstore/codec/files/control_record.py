@@ -80,6 +80,7 @@ class DiskRecord(_Record, frozen=True, tag=3):
     missing: str = ""  # The disk's directory and why its running node cannot use it. Empty below level 5.
     attachments: int = 0  # How often the disk has returned while its node was running. 0 below level 5.
     is_removing: bool = False  # The disk is drained and then removed. False below level 5.
+    disk_class: str = ""  # Only policies of this class use the disk. Empty for none, and below level 5.
 
 
 class PolicyRecord(_Record, frozen=True, tag=4):

@@ -37,7 +37,13 @@ def _topology(views: Views) -> Topology:
     nodes = {node.node: node for node in views.nodes()}
     return Topology(
         TopologyDisk(
-            disk.disk, node.node, node.zone, disk.capacity, _state(disk.state), views.machine_of(node.node)
+            disk.disk,
+            node.node,
+            node.zone,
+            disk.capacity,
+            _state(disk.state),
+            views.machine_of(node.node),
+            disk.disk_class,
         )
         for disk in views.disks()
         if (node := nodes.get(disk.node)) is not None

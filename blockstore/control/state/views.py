@@ -43,7 +43,7 @@ from blockstore.control.state.indexes import RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, NodeId, VolumeId
-from blockstore.placement.policy import without_machine_domain
+from blockstore.placement.policy import for_older_clients
 
 R = TypeVar("R", bound=ControlRecord)
 T = TypeVar("T")
@@ -171,7 +171,7 @@ def volume_views(views: Views, kind: str = "") -> tuple[VolumeView, ...]:
 
 
 def _volume_view(views: Views, volume: VolumeRecord, clone: CloneRecord | None) -> VolumeView:
-    policy = without_machine_domain(volume.policy)  # see `client/exact_policies.py`
+    policy = for_older_clients(volume.policy)  # see `client/exact_policies.py`
     return VolumeView(
         volume.volume, volume.name, volume.kind, policy, volume.epoch, volume.owner,
         "" if clone is None else f"{clone.parent}@{clone.snapshot}",
