@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     )
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
+    from blockstore.models.expiry_rules import Expiry
     from blockstore.models.object_history import Change, ObjectVersion, Restored
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
@@ -107,6 +108,7 @@ _PLACES = {
     "ObjectWriter": "blockstore.api.objects.object_file",
     "ObjectInfo": "blockstore.models.bucket",
     "CommonPrefix": "blockstore.models.bucket",
+    "Expiry": "blockstore.models.expiry_rules",
     "Change": "blockstore.models.object_history",
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
@@ -170,6 +172,7 @@ __all__ = [
     "ObjectWriter",
     "ObjectInfo",
     "CommonPrefix",
+    "Expiry",
     "Change",
     "ObjectVersion",
     "Restored",
