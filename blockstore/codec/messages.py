@@ -17,6 +17,7 @@ from blockstore.codec.audit_messages import *
 from blockstore.codec.bucket_setting_messages import *
 from blockstore.codec.control_messages import *
 from blockstore.codec.disk_messages import *
+from blockstore.codec.expiry_messages import *
 from blockstore.codec.fragment_messages import *
 from blockstore.codec.general_messages import *
 from blockstore.codec.volume_messages import *
@@ -192,6 +193,7 @@ WireMessage = (
     | FetchAuditTrail | AuditTrail | SetDeleteLogging | FetchDeleteLogging | DeleteLogging
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
     | ChangeNode | ChangeZone | ChangeMachine
+    | FetchExpiry | ExpiryStates | ChangeExpiry | RecordExpiryRun
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents
     | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup

@@ -13,6 +13,7 @@ from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import JOIN_PREFIX, NodeRecord
 from blockstore.codec.messages import (
     CertificateAccess,
+    ChangeExpiry,
     ChangeMachine,
     ChangeNode,
     ChangePolicy,
@@ -31,6 +32,7 @@ from blockstore.codec.messages import (
     FetchDeleteLogging,
     FetchDurability,
     FetchEvents,
+    FetchExpiry,
     FetchStatus,
     FetchView,
     FlattenVolume,
@@ -40,6 +42,7 @@ from blockstore.codec.messages import (
     ListVolumes,
     MuteFact,
     NoteBackup,
+    RecordExpiryRun,
     RegisterNodeKey,
     RevokeCredential,
     RotateCredential,
@@ -96,6 +99,9 @@ ALLOWED: dict[type, frozenset[str]] = {
     SetDeleteLogging: _ADMINS,
     FetchBucketSettings: _CLIENTS_AND_NODES,
     SetBucketSetting: _EDITORS,  # `bucket_settings.check_may_change` requires more for some settings
+    FetchExpiry: _CLIENTS_AND_NODES,
+    ChangeExpiry: _WRITERS | _NODES,
+    RecordExpiryRun: _WRITERS | _NODES,
     MuteFact: _ADMINS,
     UnmuteFact: _ADMINS,
     SetBackupSchedule: _ADMINS,

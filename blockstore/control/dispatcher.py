@@ -21,6 +21,7 @@ from msgspec.structs import replace as replace_message
 from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
+    ChangeExpiry,
     ChangeMachine,
     ChangeNode,
     ChangePolicy,
@@ -40,6 +41,7 @@ from blockstore.codec.messages import (
     FetchDeleteLogging,
     FetchDurability,
     FetchEvents,
+    FetchExpiry,
     FetchStatus,
     FetchView,
     FlattenVolume,
@@ -49,6 +51,7 @@ from blockstore.codec.messages import (
     ListVolumes,
     MuteFact,
     NoteBackup,
+    RecordExpiryRun,
     RegisterNodeKey,
     RevokeCredential,
     RotateCredential,
@@ -68,7 +71,17 @@ from blockstore.codec.messages import (
 from blockstore.control import backups, credentials, snapshot_schedules
 from blockstore.control.admission import ALLOWED, check_allowed
 from blockstore.control.credentials import JOIN
-from blockstore.control.handlers import access, audit, nodes, rotation, schedules, settings, status, volumes
+from blockstore.control.handlers import (
+    access,
+    audit,
+    expiry,
+    nodes,
+    rotation,
+    schedules,
+    settings,
+    status,
+    volumes,
+)
 from blockstore.control.handlers.context import CallContext, ClusterObserver, Response
 from blockstore.control.health.assessment import (
     Health,
@@ -151,6 +164,9 @@ ControlRequest = (
     | SetDeleteLogging
     | FetchBucketSettings
     | SetBucketSetting
+    | FetchExpiry
+    | ChangeExpiry
+    | RecordExpiryRun
     | MuteFact
     | UnmuteFact
     | Transact
@@ -300,6 +316,12 @@ class ControlDispatcher:
                 self._start(call, lambda: settings.fetch_settings(context, call, message))
             case SetBucketSetting():
                 self._start(call, lambda: settings.set_setting(context, call, message))
+            case FetchExpiry():
+                self._start(call, lambda: expiry.fetch_states(context, call, message))
+            case ChangeExpiry():
+                self._start(call, lambda: expiry.change_record(context, call, message))
+            case RecordExpiryRun():
+                self._start(call, lambda: expiry.record_run(context, call, message))
             case MuteFact():
                 self._start(call, lambda: status.mute(context, call, message))
             case UnmuteFact():

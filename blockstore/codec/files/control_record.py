@@ -23,7 +23,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Compare
+from blockstore.codec.messages import Compare, ExpiryRun
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 
@@ -310,6 +310,16 @@ class BucketSettingRecord(_Record, frozen=True, tag=45):
     is_disabled: bool = False  # Restored by a rebuild. It has no effect until it is set again.
 
 
+class ExpiryRecord(_Record, frozen=True, tag=47):
+    """Key `expiry/<volume id>`: the confirmation and last pass of expiry rules. Written from level 5 on."""
+
+    volume: VolumeId
+    digest: bytes  # The digest of the confirmed rules. Empty if none are confirmed.
+    has_rules: bool  # False while the record is kept only to clean up after removed rules.
+    since: float  # Unix time. The first daily pass is at the next midnight UTC.
+    last_run: ExpiryRun | None = None
+
+
 ControlRecord = (
     ClusterRecord
     | NodeRecord
@@ -334,6 +344,7 @@ ControlRecord = (
     | AuditMarkRecord
     | DeleteLoggingRecord
     | BucketSettingRecord
+    | ExpiryRecord
 )
 R = TypeVar("R", bound=ControlRecord)
 

@@ -17,6 +17,7 @@ KINDS: Final = {
     "schedule": (CHANGES, "The {detail}"),
     "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
     "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),
+    "expiry-confirmed": (CHANGES, "The expiry rules of {volume!r} were confirmed"),
     "credential-created": (CHANGES, "Credential {subject!r} was created with the role {detail}"),
     "credential-rotated": (CHANGES, "Credential {subject!r} was rotated with an overlap of {detail}"),
     "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),

@@ -29,6 +29,7 @@ from blockstore.codec.files.control_record import (
     DeletedVolumeRecord,
     DeleteLoggingRecord,
     DiskRecord,
+    ExpiryRecord,
     MuteRecord,
     NameRecord,
     NodeKeyRecord,
@@ -122,6 +123,11 @@ def delete_logging_key(volume: VolumeId) -> str:
 
 def bucket_setting_key(volume: VolumeId, name: str) -> str:
     return f"setting/{volume:08d}/{name}"
+
+
+def expiry_key(volume: VolumeId) -> str:
+    """Return the key of the confirmation and last pass of a bucket's expiry rules."""
+    return f"expiry/{volume:08d}"
 
 
 def authority_key(fingerprint: str) -> str:
@@ -283,6 +289,10 @@ class Views:
         """Return the backup schedule of a repository, or None."""
         return self._find(repository_key(place), BackupScheduleRecord)
 
+    def expiry(self, volume: VolumeId) -> ExpiryRecord | None:
+        """Return the expiry record of a bucket, or None."""
+        return self._find(expiry_key(volume), ExpiryRecord)
+
     def credential(self, name: str) -> CredentialRecord | None:
         return self._find(credential_key(name), CredentialRecord)
 
@@ -391,6 +401,10 @@ class Views:
     def backups(self) -> tuple[BackupRecord, ...]:
         """Return the record of the latest backup of each volume that has one."""
         return self._all("backup/", BackupRecord)
+
+    def expiries(self) -> tuple[ExpiryRecord, ...]:
+        """Return the expiry records of all buckets."""
+        return self._all("expiry/", ExpiryRecord)
 
     def bases(self) -> frozenset[VolumeId]:
         """Return the volumes whose chunks some clone may refer to."""

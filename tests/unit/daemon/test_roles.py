@@ -28,6 +28,7 @@ ROLES: tuple[Role, ...] = get_args(Role)
 EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
+    FetchExpiry
     Watch FetchBucketSettings
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
@@ -37,7 +38,7 @@ EDITORS_AND_NODES = """
     JoinKeys SkipSequences
 """
 WRITERS = "DeleteVolume ChangePolicy SetSchedule"
-WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup"
+WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
@@ -55,6 +56,7 @@ RESPONSES = """
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
     WatchResponse AccessKeyView DiskAdded
+    ExpiryStates
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
     DiskRemoval DiskDependents BucketSettings
 """
