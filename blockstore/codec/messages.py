@@ -183,6 +183,7 @@ WireMessage = (
     | VolumeInfo | VolumeStatsResponse | ListChanges | ChangePage | KeyHistory | KeyVersions
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
+    | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

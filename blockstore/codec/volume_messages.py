@@ -516,6 +516,50 @@ class Watch(VolumeRequest[WatchResponse], frozen=True, tag=83):
     seconds: float = 0.0
 
 
+QUOTA_SETTING, EXPIRY_SETTING = "quota", "expiry"
+VOLUME_SETTING_BYTES_MAX = 32 * 1_024
+
+
+class SettingValue(WireStruct, frozen=True, tag=221):
+    value: bytes | None  # None if the setting is not set.
+
+
+class FetchSetting(VolumeRequest[SettingValue], frozen=True, tag=220):
+    """A request for one of the volume's settings. Needs level 5."""
+
+    name: str
+
+
+class ChangeSetting(VolumeRequest[Ok], frozen=True, tag=222):
+    """A request to replace a setting, or to remove it if `value` is None. Needs level 5.
+
+    If `is_conditional`, it fails with PreconditionFailed unless the current value is `expected`.
+    """
+
+    name: str
+    value: bytes | None
+    is_conditional: bool = False
+    expected: bytes | None = None
+
+
+class Mark(WireStruct, frozen=True):
+    """Proof that every version up to `sequence` was written no later than the Unix time `time`."""
+
+    time: float
+    sequence: int
+
+
+class Marks(WireStruct, frozen=True, tag=224):
+    """A bucket's marks, ascending in time and sequence. The last may lie in the future, at the day's end."""
+
+    unmarked: int  # Versions up to this sequence were written before the bucket kept marks.
+    marks: tuple[Mark, ...]
+
+
+class FetchMarks(VolumeRequest[Marks], frozen=True, tag=223):
+    """A request for the volume's marks. Needs level 5."""
+
+
 VolumeOp = (
     Put
     | Delete
@@ -539,5 +583,8 @@ VolumeOp = (
     | Watch
     | JoinKeys
     | SkipSequences
+    | FetchSetting
+    | ChangeSetting
+    | FetchMarks
 )
 """The requests that an owner handles."""

@@ -118,6 +118,29 @@ class EpochRecord(_Record, frozen=True, tag=8):
     when: float
 
 
+class MarkRecord(_Record, frozen=True, tag=52):
+    """A promise to admit changes only up to the Unix time `until` (`volume/journal/marks.py`). Level 5."""
+
+    until: float
+
+
+class MarkedEpochRecord(EpochRecord, frozen=True, tag=53):
+    """The first record of a bucket's new owner, with the promise of a `MarkRecord`. Level 5."""
+
+    until: float
+
+
+class SettingRecord(_Record, frozen=True, tag=50):
+    """The replacement of a setting, or its removal if `value` is None. Written from level 5 on."""
+
+    request: RequestId
+    settled: int
+    name: str
+    value: bytes | None
+    is_conditional: bool = False
+    expected: bytes | None = None
+
+
 class MovedRecord(_Record, frozen=True, tag=12):
     """New extents for versions whose bytes were moved, identified by key and sequence.
 
@@ -324,6 +347,12 @@ class AuditedRestoreRecord(ExactRestoreRecord, frozen=True, tag=45):
     stamp: AuditStamp = _NO_STAMP
 
 
+class AuditedSettingRecord(SettingRecord, frozen=True, tag=51):
+    """A change of a setting that leaves an audit event if it succeeds. Written from level 5 on."""
+
+    stamp: AuditStamp = _NO_STAMP
+
+
 AuditedRecord = (
     AuditedDeleteRecord
     | AuditedBatchRecord
@@ -331,6 +360,7 @@ AuditedRecord = (
     | AuditedSnapshotDeleteRecord
     | AuditedHoldRecord
     | AuditedRestoreRecord
+    | AuditedSettingRecord
 )
 
 AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
@@ -340,6 +370,7 @@ AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
     SnapshotDeleteRecord: AuditedSnapshotDeleteRecord,
     SnapshotHoldRecord: AuditedHoldRecord,
     ExactRestoreRecord: AuditedRestoreRecord,
+    SettingRecord: AuditedSettingRecord,
 }
 """The audited variant of each record type that has one."""
 
@@ -358,6 +389,7 @@ RequestRecord = (
     | ExactRestoreRecord
     | AnchorRecord
     | AnchorFixedRecord
+    | SettingRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""
@@ -367,6 +399,8 @@ JournalRecord = (
     | ChunkSealedRecord
     | ChunkDroppedRecord
     | EpochRecord
+    | MarkedEpochRecord
+    | MarkRecord
     | MovedRecord
     | AnchorReleasedRecord
     | FlattenedRecord

@@ -51,6 +51,7 @@ from blockstore.codec.messages import (
     Extent,
     Failed,
     Granted,
+    Mark,
     Ok,
     Placement,
     SnapshotRecord,
@@ -175,6 +176,14 @@ class RunIndex(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A superset of the chunks that the run's versions reference."""
 
 
+class StoredMarks(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A bucket's marks and its owner's last promise (`volume/journal/marks.py`)."""
+
+    unmarked: int  # as in `Marks`
+    marks: tuple[Mark, ...]
+    until: float  # The Unix time up to which changes are admitted.
+
+
 class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A checkpoint's manifest: all volume state except the index itself.
 
@@ -192,6 +201,8 @@ class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False)
     """The number of live keys."""
     anchors: tuple[Anchor, ...] = ()
     foreign: tuple[ForeignChunk, ...] = ()
+    settings: tuple[tuple[str, bytes], ...] = ()
+    marks: StoredMarks | None = None
 
 
 NO_JOURNAL = ChunkId(VolumeId(0), 0, 0)

@@ -14,6 +14,8 @@ KINDS: Final = {
     "hold-released": (CHANGES, "The hold on snapshot {subject!r} of {volume!r} was released"),
     "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
     "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
+    "quota-changed": (CHANGES, "The quota of {volume!r} was {detail}"),
+    "expiry-rules": (CHANGES, "The expiry rules of {volume!r} were {detail}"),
     "schedule": (CHANGES, "The {detail}"),
     "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
     "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),

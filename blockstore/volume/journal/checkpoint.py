@@ -36,6 +36,7 @@ from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.runtime.loop.slices import Sliced
 from blockstore.volume.chunks.table import RUN, ChunkTable
 from blockstore.volume.chunks.table_snapshot import TableSnapshot
+from blockstore.volume.journal.marks import marks_for_clone
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.memtable import Memtable
 from blockstore.volume.lsm.run_builder import RunBuilder
@@ -306,6 +307,7 @@ def encode_clone_head(state: VolumeState, runs: tuple[RunInfo, ...], anchor: Anc
         (),
         (),
         anchor.keys,
+        marks=marks_for_clone(state.marks, state.changed, at),
     )
     with closing(state.chunks.snapshot()) as table:
         own = (ForeignChunk(row.chunk, row.placement) for row in table.stored_chunks() if row.purpose != RUN)

@@ -8,7 +8,7 @@ Conditions are evaluated when a record is applied, so the journal orders concurr
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import cast
 
 import msgspec
@@ -31,12 +31,15 @@ from blockstore.codec.files.journal_record import (
     HiddenKeyDroppedRecord,
     JoinRecord,
     JournalRecord,
+    MarkedEpochRecord,
+    MarkRecord,
     MovedRecord,
     PlacedRecord,
     PutRecord,
     RequestRecord,
     RestoreRecord,
     SegmentedJoinRecord,
+    SettingRecord,
     SkipRecord,
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
@@ -50,6 +53,7 @@ from blockstore.codec.files.run_file import (
     Result,
     RunInfo,
     StoredChunk,
+    StoredMarks,
     StoredVersion,
 )
 from blockstore.codec.messages import (
@@ -81,6 +85,7 @@ from blockstore.ids import ChunkId, RequestId, VolumeId
 from blockstore.volume.chunks.table import EVERY_CHUNK, ChunkEntry, ChunkTable
 from blockstore.volume.journal.audit_outbox import OutboxEntry, build_entry
 from blockstore.volume.journal.join import join_versions
+from blockstore.volume.journal.marks import NO_PROMISE, begin_period
 from blockstore.volume.journal.numeric_fields import read_number, with_numbers
 from blockstore.volume.journal.segments import SegmentTracker
 from blockstore.volume.journal.sessions import SessionTable
@@ -129,6 +134,8 @@ class VolumeState:
         self._views: dict[int, float] = {}  # Expiry time of each listing's sequence.
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
         self.audit_outbox: list[OutboxEntry] = []
+        self.settings: Mapping[str, bytes] = {}
+        self.marks: StoredMarks | None = None
 
     # --- reading
 
@@ -211,9 +218,13 @@ class VolumeState:
         elif isinstance(record, FlattenedRecord):
             if not self._being_cloned:
                 self.chunks.foreign.clear()
+        elif isinstance(record, MarkRecord):
+            self.marks = begin_period(self.marks, record.until, self.changed)
         elif not isinstance(record, ControlCopyRecord | SkipRecord):
             _check_epoch(record, self.epoch)
             self.epoch = record.epoch
+            until = record.until if isinstance(record, MarkedEpochRecord) else NO_PROMISE
+            self.marks = begin_period(self.marks, until, self.changed)
         return _OK
 
     def _apply_request(
@@ -262,6 +273,8 @@ class VolumeState:
             return self._restore(record, sequence)
         if isinstance(record, JoinRecord):
             return self._join(record, sequence)
+        if isinstance(record, SettingRecord):
+            return self._change_setting(record)
         if isinstance(record, AnchorRecord):
             return self._set_anchor(record, sequence)
         if isinstance(record, AnchorFixedRecord):
@@ -471,6 +484,16 @@ class VolumeState:
             self._free_versions(self.map.put(target, version, self.newest_seen))
         return WriteResponse(sequence)
 
+    def _change_setting(self, record: SettingRecord) -> Ok:
+        """Check the record's condition, then replace or remove the setting."""
+        if record.is_conditional and self.settings.get(record.name) != record.expected:
+            raise PreconditionFailed(
+                f"The setting {record.name!r} was changed by another client. Read it again and retry."
+            )
+        settings = {**self.settings, record.name: record.value}
+        self.settings = {name: value for name, value in settings.items() if value is not None}
+        return _OK
+
     def _check_referable(self, extents: Sequence[Extent]) -> None:
         """Raise `StaleEpoch` if the extents can no longer be referenced."""
         if not self.chunks.can_reference(extents, self.epoch):
@@ -585,6 +608,8 @@ class VolumeState:
             (),
             self.map.n_live,
             tuple(self.anchors.values()),
+            settings=tuple(sorted(self.settings.items())),
+            marks=self.marks,
         )
 
     def load_head(self, head: CheckpointManifest, runs: Sequence[SortedRun]) -> None:
@@ -596,6 +621,7 @@ class VolumeState:
         self.snapshots = {snapshot.name: snapshot for snapshot in head.snapshots}
         self.anchors = {anchor.anchor: anchor for anchor in head.anchors}
         self._note_anchors()
+        self.settings, self.marks = dict(head.settings), head.marks
         self.sessions.load(head.sessions)
         self.load_chunks(head.chunks)
         self.chunks.load_foreign(head.foreign)

@@ -27,13 +27,16 @@ from blockstore.codec.files.journal_record import (
     AuditedDeleteRecord,
     AuditedHoldRecord,
     AuditedRecord,
+    AuditedSettingRecord,
     AuditedSnapshotDeleteRecord,
     AuditStamp,
     JournalRecord,
 )
 from blockstore.codec.messages import (
     HIDDEN,
+    QUOTA_SETTING,
     ChangeKeys,
+    ChangeSetting,
     Delete,
     KeyMutation,
     KeyWrite,
@@ -49,7 +52,7 @@ from blockstore.volume.journal.audit_outbox import OutboxEntry
 from blockstore.volume.journal.sessions import SessionTable
 from blockstore.volume.serving.authorization import is_temporary_snapshot
 
-AUDITABLE_OPS: Final = (Delete, WriteMany, ChangeKeys, SnapshotDelete, SnapshotHold, Restore)
+AUDITABLE_OPS: Final = (Delete, WriteMany, ChangeKeys, SnapshotDelete, SnapshotHold, Restore, ChangeSetting)
 
 RUN_SECONDS_MAX: Final = 3_600.0
 """A session that is still restoring from the same snapshot after this time gets another event."""
@@ -197,6 +200,9 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
             yield stamped("backup-snapshot", record.name, "released" if is_hold else "deleted")
         else:
             yield stamped("hold-released" if is_hold else "snapshot-deleted", record.name)
+    if isinstance(record, AuditedSettingRecord):
+        code = "quota-changed" if record.name == QUOTA_SETTING else "expiry-rules"
+        yield stamped(code, record.name, "removed" if record.value is None else "set")
     if stamp.is_restore:
         name = "" if entry.source is None else entry.source.name
         yield stamped("restored", name, f"snapshot {name!r}" if name else "an earlier snapshot")

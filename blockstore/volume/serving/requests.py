@@ -20,6 +20,7 @@ from blockstore.codec.files.journal_record import (
     PutRecord,
     RestoreRecord,
     SegmentedJoinRecord,
+    SettingRecord,
     SkipRecord,
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
@@ -30,6 +31,7 @@ from blockstore.codec.messages import (
     HIDDEN,
     SEQUENCE_SKIP_MAX,
     ChangeKeys,
+    ChangeSetting,
     Delete,
     Extent,
     JoinKeys,
@@ -79,6 +81,7 @@ Write = (
     | SnapshotHold
     | Restore
     | SkipSequences
+    | ChangeSetting
 )
 
 
@@ -133,6 +136,8 @@ def to_record(
             return SnapshotHoldRecord(request, settled, op.name, op.held), None
         case SnapshotDelete():
             return SnapshotDeleteRecord(request, settled, op.name), None
+        case ChangeSetting():
+            return SettingRecord(request, settled, op.name, op.value, op.is_conditional, op.expected), None
         case _:
             assert_never(op)
 

@@ -27,7 +27,10 @@ from blockstore.codec.files.journal_record import adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     ChangeKeys,
+    ChangeSetting,
     ExplainChunks,
+    FetchMarks,
+    FetchSetting,
     Grant,
     HoldChanges,
     KeyHistory,
@@ -36,6 +39,7 @@ from blockstore.codec.messages import (
     Lookup,
     LookupMany,
     Ok,
+    SettingValue,
     SnapshotClone,
     SnapshotCreate,
     SnapshotList,
@@ -59,6 +63,7 @@ from blockstore.volume.chunks.table import DATA, JOURNAL
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
+from blockstore.volume.journal.marks import list_marks
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import TakeoverResult
@@ -85,6 +90,7 @@ from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory_driver import OwnerMemory
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
 from blockstore.volume.serving.requests import Write, depends_on_level, is_multipart_record, to_record
+from blockstore.volume.serving.settings import check_setting_change
 from blockstore.volume.serving.stats import amplification_stats, clone_stats, state_stats
 from blockstore.volume.serving.submitter import RecordSubmitter, send_result
 from blockstore.volume.serving.watch_driver import WatchDriver
@@ -100,7 +106,7 @@ POSITION_FREE_OPS = (Lookup, LookupMany)
 All others wait while the control plane does not know the journal chunk, because the next owner may reuse the
 same sequences.
 """
-PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks)
+PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks)
 """Requests that create no work and fill no cache, so that they neither wake a volume nor keep it awake."""
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 LEVEL_WITH_MUTATIONS = 2
@@ -116,6 +122,8 @@ ReadOp = (
     | Watch
     | ExplainChunks
     | VolumeInfo
+    | FetchSetting
+    | FetchMarks
 )
 
 
@@ -467,6 +475,10 @@ class VolumeService:
                 self._watches.take(call, op, self.core)
             case ExplainChunks():
                 call.respond(self.repair.explain(op.chunks))
+            case FetchSetting():
+                call.respond(SettingValue(self.state.settings.get(op.name)))
+            case FetchMarks():
+                call.respond(list_marks(self.state.marks, self.state.changed))
             case VolumeInfo():
                 call.respond(VolumeStatsResponse(self.stats()))
             case _:
@@ -487,6 +499,9 @@ class VolumeService:
             respond = self._auditor.after_publishing(partial(send_result, call))
             if self.core.handle_duplicate(message.request, self._services.clock.now(), respond):
                 return
+            if isinstance(message.op, ChangeSetting):
+                level = self._services.control.views.common_level()
+                check_setting_change(message.op, call.peer, self.record.kind, level)
             stamp = self._auditor.find_stamp(call.peer, message)
         elif self._records.respond_if_duplicate(call, message):
             return
