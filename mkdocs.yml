@@ -76,6 +76,7 @@ nav:
       - operating/containers.md
       - operating/sizing.md
       - operating/security.md
+      - operating/encryption.md
       - operating/cluster.md
       - operating/disks.md
       - operating/monitoring.md

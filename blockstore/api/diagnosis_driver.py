@@ -31,6 +31,7 @@ from blockstore.api.admin.diagnosis import (
     finding_from_error,
     list_file_systems,
 )
+from blockstore.api.admin.encryption_check import check_encryption, list_encryption
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, read_config, resolve
 from blockstore.api.opening import load_identity
 from blockstore.codec.erasure import fastest_kernel
@@ -40,6 +41,7 @@ from blockstore.daemon.setup.node_directory import LOOPBACK, VERSION, NodeDirect
 from blockstore.daemon.setup.shared_file_systems import read_machine_disks
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied, StoreLocked
 from blockstore.runtime.interfaces import host_port
+from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from blockstore.runtime.machine.file_systems import describe_unreliable
 from blockstore.runtime.machine.service import DESCRIPTOR_LIMIT
@@ -137,6 +139,7 @@ def _examine_cluster(place: ClusterLocation) -> Iterator[DiagnosticFinding]:
             )
             yield from check_nodes(vitals, RELEASE, DESCRIPTOR_LIMIT, unreachable)
             yield from check_shared_file_systems(list_file_systems(vitals))
+            yield from check_encryption(list_encryption(vitals))
             yield check_level(status.level or 0, vitals)
             if place.credentials is not None:
                 with suppress(PermissionDenied):  # Only administrators may list credentials.
@@ -170,6 +173,10 @@ def _examine_directories(place: EmbeddedLocation) -> Iterator[DiagnosticFinding]
         return
     yield from check_disks([_inspect_disk(first / disk.directory) for disk in node_file.disks])
     yield from check_shared_file_systems(_inspect_file_systems(first, node_file))
+    directories = (first, *(first / disk.directory for disk in node_file.disks))
+    yield from check_encryption(
+        {str(path): read_encryption(read_file_system_id(path)) for path in directories}
+    )
     if node_file.security != "embedded":
         address = f"tcp://{node_file.reached.address}"
         message = f"{first} is node {node_file.node} of cluster {node_file.name} (format version {VERSION})."

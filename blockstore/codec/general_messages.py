@@ -107,6 +107,8 @@ class Vitals(WireStruct, frozen=True, tag=133):
     """Each disk, the ID of its file system, and whether it is inside the node's directory."""
     root_file_system: str = ""
     """The ID of the file system at `/`. Empty if unknown, and from nodes below level 5."""
+    encryption: tuple[tuple[DiskId, str], ...] = ()
+    """Whether each disk is `encrypted`, `partial`, `unencrypted` or `unknown`. Empty below level 5."""
 
 
 @public("blockstore")

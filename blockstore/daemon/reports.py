@@ -20,6 +20,7 @@ from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.ids import DiskId
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.interfaces import Clock
+from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from blockstore.version import RELEASE
 from blockstore.volume.serving.hosting_driver import VolumeHost
@@ -93,6 +94,9 @@ def build_vitals(
             if (disk := disk_set.ios.get(location.disk)) is not None
         ),
         read_file_system_id("/") if backend.host_id else "",
+        tuple(
+            (disk, read_encryption(io.file_system)) for disk, io in disk_set.ios.items() if backend.host_id
+        ),
     )
 
 

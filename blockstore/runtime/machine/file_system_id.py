@@ -28,6 +28,11 @@ def read_file_system_id(path: str | os.PathLike[str]) -> str:
             os.close(descriptor)
     except OSError:
         return ""
+    return compute_file_system_id(boot, device)
+
+
+def compute_file_system_id(boot: str, device: str) -> str:
+    """Return the ID of the file system whose superblock has the number `device` during this boot."""
     return hashlib.sha256(f"{boot} {device}".encode()).hexdigest()[:16]
 
 
