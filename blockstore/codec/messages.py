@@ -156,6 +156,7 @@ class ClusterSummary(WireStruct, frozen=True, tag=94):
     """True if `briefs` covers all nodes that the sender knows about."""
     repair_bytes_per_second: float
     cluster: str = ""
+    wall: float = 0.0  # The time as estimated from all clocks (`control/peer_clocks.py`), or 0.
 
 
 class LinkProbe(WireStruct, frozen=True, tag=95):

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+import msgspec
+
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.control.announcer import NodeAnnouncer
@@ -24,6 +26,7 @@ from blockstore.control.health.safety import (
     members_digest,
 )
 from blockstore.control.liveness import BroadcastThrottle, LeaseHolder
+from blockstore.control.peer_clocks import PeerClocks
 from blockstore.control.relay.exchange import SUMMARY_SECONDS, HeartbeatRelay, is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
 from blockstore.control.relay.reports import problems_of
@@ -66,6 +69,7 @@ class HeartbeatExchange:
         self.repair_speed = RepairSpeed()
         self.link_watch = LinkWatch()
         self.requested = RequestedVolumes()
+        self._peer_clocks = PeerClocks(self._me)
         self._wire = BusWire()
         self._audience = BroadcastThrottle()
         self._own_report: NodeReport | None = None
@@ -79,6 +83,11 @@ class HeartbeatExchange:
         """Record that this node gained or lost leadership, which outdates its summaries."""
         self._live.is_leader = leads
         self._summaries.clear()
+
+    def estimate_time(self) -> float | None:
+        """Return a Unix time that one slow clock cannot make too early, or None if few clocks are known."""
+        members = self._replica.last_known_views.nodes()
+        return self._peer_clocks.estimate_time(members, self._clock.now(), self._clock.wall())
 
     # --- reports
 
@@ -160,6 +169,7 @@ class HeartbeatExchange:
         self.machines[sender] = MachineInfo(
             beat.release, beat.wall - self._clock.wall() if beat.wall else None
         )
+        self._peer_clocks.on_heartbeat(sender, beat.wall, now)
         seconds = self._supervisor.grant(sender, now)
         if seconds is not None:
             granted = LeaseGranted(
@@ -180,6 +190,7 @@ class HeartbeatExchange:
             views, sender, summary, self._replica.leader, now, wall
         ):
             self.repair_speed.adopt(summary.repair_bytes_per_second)
+            self._peer_clocks.on_summary(summary.wall, now)
 
     def on_probe(self, sender: NodeId, probe: LinkProbe) -> None:
         """Answer a probe. A node that is still starting does not count as live, and does not reply."""
@@ -227,6 +238,7 @@ class HeartbeatExchange:
                 views, incarnation, reports, lambda node: self.machines[node].release,
                 self.repair_speed.bytes_per_second, now, self._clock.wall(), is_complete=is_complete,
             )  # fmt: skip
+            summary = msgspec.structs.replace(summary, wall=self.estimate_time() or 0.0)
             cached = self._summaries[is_complete] = now, self._wire.encode_bus(summary)
         self._bus.send(to, cached[1])
 

@@ -55,10 +55,11 @@ def marks_for_clone(stored: StoredMarks | None, changed: int, at: int) -> Stored
 def _with_current_period(stored: StoredMarks, changed: int) -> tuple[Mark, ...]:
     """Return the marks with one for the current period. It replaces those that prove less."""
     covered = stored.marks[-1].sequence if stored.marks else stored.unmarked
-    if changed <= covered or stored.until == UNKNOWN_TIME:
+    is_late = bool(stored.marks) and stored.marks[-1].time > stored.until  # A clock was ahead.
+    if stored.until == UNKNOWN_TIME or (changed <= covered and not is_late):
         return stored.marks
     marks = [mark for mark in stored.marks if mark.time < stored.until]
-    marks.append(Mark(stored.until, changed))
+    marks.append(Mark(stored.until, max(changed, covered)))
     if len(marks) > MARKS_MAX:
         del marks[min(range(1, len(marks) - 1), key=lambda index: _relative_gap(marks, index))]
     return tuple(marks)

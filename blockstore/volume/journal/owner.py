@@ -22,6 +22,7 @@ from blockstore.codec.files.journal_record import (
     ChunkSealedRecord,
     EpochRecord,
     JournalRecord,
+    MarkedEpochRecord,
     PutRecord,
     inline_sizes,
     sequences_of,
@@ -41,6 +42,7 @@ from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.allocator import ChunkAllocator
 from blockstore.volume.chunks.table import DATA, RUN, ChunkEntry
+from blockstore.volume.journal.marks import NO_PROMISE
 from blockstore.volume.journal.state import VolumeState, keys_of
 from blockstore.volume.journal.writer import CommittedBatch, Journal
 
@@ -75,6 +77,8 @@ class OwnerCore:
         keep: Callable[[ChunkId, int, bytes], None],
         chunk_bytes: int = CHUNK_BYTES_MAX,
         idle_seconds: float = SESSION_IDLE_SECONDS,
+        *,
+        promise: float = NO_PROMISE,
     ) -> None:
         self.state, self.journal, self.allocator, self.epoch = state, journal, places, epoch
         self.applied_to: tuple[ChunkId, int] | None = None
@@ -99,7 +103,8 @@ class OwnerCore:
         self._purge_from: bytes | None = None
         self.on_applied: Callable[[int, JournalRecord], None] | None = None
         """Called with the sequence and the record after each record is applied."""
-        journal.add(EpochRecord(epoch, wall), None, None)
+        first = EpochRecord(epoch, wall) if promise == NO_PROMISE else MarkedEpochRecord(epoch, wall, promise)
+        journal.add(first, None, None)
 
     # --- requests
 

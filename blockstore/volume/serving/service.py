@@ -21,9 +21,9 @@ import trio
 from blockstore.backoff import backoff_delay
 from blockstore.chunk.client import DataWriter
 from blockstore.chunk.writer_driver import RequestGrant
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.files.journal_record import adds_data
+from blockstore.codec.files.journal_record import MarkRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     ChangeKeys,
@@ -63,7 +63,7 @@ from blockstore.volume.chunks.table import DATA, JOURNAL
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
-from blockstore.volume.journal.marks import list_marks
+from blockstore.volume.journal.marks import NO_PROMISE, UNKNOWN_TIME, list_marks
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import TakeoverResult
@@ -88,6 +88,7 @@ from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory_driver import OwnerMemory
+from blockstore.volume.serving.promises import PromiseTimer
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
 from blockstore.volume.serving.requests import Write, depends_on_level, is_multipart_record, to_record
 from blockstore.volume.serving.settings import check_setting_change
@@ -125,6 +126,13 @@ ReadOp = (
     | FetchSetting
     | FetchMarks
 )
+
+
+def _find_mark_time(services: OwnerServices) -> float:
+    """Return the current time for a `PromiseTimer`."""
+    if services.control.views.common_level() < LEVEL_WITH_VOLUME_SETTINGS:
+        return NO_PROMISE
+    return services.control.heartbeats.estimate_time() or UNKNOWN_TIME
 
 
 class VolumeService:
@@ -172,7 +180,12 @@ class VolumeService:
         self.lookups = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
         journal = Journal(session, taken.state.sequence + 1, taken.to_seal)
         places = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
-        self.core = OwnerCore(taken.state, journal, places, record.epoch, world.clock.wall(), self._cache.put)
+        self._promises = PromiseTimer(partial(_find_mark_time, world)) if record.kind == "bucket" else None
+        wall = world.clock.wall()
+        promise = NO_PROMISE if self._promises is None else self._promises.renew(world.clock.now(), wall)
+        self.core = OwnerCore(
+            taken.state, journal, places, record.epoch, wall, self._cache.put, promise=promise
+        )
         journal.defer_queued()
         tenure = OwnerContext(
             world, record, control_record, self._policy, self.core, self._cache, FragmentDeletionQueue(),
@@ -513,7 +526,8 @@ class VolumeService:
             raise InvalidRequest(
                 "Some nodes run an older release that does not support this operation. Upgrade them first."
             )
-        record, value = to_record(message, call.payload.view, self._services.clock.wall(), level)
+        wall = self._services.clock.wall()
+        record, value = to_record(message, call.payload.view, wall, level)
         if is_multipart_record(record) and self._services.control.views.common_level() < LEVEL_WITH_UPLOADS:
             raise InvalidRequest(
                 "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
@@ -522,6 +536,9 @@ class VolumeService:
             raise self._context.no_space()
         self.maintenance.check_journal_space()
         self.schedule.before_change()
+        if self._promises is not None and (promise := self._promises.renew(self._services.clock.now(), wall)):
+            self.journal.core.add(MarkRecord(promise), None, None)
+            self.journal.wake()
         queued_bytes = self.memory.admit_write(record, value)
 
         def on_result(result: Result | BlockStoreError) -> None:
