@@ -239,7 +239,8 @@ class Fact(WireStruct, frozen=True):
         since: A Unix time that depends on `code`. For `node-down`, `machine-down` and `no-owner`, it is the
             last heartbeat, or the start of observation if none has arrived. For `link-cut`, it is when the
             break was seen. For `backup-failed`, it is the end of the failed run. For `backup-late`, it is the
-            time of the latest backup. 0 for other codes, or if there is no such time.
+            time of the latest backup. For `expiry-failed` and `expiry-late`, it is the start of the last
+            pass. 0 for other codes, or if there is no such time.
         meaning: The effect on the data.
         doing: What the cluster is doing about the condition.
         advice: What the operator should do.

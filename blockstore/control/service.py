@@ -34,6 +34,7 @@ from blockstore.control.credentials import JOIN, check_join_credential
 from blockstore.control.dispatcher import ControlDispatcher
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
 from blockstore.control.health.checks import ClusterObservation, MachineInfo
+from blockstore.control.health.expiry_checks import estimate_cluster_time, expiry_metrics
 from blockstore.control.health.links import disk_only_report
 from blockstore.control.health.machine_metrics import machine_metrics
 from blockstore.control.health.no_leader import VoterProbe
@@ -362,6 +363,12 @@ class ControlPlane:
             second_hand=dict.fromkeys(second_hand, 0) | {brief.node: brief.n_serving for brief in briefs},
         )  # fmt: skip
 
+    def estimate_cluster_time(self) -> float:
+        """Estimate the time that a majority of the clocks has reached, without building an observation."""
+        live, machines = self.live_nodes(), self.heartbeats.machines
+        ahead = {node: machine.ahead_seconds for node, machine in machines.items() if node in live}
+        return estimate_cluster_time(self.views, ahead, self._clock.wall())
+
     def repair_bytes_per_second(self) -> float:
         """Return the measured repair throughput of the cluster, or 0 if it has not been measured."""
         return self.heartbeats.repair_speed.bytes_per_second
@@ -397,6 +404,7 @@ class ControlPlane:
     def metrics(self, health: Status) -> Iterator[Metric]:
         """Yield the gauges for cluster health, node liveness, the lease and Raft."""
         yield from health_metrics(health)
+        yield from expiry_metrics(self.views, self.estimate_cluster_time())
         yield from machine_metrics(self.views, self.me, health.machine_margins)
         n_live, has_lease = len(self.live_nodes()), self.lease_valid(self._clock.now())
         yield from member_metrics(

@@ -22,7 +22,8 @@ async def fetch_states(context: CallContext, call: IncomingCall, message: FetchE
 async def change_record(context: CallContext, call: IncomingCall, message: ChangeExpiry) -> Response:
     """Apply an action to a bucket's expiry record. A confirmation enters the audit trail."""
     await context.replica.catch_up(call.deadline)
-    views, now = context.replica.views, context.clock.wall()
+    views = context.replica.views
+    now = context.surroundings.observed().cluster_time(views)
     event = None
     if message.action == "confirm" and (bucket := views.volume(message.volume)) is not None:
         event = audit_event(

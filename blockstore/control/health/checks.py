@@ -22,6 +22,7 @@ from blockstore.control.health.disk_checks import (
     describe_nearly_full,
     missing_disks,
 )
+from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
 from blockstore.control.health.links import Link, check_links
 from blockstore.control.health.machine_checks import (
     OLDEST_RELEASE,
@@ -130,6 +131,11 @@ class ClusterObservation:
         """Return the release that a node runs, or "" if it is not known yet."""
         return (self.machines[node].release or OLDEST_RELEASE) if node in self.machines else ""
 
+    def cluster_time(self, views: Views) -> float:
+        """Estimate the time that a majority of the clocks has reached."""
+        ahead = {node: machine.ahead_seconds for node, machine in self.machines.items() if node in self.live}
+        return estimate_cluster_time(views, ahead, self.wall)
+
     def blocked_ports(self) -> dict[NodeId, list[NodeId]]:
         """Map each node with an unreachable data port to the nodes that cannot reach it."""
         return find_blocked_ports(self.live, self.reports, self.cut)
@@ -192,6 +198,7 @@ def run_checks(
     missed = (slots for node in sorted(observed.live) for slots in report_of(observed, node).missed)
     yield from limit_findings(check_snapshot_schedules(views, missed))
     yield from check_backups(views, observed.wall)
+    yield from check_expiry(views, observed.cluster_time(views))
     heard = {node: machine for node, machine in observed.machines.items() if node in observed.live}
     yield from check_clocks(
         {node: machine.ahead_seconds for node, machine in heard.items() if machine.ahead_seconds is not None}

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from blockstore import config
-from blockstore.codec.files.control_record import BackupRunRecord
-from blockstore.codec.messages import Fact, NoteBackup, RepairFacts, SetBackupSchedule, SetSchedule
+from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord
+from blockstore.codec.messages import ExpiryRun, Fact, NoteBackup, RepairFacts, SetBackupSchedule, SetSchedule
 from blockstore.control.backups import note_backup, set_backup_schedule
 from blockstore.control.decommission import DepartureChanges, change_node, departure_transaction, remove_node
 from blockstore.control.disk_removal import MissingDisk, mark_removing, record_presence
@@ -19,7 +19,7 @@ from blockstore.control.health.safety import NodeReport
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import backup_run_key
+from blockstore.control.state.views import backup_run_key, expiry_key
 from blockstore.ids import DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of
@@ -344,6 +344,27 @@ def test_snapshots_that_were_missed() -> None:
     assert missed(1) == mentions("bucket 'v'", "2026-12-21 04:00", "Europe/Berlin")
     assert missed(3) == mentions("2026-12-21 04:00, 2026-12-21 05:00 and 2026-12-21 06:00")
     assert missed(8) == mentions(8, "2026-12-21 04:00", "2026-12-21 11:00", without=("05:00",))
+
+
+@pytest.mark.parametrize(
+    ("code", "record", "detail"),
+    [
+        ("expiry-unconfirmed", ExpiryRecord(V, b"", True, 0.0), "confirmed"),
+        (
+            "expiry-failed",
+            ExpiryRecord(V, b"a", True, 0.0, ExpiryRun(5.0, 0, 0, 0, "full", "failed")),
+            "full",
+        ),
+        ("expiry-late", ExpiryRecord(V, b"a", True, 0.0), "overdue"),
+    ],
+)
+def test_expiry_rules_that_are_not_applied(code: str, record: ExpiryRecord, detail: str) -> None:
+    cluster = five_node_cluster()
+    draft = TransactionBuilder(cluster.views)
+    draft.put(expiry_key(V), record)
+    cluster.apply(draft.finish(cluster.requests.next()))
+    (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL, wall=3 * 86_400.0), code).values()
+    assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("bucket 'v'", detail))
 
 
 def test_backups_that_failed_or_are_late() -> None:
