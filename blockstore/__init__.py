@@ -77,6 +77,7 @@ if TYPE_CHECKING:
     )
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
+    from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.models.expiry_rules import Expiry
     from blockstore.models.object_history import Change, ObjectVersion, Restored
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
@@ -109,6 +110,9 @@ _PLACES = {
     "ObjectInfo": "blockstore.models.bucket",
     "CommonPrefix": "blockstore.models.bucket",
     "Expiry": "blockstore.models.expiry_rules",
+    "Expired": "blockstore.models.expiry_results",
+    "ExpiryStatus": "blockstore.models.expiry_results",
+    "ExpiryUndone": "blockstore.models.expiry_results",
     "Change": "blockstore.models.object_history",
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
@@ -173,6 +177,9 @@ __all__ = [
     "ObjectInfo",
     "CommonPrefix",
     "Expiry",
+    "Expired",
+    "ExpiryStatus",
+    "ExpiryUndone",
     "Change",
     "ObjectVersion",
     "Restored",

@@ -60,6 +60,8 @@ from blockstore.errors import (
 )
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
+from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
+from blockstore.models.expiry_rules import Expiry
 from blockstore.models.object_history import Change, ObjectVersion, Restored
 
 __all__ = [
@@ -83,6 +85,10 @@ __all__ = [
     "ObjectInfo",
     "CommonPrefix",
     "Listing",
+    "Expiry",
+    "Expired",
+    "ExpiryStatus",
+    "ExpiryUndone",
     "Change",
     "Changes",
     "ObjectVersion",

@@ -13,6 +13,7 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import BinaryIO, Literal, Self, cast, overload
 
+from blockstore.api.expiry.methods import ExpiryMethods
 from blockstore.api.objects import write_buffer
 from blockstore.api.objects.async_file import AwaitedFile
 from blockstore.api.objects.async_source import AsyncData, AsyncPieces, is_async_data
@@ -108,7 +109,7 @@ class Batch(BatchChanges, NeedsAsyncWith, NeedsNoAwait):
 
 
 @public("blockstore.aio")
-class Bucket(ReadMethods, VolumeBase[Snapshot]):
+class Bucket(ReadMethods, ExpiryMethods, VolumeBase[Snapshot]):
     """A collection of named objects.
 
     Get one from `Store.bucket` or `Store.create_bucket`. Every write is durable when its method returns.

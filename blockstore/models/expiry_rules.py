@@ -20,7 +20,6 @@ from blockstore.ids import KiB
 from blockstore.models.bucket import prefix_key
 from blockstore.public import public
 
-RULES_SETTING: Final = "expiry"
 RULES_VERSION: Final = 1
 RULES_MAX: Final = 100
 RULES_BYTES_MAX: Final = 32 * KiB

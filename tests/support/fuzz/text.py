@@ -23,7 +23,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.formatting import parse_size
 from blockstore.gateway.s3.conditions import _parse_date
 from blockstore.gateway.web.security import parse_basic_auth
-from blockstore.models import bucket, tree
+from blockstore.models import bucket, expiry_rules, expiry_undo, tree
 from blockstore.models.tree_blocks import decode_bits, encode_bits
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import parse_target
@@ -125,6 +125,19 @@ def _bucket_meta() -> FuzzTarget:
         for metadata in ({}, {"a": "b"}, {"content-type": "image/jpeg", "größe": "1" * 300})
     ]
     return FuzzTarget(lambda data: bucket.info_of(b"name", 5, data, 9, 7), corpus)
+
+
+def _expiry_rules() -> FuzzTarget:
+    rules = [
+        expiry_rules.StoredRule(expiry_rules.Expiry("tmp/", 30, abort_uploads_days=7, id="a"), "form"),
+        expiry_rules.StoredRule(expiry_rules.Expiry(days=1, larger_than=5, tags={"k": "v"}, enabled=False)),
+    ]
+    return FuzzTarget(expiry_rules.decode_rules, [expiry_rules.encode_rules(rules)])
+
+
+def _expiry_undo() -> FuzzTarget:
+    record = expiry_undo.UndoRecord(1_700_000_000.5, ((b"id" * 4, b"ef" * 4),), (b"a", b"tmp/b"))
+    return FuzzTarget(expiry_undo.decode_undo_record, [expiry_undo.encode_undo_record(record)])
 
 
 def _names() -> FuzzTarget:
@@ -341,6 +354,8 @@ TEXTS = {
     "cluster-file": _cluster_file(),
     "moved-file": _moved_file(),
     "bucket-meta": _bucket_meta(),
+    "expiry-rules": _expiry_rules(),
+    "expiry-undo": _expiry_undo(),
     "names": _names(),
     "location": _location(),
     "config": _config(),

@@ -1,0 +1,160 @@
+"""Undoing expiry passes, and deleting their undo snapshots after a day.
+
+Each undo record is consumed in the atomic change that restores its objects. An interrupted undo can therefore
+be repeated, and a second undo does not bring back objects that were deleted after the first.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from contextlib import aclosing, suppress
+
+from blockstore.api.expiry.keys import list_pages, stop_passes
+from blockstore.api.expiry.rules import edit_rules, fetch_rules, with_enabled
+from blockstore.api.objects.batch import delete_keys
+from blockstore.client.history import fetch_snapshots
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.messages import ABSENT, ChangeKeys, Entry, KeyMutation, SnapshotDelete, SnapshotRecord
+from blockstore.errors import NotFound, PreconditionFailed, SnapshotHeld, in_use
+from blockstore.models.expiry_results import ExpiryUndone
+from blockstore.models.expiry_rules import StoredRule
+from blockstore.models.expiry_undo import (
+    SEPARATOR,
+    UNDO_LOG,
+    UNDO_SECONDS,
+    UndoRecord,
+    decode_undo_record,
+    effect_digest,
+    id_digest,
+    is_undo_snapshot,
+    log_prefix,
+)
+
+OnRestored = Callable[[int], None]
+"""A progress callback. It receives the number of objects that were restored since its previous call."""
+
+
+async def fetch_undo_snapshots(session: VolumeSession, timeout: TimeLimit) -> list[SnapshotRecord]:
+    """Fetch the snapshots that expiry passes took, oldest first."""
+    return [record for record in await fetch_snapshots(session, timeout) if is_undo_snapshot(record.name)]
+
+
+async def prune_undo(session: VolumeSession, now: float, timeout: TimeLimit) -> int:
+    """Delete the undo snapshots and records of passes that ended a day before the cluster time `now`.
+
+    Returns:
+        The number of undo snapshots that remain, because they are younger or held.
+    """
+    # A pass takes its snapshot before it writes records, so a log without a snapshot listed later is garbage.
+    logs = {group.key async for page in list_pages(session, UNDO_LOG, timeout, SEPARATOR) for group in page}
+    n_remaining = 0
+    for snapshot in await fetch_undo_snapshots(session, timeout):
+        if not await _try_retire(session, snapshot, now, timeout):
+            logs.discard(log_prefix(snapshot.sequence))
+            n_remaining += 1
+    for prefix in sorted(logs):
+        async with aclosing(list_pages(session, prefix, timeout)) as pages:
+            async for page in pages:
+                await delete_keys(session, [entry.key for entry in page], timeout)
+    return n_remaining
+
+
+async def _try_retire(
+    session: VolumeSession, snapshot: SnapshotRecord, now: float, timeout: TimeLimit
+) -> bool:
+    """Delete an undo snapshot if the owner's clock and the cluster time both say that its day is over."""
+    cutoff = now - UNDO_SECONDS
+    if snapshot.held or snapshot.created > cutoff:
+        return False
+    async with aclosing(_read_log(session, snapshot, timeout)) as records:
+        async for _, record in records:
+            if record.deleted > cutoff:
+                return False
+    try:
+        await session.request(SnapshotDelete(snapshot.name), timeout)
+    except SnapshotHeld:
+        return False
+    except NotFound as error:
+        if error.kind != "snapshot":
+            raise
+    return True
+
+
+async def undo_passes(
+    session: VolumeSession, rule_id: str | None, on_progress: OnRestored, timeout: TimeLimit, *, dry_run: bool
+) -> ExpiryUndone:
+    """Disable the rules that deleted objects, and restore those objects under the names that are free.
+
+    Newer passes come first, so a name that expired twice gets its last version back.
+    """
+    if not dry_run:
+        await stop_passes(session, timeout)
+    n_restored = n_skipped = 0
+    effects, disabled = set[bytes](), list[str]()
+    for snapshot in reversed(await fetch_undo_snapshots(session, timeout)):
+        async with aclosing(_read_log(session, snapshot, timeout)) as records:
+            async for entry, record in records:
+                if rule_id is not None and id_digest(rule_id) not in dict(record.rules):
+                    continue
+                if new_effects := {effect for _, effect in record.rules} - effects:
+                    effects |= new_effects
+                    disabled += await _disable_rules(session, new_effects, timeout, dry_run=dry_run)
+                if dry_run:
+                    n_objects = len(await _fetch_free_keys(session, record.keys, timeout))
+                else:
+                    n_objects = await _restore(session, snapshot, entry, record.keys, timeout)
+                n_restored, n_skipped = n_restored + n_objects, n_skipped + len(record.keys) - n_objects
+                on_progress(n_objects)
+    return ExpiryUndone(n_restored, n_skipped, tuple(disabled))
+
+
+async def _read_log(
+    session: VolumeSession, snapshot: SnapshotRecord, timeout: TimeLimit
+) -> AsyncGenerator[tuple[Entry, UndoRecord]]:
+    async with aclosing(list_pages(session, log_prefix(snapshot.sequence), timeout)) as pages:
+        async for page in pages:
+            for entry in page:
+                yield entry, decode_undo_record(entry.meta)
+
+
+async def _disable_rules(
+    session: VolumeSession, effects: Collection[bytes], timeout: TimeLimit, *, dry_run: bool
+) -> list[str]:
+    """Disable the rules with these effects and return their IDs. A rule that was corrected stays enabled."""
+    ids: list[str] = []
+
+    def edit(rules: list[StoredRule]) -> list[StoredRule]:
+        ids[:] = [each.rule.id for each in rules if each.rule.enabled and effect_digest(each.rule) in effects]
+        return [with_enabled(each, False) if each.rule.id in ids else each for each in rules]
+
+    if dry_run:
+        edit(await fetch_rules(session, timeout))
+    else:
+        await edit_rules(session, edit, timeout)
+    return ids
+
+
+async def _fetch_free_keys(session: VolumeSession, keys: Sequence[bytes], timeout: TimeLimit) -> list[bytes]:
+    locations = await session.look_up_locations(keys, 0, timeout)
+    return [key for key, location in zip(keys, locations, strict=True) if location is None]
+
+
+async def _restore(
+    session: VolumeSession, snapshot: SnapshotRecord, record: Entry, keys: Sequence[bytes], timeout: TimeLimit
+) -> int:
+    """Restore those keys of a record that do not exist, delete the record, and return their number."""
+    caller = session.cluster.caller
+    until = caller.now() + seconds(timeout)
+    while True:
+        free = await _fetch_free_keys(session, keys, timeout)
+        restores = [KeyMutation(key, expected=ABSENT, source=key, at=snapshot.sequence) for key in free]
+        with suppress(PreconditionFailed):
+            await session.request(
+                ChangeKeys((*restores, KeyMutation(record.key, expected=record.sequence))), timeout
+            )
+            return len(free)
+        if await _fetch_free_keys(session, [record.key], timeout):
+            return 0  # A concurrent undo has consumed the record.
+        if caller.now() >= until:
+            raise in_use(f"Other clients kept writing the expired names in bucket {session.name!r}.")
