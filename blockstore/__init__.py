@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
     from blockstore.api.volumes.cloning import Sharing
+    from blockstore.api.volumes.quotas import VolumeUsage
     from blockstore.api.volumes.volume_backup import VolumeBackup
     from blockstore.client.access_keys import AccessKey
     from blockstore.codec.messages import (
@@ -70,6 +71,7 @@ if TYPE_CHECKING:
         PermissionDenied,
         PreconditionFailed,
         QuorumLost,
+        QuotaExceeded,
         SnapshotHeld,
         StoreLocked,
         TakenOver,
@@ -117,6 +119,7 @@ _PLACES = {
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.api.volumes.cloning",
+    "VolumeUsage": "blockstore.api.volumes.quotas",
     "VolumeBackup": "blockstore.api.volumes.volume_backup",
     "AlreadyExists": "blockstore.errors",
     "BlockStoreError": "blockstore.errors",
@@ -124,6 +127,7 @@ _PLACES = {
     "Corrupt": "blockstore.errors",
     "InvalidRequest": "blockstore.errors",
     "NoSpace": "blockstore.errors",
+    "QuotaExceeded": "blockstore.errors",
     "NotAStore": "blockstore.errors",
     "NotFound": "blockstore.errors",
     "PermissionDenied": "blockstore.errors",
@@ -184,6 +188,7 @@ __all__ = [
     "ObjectVersion",
     "Restored",
     "Sharing",
+    "VolumeUsage",
     "VolumeBackup",
     "mix",
     "keep_freed_memory",
@@ -194,6 +199,7 @@ __all__ = [
     "Corrupt",
     "InvalidRequest",
     "NoSpace",
+    "QuotaExceeded",
     "NotAStore",
     "NotFound",
     "PermissionDenied",

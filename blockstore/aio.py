@@ -24,6 +24,7 @@ from blockstore.api.store import Store
 from blockstore.api.trees.file_handle import TreeFile
 from blockstore.api.trees.metadata import TreeEntry
 from blockstore.api.volumes.cloning import Sharing
+from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.history import Changes
 from blockstore.errors import (
@@ -38,6 +39,7 @@ from blockstore.errors import (
     PermissionDenied,
     PreconditionFailed,
     QuorumLost,
+    QuotaExceeded,
     SnapshotHeld,
     StoreLocked,
     TakenOver,
@@ -79,6 +81,7 @@ __all__ = [
     "ObjectVersion",
     "Restored",
     "Sharing",
+    "VolumeUsage",
     "AccessKey",
     "AlreadyExists",
     "BlockStoreError",
@@ -86,6 +89,7 @@ __all__ = [
     "Corrupt",
     "InvalidRequest",
     "NoSpace",
+    "QuotaExceeded",
     "NotAStore",
     "NotFound",
     "PermissionDenied",

@@ -39,6 +39,7 @@ from blockstore.api.store import Store
 from blockstore.api.trees.file_handle import TreeFile
 from blockstore.api.trees.metadata import TreeEntry
 from blockstore.api.volumes.cloning import Sharing
+from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.history import Changes
 from blockstore.errors import (
@@ -53,6 +54,7 @@ from blockstore.errors import (
     PermissionDenied,
     PreconditionFailed,
     QuorumLost,
+    QuotaExceeded,
     SnapshotHeld,
     StoreLocked,
     TakenOver,
@@ -94,6 +96,7 @@ __all__ = [
     "ObjectVersion",
     "Restored",
     "Sharing",
+    "VolumeUsage",
     "AccessKey",
     "AlreadyExists",
     "BlockStoreError",
@@ -101,6 +104,7 @@ __all__ = [
     "Corrupt",
     "InvalidRequest",
     "NoSpace",
+    "QuotaExceeded",
     "NotAStore",
     "NotFound",
     "PermissionDenied",

@@ -366,6 +366,28 @@ class NoSpace(BlockStoreError, OSError):
         return f"No space left on {self.fields[0]}."
 
 
+class QuotaExceeded(NoSpace):
+    """The write would exceed the quota of a bucket or file tree. The store itself may have free space.
+
+    Fields: a description, the word `quota`, the unit (`bytes` or `objects`), the limit, and the usage.
+    """
+
+    wire_name = "NoSpace"
+    next_step = (
+        "Delete data in this volume, or raise its quota with `blockstore bucket set-quota` or `blockstore fs "
+        "set-quota`."
+    )
+
+    def _format_message(self) -> str:
+        _, _, unit, limit, used = self.fields
+        return f"The write would exceed the volume's quota of {limit:,} {unit} ({used:,} in use)."
+
+
+def quota_exceeded(unit: str, limit: int, used: int) -> QuotaExceeded:
+    """Build the error for a write that a quota refuses. Earlier releases show only the description."""
+    return QuotaExceeded(f"the volume, whose quota is {limit:,} {unit}", "quota", unit, limit, used)
+
+
 class Corrupt(BlockStoreError, OSError):
     """Stored data failed a checksum or consistency check. The damaged data was not returned.
 
@@ -657,6 +679,8 @@ def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
     kind = _error_classes(BlockStoreError).get(name)
     if kind is None:
         return BlockStoreError(f"{name}:", *fields)
+    if kind is NoSpace and fields[1:2] == ("quota",):
+        kind = QuotaExceeded
     error = kind(*fields)
     try:
         error._format_message()

@@ -30,7 +30,7 @@ from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
 from blockstore.api.volumes.cloning import create_clone
-from blockstore.api.volumes.volume import VolumeBase
+from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.client.history import (
     ChangeCursor,
     Changes,
@@ -109,7 +109,7 @@ class Batch(BatchChanges, NeedsAsyncWith, NeedsNoAwait):
 
 
 @public("blockstore.aio")
-class Bucket(ReadMethods, ExpiryMethods, VolumeBase[Snapshot]):
+class Bucket(ReadMethods, ExpiryMethods, QuotaVolume[Snapshot]):
     """A collection of named objects.
 
     Get one from `Store.bucket` or `Store.create_bucket`. Every write is durable when its method returns.

@@ -50,7 +50,8 @@ from blockstore.api.trees.removal import OnRemoved, remove_tree
 from blockstore.api.trees.restore import PathRestore
 from blockstore.api.trees.rollback import OnRestored, roll_back
 from blockstore.api.volumes.cloning import create_clone
-from blockstore.api.volumes.volume import VolumeBase, ignore_progress
+from blockstore.api.volumes.quotas import QuotaVolume
+from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.history import SnapshotSelector
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -64,7 +65,7 @@ from blockstore.runtime.loop.async_compat import background_tasks, task_id
 
 
 @public("blockstore.aio")
-class FileTree(VolumeBase["FileTree"]):
+class FileTree(QuotaVolume["FileTree"]):
     """A POSIX-style file system with directories, files and links.
 
     Get one from `Store.file_tree` or `Store.create_file_tree`. The methods `snapshot` and `at` return a

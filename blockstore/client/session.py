@@ -32,6 +32,7 @@ from blockstore.client.cluster import (
 )
 from blockstore.client.combined_gets import CombiningSession
 from blockstore.client.lost_data import LossCheck
+from blockstore.client.quota_probe import QuotaProbe
 from blockstore.client.segment_reader import SegmentReader
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.stream_sessions import StreamSessions
@@ -188,7 +189,7 @@ class VolumeSession(CombiningSession):
                     crc = crc32c(first)
                     payload = (first,) if size else ()
                 else:
-                    size, crc = await self._write_pieces(first, source, value, timeout)
+                    size, crc = await self._write_pieces(key, first, source, value, timeout)
                 if not await source.confirm(size, crc):
                     await self._caller.sleep(backoff.next())
                     continue
@@ -233,14 +234,18 @@ class VolumeSession(CombiningSession):
         self._writer.abandon_chunks({extent.chunk for extent in extents})
 
     async def _write_pieces(
-        self, piece: Buffer, source: ValueSource, value: ExtentCollector, timeout: TimeLimit
+        self, key: bytes, piece: Buffer, source: ValueSource, value: ExtentCollector, timeout: TimeLimit
     ) -> tuple[int, int]:
         """Write `piece` and the rest of `source` into granted chunks, and return `(size, crc)`."""
         await check_known_size(self, source.known_size, timeout)
+        quota = QuotaProbe(self, key, timeout)
+        await quota.check(source.known_size)
         size = crc = 0
         writer = self._writer
         while n_bytes := memoryview(piece).nbytes:
             check_size_limit(size + n_bytes)
+            if not value.is_segmented:
+                await quota.check(size + n_bytes)
             extents = await writer.write(piece, self._deadline(timeout))
             await value.add(extents)
             is_single_extent = not size and len(extents) == 1  # The writer has checksummed the same bytes.

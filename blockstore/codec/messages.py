@@ -185,6 +185,7 @@ WireMessage = (
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
+    | FetchUsage | UsageResponse | CheckQuota
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

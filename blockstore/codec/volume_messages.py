@@ -560,6 +560,26 @@ class FetchMarks(VolumeRequest[Marks], frozen=True, tag=223):
     """A request for the volume's marks. Needs level 5."""
 
 
+class UsageResponse(WireStruct, frozen=True, tag=229):
+    """A volume's usage and its limits, which are None if there are none."""
+
+    n_bytes: int
+    n_objects: int
+    quota_bytes: int | None
+    quota_objects: int | None
+
+
+class FetchUsage(VolumeRequest[UsageResponse], frozen=True, tag=228):
+    """A request for the usage. Fails with Busy while it is being counted. Needs level 5."""
+
+
+class CheckQuota(VolumeRequest[Ok], frozen=True, tag=230):
+    """A request that fails as a put of `size` bytes to `key` would because of the quota. Needs level 5."""
+
+    key: bytes
+    size: int
+
+
 VolumeOp = (
     Put
     | Delete
@@ -586,5 +606,7 @@ VolumeOp = (
     | FetchSetting
     | ChangeSetting
     | FetchMarks
+    | FetchUsage
+    | CheckQuota
 )
 """The requests that an owner handles."""

@@ -29,6 +29,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
     same = from_wire(*to_wire(error))
     known_to_released_clients = {
         errors.FileRefused: errors.DiskFailed,
+        errors.QuotaExceeded: errors.NoSpace,
         NotBackedUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
     }

@@ -15,6 +15,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from blockstore import config
+from blockstore.client.quota_probe import QuotaProbe
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
@@ -80,7 +81,9 @@ async def put_pieces(
         Unavailable: A new owner rejected data that can no longer be resent.
     """
     await check_known_size(session, known_size, timeout)
-    value = _StreamState(on_extents)
+    quota = QuotaProbe(session, key, timeout)
+    await quota.check(known_size)
+    value = _StreamState(on_extents, quota)
     value.piece = await pieces.next()
     if memoryview(value.piece).nbytes <= config.INLINE_BYTES_MAX:
         data, value.piece = bytes(value.piece), b""
@@ -146,6 +149,7 @@ class _StreamState:
     """The state of a streaming put. It holds the only references to the data, so that it can free them."""
 
     on_extents: Callable[[int], None]
+    quota: QuotaProbe
     piece: Buffer = b""  # The next piece to write.
     whole: bytes | None = None  # The complete data, retained while it consists of a single piece.
     n_extents: int = 0
@@ -180,6 +184,8 @@ async def _write_piece(
     """Write the buffered piece as extents, and update the stream's size and checksum."""
     value.size += memoryview(value.piece).nbytes
     check_size_limit(value.size)
+    if not collector.is_segmented:
+        await value.quota.check(value.size)
     value.crc = crc32c(value.piece, value.crc)
     extents = await session.write_extents(memoryview(value.piece), None, timeout)
     value.piece = b""

@@ -184,6 +184,14 @@ class StoredMarks(msgspec.Struct, frozen=True, array_like=True, gc=False):
     until: float  # The Unix time up to which changes are admitted.
 
 
+class StoredUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The usage counter (`volume/lsm/usage.py`)."""
+
+    n_bytes: int
+    uploads: tuple[bytes, ...]  # The keys of the unfinished uploads.
+    part_bytes: tuple[tuple[bytes, int], ...]  # The size of the stored parts, by the key of their upload.
+
+
 class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A checkpoint's manifest: all volume state except the index itself.
 
@@ -203,6 +211,7 @@ class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False)
     foreign: tuple[ForeignChunk, ...] = ()
     settings: tuple[tuple[str, bytes], ...] = ()
     marks: StoredMarks | None = None
+    usage: StoredUsage | None = None
 
 
 NO_JOURNAL = ChunkId(VolumeId(0), 0, 0)

@@ -254,6 +254,7 @@ class CheckpointState:
         self._committed_runs = runs
         self._doubtful = frozenset()
         self.is_obsolete = False
+        state.map.usage.is_stored = draft.head.usage is not None
         state.map.on_run_written(draft.run)
         if draft.merged is not None:
             state.map.on_merged(draft.merged.inputs, draft.merged.run)

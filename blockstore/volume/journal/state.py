@@ -60,6 +60,7 @@ from blockstore.codec.messages import (
     ABSENT,
     ANY,
     FIRST_VISIBLE_KEY,
+    QUOTA_SETTING,
     Extent,
     Failed,
     Granted,
@@ -69,6 +70,7 @@ from blockstore.codec.messages import (
     condition_keys,
 )
 from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
+from blockstore.codec.quota import Quota, decode_quota
 from blockstore.codec.segments import SEGMENTS, build_reference, is_segmented, segment_key
 from blockstore.errors import (
     AlreadyExists,
@@ -87,6 +89,7 @@ from blockstore.volume.journal.audit_outbox import OutboxEntry, build_entry
 from blockstore.volume.journal.join import join_versions
 from blockstore.volume.journal.marks import NO_PROMISE, begin_period
 from blockstore.volume.journal.numeric_fields import read_number, with_numbers
+from blockstore.volume.journal.quota import check_quota
 from blockstore.volume.journal.segments import SegmentTracker
 from blockstore.volume.journal.sessions import SessionTable
 from blockstore.volume.lsm.sorted_run import SortedRun
@@ -135,6 +138,7 @@ class VolumeState:
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
+        self.quota: Quota | None = None  # The decoded setting.
         self.marks: StoredMarks | None = None
 
     # --- reading
@@ -301,6 +305,8 @@ class VolumeState:
             )
         else:
             self._check_referable(extents)
+        if self.quota is not None:
+            check_quota(self.quota, self.map, ((record.key, record.size),))
         self.chunks.add_live(extents)
         version = StoredVersion(sequence, record.meta, record.size, record.crc, extents)
         self.segments.on_stored(record.key, version)
@@ -320,6 +326,9 @@ class VolumeState:
             if change.meta is None and self.map.find(change.key) is None:
                 raise no_object(change.key)
             self._check_referable(change.extents)
+        if self.quota is not None:
+            sizes = ((change.key, None if change.meta is None else change.size) for change in record.changes)
+            check_quota(self.quota, self.map, sizes)
         for change in record.changes:
             extents = change.extents
             if change.size and not extents:
@@ -347,6 +356,12 @@ class VolumeState:
             self._check_expected(mutation.key, mutation.expected)
             version, value_offset = self._outcome(mutation, sequence, chunk, value_offset)
             versions.append((mutation.key, version))
+        if self.quota is not None:
+            rolled_back = {
+                change.key for change in record.mutations if change.at and change.source == change.key
+            }
+            sizes = ((key, _size_of(version)) for key, version in versions if key not in rolled_back)
+            check_quota(self.quota, self.map, sizes)
         for key, version in versions:  # Add references before freeing any, because keys may swap values.
             self._add_references(key, version)
         for key, version in versions:
@@ -390,6 +405,10 @@ class VolumeState:
             if self.map.find(key) is None:
                 raise no_object(key)
         version = join_versions(record, sequence, self.map, self.chunks)
+        if self.quota is not None:
+            check_quota(
+                self.quota, self.map, {record.key: version.size, **dict.fromkeys(record.deletes)}.items()
+            )
         self._count_foreign(version.extents)
         if isinstance(record, SegmentedJoinRecord):
             version = self._store_segment(record.request, version)
@@ -464,6 +483,10 @@ class VolumeState:
         at = record.at
         if at not in self._retained:
             raise NotFound(f"snapshot with sequence number {at} (it was deleted)")
+        if self.quota is not None and record.targets:  # Only copies are checked. A rollback always passes.
+            copies = (pair for pair in zip(record.keys, record.targets, strict=True) if pair[0] != pair[1])
+            sizes = ((target, _size_of(self.map.find(key, at))) for key, target in copies)
+            check_quota(self.quota, self.map, sizes)
         is_restored = are_identical if isinstance(record, ExactRestoreRecord) else have_equal_checksums
         for key, target in zip(record.keys, record.targets or record.keys, strict=True):
             snapshot_version = self.map.find(key, at)
@@ -492,7 +515,12 @@ class VolumeState:
             )
         settings = {**self.settings, record.name: record.value}
         self.settings = {name: value for name, value in settings.items() if value is not None}
+        self._note_quota()
         return _OK
+
+    def _note_quota(self) -> None:
+        value = self.settings.get(QUOTA_SETTING)
+        self.quota = None if value is None else decode_quota(value)
 
     def _check_referable(self, extents: Sequence[Extent]) -> None:
         """Raise `StaleEpoch` if the extents can no longer be referenced."""
@@ -610,11 +638,12 @@ class VolumeState:
             tuple(self.anchors.values()),
             settings=tuple(sorted(self.settings.items())),
             marks=self.marks,
+            usage=self.map.usage.to_stored(),
         )
 
     def load_head(self, head: CheckpointManifest, runs: Sequence[SortedRun]) -> None:
         """Load the state from a checkpoint head and its runs, which are ordered newest first."""
-        self.map.load(runs, head.n_live)
+        self.map.load(runs, head.n_live, head.usage)
         has_hidden_keys = any(run.has_key_below(FIRST_VISIBLE_KEY) for run in runs)
         self.segments.may_have_garbage = self.segments.may_have_staged = has_hidden_keys
         self.sequence = self.changed = head.sequence
@@ -622,6 +651,7 @@ class VolumeState:
         self.anchors = {anchor.anchor: anchor for anchor in head.anchors}
         self._note_anchors()
         self.settings, self.marks = dict(head.settings), head.marks
+        self._note_quota()
         self.sessions.load(head.sessions)
         self.load_chunks(head.chunks)
         self.chunks.load_foreign(head.foreign)
@@ -652,6 +682,11 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
     if isinstance(record, RestoreRecord):
         return (*record.keys, *record.targets)
     return ()
+
+
+def _size_of(version: StoredVersion | None) -> int | None:
+    """Return the size of a version, or None if it is absent or a tombstone."""
+    return None if version is None or version.meta is None else version.size
 
 
 def _check_epoch(record: EpochRecord, epoch: int) -> None:

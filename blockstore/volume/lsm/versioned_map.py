@@ -29,6 +29,7 @@ import msgspec
 
 from blockstore.codec.files.run_file import (
     RunEntry,
+    StoredUsage,
     StoredVersion,
     decode_version,
     encode_version,
@@ -42,6 +43,7 @@ from blockstore.volume.lsm.bloom_filter import hash_key
 from blockstore.volume.lsm.key_cache import KeyCache
 from blockstore.volume.lsm.memtable import GONE, Memtable
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, KeyState, SkipPredicate, SortedRun
+from blockstore.volume.lsm.usage import UsageCounter
 from blockstore.volume.memory.cache_pool import CachePool
 
 PAGE_BYTES_MAX = FRAME_HEADER_BYTES_MAX // 2
@@ -103,6 +105,7 @@ class VersionedMap:
     def __init__(self, cached_keys_max: int = CACHED_KEYS_MAX, cache: BlockCache | None = None) -> None:
         self.cache = BlockCache() if cache is None else cache
         self.n_live = 0  # Keys in the current state, excluding hidden ones.
+        self.usage = UsageCounter()
         self._recent = Memtable()
         self._frozen: Memtable | None = None  # The memtable that is being written as a run.
         self._runs: list[SortedRun] = []  # Newest first.
@@ -423,8 +426,10 @@ class VersionedMap:
         encoded_previous, older = self.state_of(key)
         freed: FreedVersions = []
         is_counted = key >= FIRST_VISIBLE_KEY
+        old_size = None
         if encoded_previous is not None:
             previous = decode_version(encoded_previous)
+            old_size = None if previous.meta is None else previous.size
             self.n_live -= is_counted and previous.meta is not None
             if previous.sequence <= newest_snapshot:
                 older = (encoded_previous, *older)
@@ -432,7 +437,29 @@ class VersionedMap:
                 freed.append(previous)
         self._set(key, GONE if version.meta is None and not older else (encode_version(version), older))
         self.n_live += is_counted and version.meta is not None
+        if is_counted and self.usage.counted_to is None:  # The common case needs no call.
+            self.usage.n_bytes += version.size - (old_size or 0)
+        else:
+            self.usage.on_change(key, old_size, None if version.meta is None else version.size)
         return freed
+
+    def count_some(self, n_keys: int) -> bool:
+        """Add up to `n_keys` uncounted keys to the usage, and return True if more remain.
+
+        The last call also corrects `n_live`, which is an estimate in a clone of an early release's snapshot.
+        May raise `BlocksMissing`.
+        """
+        usage = self.usage
+        if usage.counted_to is None:
+            return False
+        states, rest = self.states_from(usage.counted_to, n_keys)
+        for key, state in states:
+            if (version := _visible(state, 0)) is not None:
+                usage.count(key, None, version.size)
+        usage.counted_to = rest or None
+        if not rest:
+            self.n_live = usage.n_scanned_objects
+        return bool(rest)
 
     def move(self, key: bytes, sequence: int, extents: tuple[Extent, ...]) -> StoredVersion | None:
         """Replace the extents of a version. Return the previous version, or None if it no longer exists."""
@@ -538,11 +565,13 @@ class VersionedMap:
         """The runs, newest first."""
         return tuple(self._runs)
 
-    def load(self, runs: Sequence[SortedRun], n_live: int) -> None:
+    def load(self, runs: Sequence[SortedRun], n_live: int, usage: StoredUsage | None = None) -> None:
         """Initialize an empty index with `runs`, which are ordered newest first."""
         assert not self._runs
         assert not self._recent
         self._runs, self.n_live = list(runs), n_live
+        if runs:
+            self.usage.load(usage)
 
 
 def _visible(state: KeyState, at: int) -> StoredVersion | None:

@@ -172,6 +172,7 @@ class VolumeMaintenance:
             or last.has_merged
             or last.needs_own_head
             or last.is_obsolete
+            or self._state.map.usage.needs_checkpoint
             or (
                 ((self._journal.is_full and n_records > 0) or last.is_stale or self._has_old_policy_journal())
                 and self._services.clock.now() - last_at >= CHECKPOINT_FULL_SECONDS

@@ -26,11 +26,14 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import MarkRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
+    QUOTA_SETTING,
     ChangeKeys,
     ChangeSetting,
+    CheckQuota,
     ExplainChunks,
     FetchMarks,
     FetchSetting,
+    FetchUsage,
     Grant,
     HoldChanges,
     KeyHistory,
@@ -66,6 +69,7 @@ from blockstore.volume.journal.control_record import ControlRecordWriter, Depose
 from blockstore.volume.journal.marks import NO_PROMISE, UNKNOWN_TIME, list_marks
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.journal.owner_context import OwnerContext
+from blockstore.volume.journal.quota import check_quota
 from blockstore.volume.journal.takeover_driver import TakeoverResult
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.journal.writer import Journal
@@ -80,6 +84,7 @@ from blockstore.volume.maintenance.parity_check import ParityCheckTask
 from blockstore.volume.maintenance.repair_driver import RepairDriver
 from blockstore.volume.maintenance.scheduled_snapshots import SnapshotScheduler
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
+from blockstore.volume.maintenance.usage_driver import UsageService
 from blockstore.volume.serving.activity_driver import Phase, VolumeActivity
 from blockstore.volume.serving.audit import AUDITABLE_OPS, with_stamp
 from blockstore.volume.serving.audit_driver import VolumeAuditor
@@ -125,6 +130,8 @@ ReadOp = (
     | VolumeInfo
     | FetchSetting
     | FetchMarks
+    | FetchUsage
+    | CheckQuota
 )
 
 
@@ -197,6 +204,7 @@ class VolumeService:
         self.journal.seal_closed_chunks()
         self._records = RecordSubmitter(tenure, self.journal, self._blocks)
         self._auditor = VolumeAuditor(tenure)
+        self._usage = UsageService(tenure, self.journal.begin)
         control_record.before_root = lambda: this._auditor.flush()
         self.checkpointer = Checkpointer(
             tenure,
@@ -274,6 +282,7 @@ class VolumeService:
         nursery.start_soon(upkeep.clean_up)
         nursery.start_soon(upkeep.pack)
         nursery.start_soon(upkeep.segments.run)
+        nursery.start_soon(self._usage.run)
         nursery.start_soon(self._clones.run)
         nursery.start_soon(self._flattening.run)
         nursery.start_soon(self._run_repair)
@@ -304,6 +313,7 @@ class VolumeService:
                 or (not self._is_remnant and self._services.clock.wall() >= self.schedule.due_at)
                 or self._flattening.has_work()
                 or self._clones.has_work()
+                or self._usage.has_work
                 or bool(self.state.audit_outbox)
                 or self.repair.has_work()
                 or self.maintenance.has_work()
@@ -492,6 +502,12 @@ class VolumeService:
                 call.respond(SettingValue(self.state.settings.get(op.name)))
             case FetchMarks():
                 call.respond(list_marks(self.state.marks, self.state.changed))
+            case FetchUsage():
+                call.respond(self._usage.report())
+            case CheckQuota():
+                if self.state.quota is not None:
+                    check_quota(self.state.quota, self.state.map, ((op.key, op.size),))
+                call.respond(Ok())
             case VolumeInfo():
                 call.respond(VolumeStatsResponse(self.stats()))
             case _:
@@ -515,6 +531,8 @@ class VolumeService:
             if isinstance(message.op, ChangeSetting):
                 level = self._services.control.views.common_level()
                 check_setting_change(message.op, call.peer, self.record.kind, level)
+                if message.op.name == QUOTA_SETTING and message.op.value is not None:
+                    self._usage.admit_quota(message.op.value)
             stamp = self._auditor.find_stamp(call.peer, message)
         elif self._records.respond_if_duplicate(call, message):
             return

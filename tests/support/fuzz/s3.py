@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from blockstore.client.access_keys import AccessKey
+from blockstore.codec.quota import decode_quota, encode_quota
 from blockstore.gateway.objects.bucket_policy import GET_OBJECT, LIST_BUCKET, PublicRead, parse_policy
 from blockstore.gateway.objects.reading import parse_range
 from blockstore.gateway.s3.acls import is_public_document
@@ -120,6 +121,7 @@ def _place(data: bytes) -> object:
 
 S3 = {
     "page-place": FuzzTarget(_place, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS),
+    "quota": FuzzTarget(decode_quota, [encode_quota(1 << 40, 1_000, is_tree=False) or b""]),
     "upload": FuzzTarget(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
     "upload-id": FuzzTarget(
         lambda data: parse_id(1, data.decode("latin-1")), [b"0123456789abcdef1f"], tokens=TOKENS

@@ -29,6 +29,7 @@ EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry
+    FetchUsage CheckQuota
     Watch FetchBucketSettings
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
@@ -55,6 +56,7 @@ RESPONSES = """
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
+    UsageResponse
     WatchResponse AccessKeyView DiskAdded
     ExpiryStates
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
