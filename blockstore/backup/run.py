@@ -42,6 +42,7 @@ from blockstore.backup.plan import BackupPlan, make_plan, partial_versions
 from blockstore.backup.repository import UNKNOWN_MARK, Repository, path_of
 from blockstore.backup.snapshot_reader import BackupChange, BackupResult, OnProgress, SnapshotValueReader
 from blockstore.backup.volume import BackupVolume
+from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.codec.files.backup_file import DELETED, ListingRef, PackRef, SavedSetting, VersionRecord
 from blockstore.codec.messages import Entry, KeyChange, SnapshotRecord
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, UnknownFormat
@@ -84,7 +85,7 @@ class BackupRun:
     def execute(self) -> BackupResult:
         """Write the version, starting over if its base is pruned or damaged, and then clean up."""
         volume, repository = self._volume, self._repository
-        settings = volume.fetch_settings()
+        settings = volume.fetch_settings(), fetch_volume_settings(volume)
         from_scratch = False
         abandoned: list[str] = []
         while True:
@@ -93,7 +94,7 @@ class BackupRun:
                 abandoned.append(plan.snapshot.name)
                 with ThreadPoolExecutor(N_THREADS, "backup") as pool:
                     result = _VersionWriter(
-                        volume, repository, plan, pool, self._on_progress, self._partial_seconds, settings
+                        volume, repository, plan, pool, self._on_progress, self._partial_seconds, *settings
                     ).run()
                 break
             except BaseExpired:
@@ -121,6 +122,7 @@ class _VersionWriter:
     on_progress: OnProgress
     partial_seconds: float
     settings: tuple[SavedSetting, ...]
+    volume_settings: dict[str, bytes]
     new: list[ListingRef] = field(default_factory=list)  # this run's listings, with disjoint keys
     previous: tuple[ListingRef, ...] = ()
     n_keys: int = 0
@@ -218,6 +220,7 @@ class _VersionWriter:
             self.plan.follows,
             self.is_exact,
             self.settings,
+            self.volume_settings,
         )
         before = min(self.mark, self.copies.mark)
         if self.repository.latest_mark()[0] > before + 1:

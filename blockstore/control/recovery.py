@@ -24,6 +24,7 @@ from blockstore.codec.files.control_record import (
     CounterRecord,
     DeletedVolumeRecord,
     DiskRecord,
+    ExpiryRecord,
     JournalChunk,
     NameRecord,
     NodeRecord,
@@ -50,6 +51,7 @@ from blockstore.control.state.views import (
     counter_key,
     deleted_key,
     disk_key,
+    expiry_key,
     name_key,
     node_key,
     policy_key,
@@ -312,12 +314,32 @@ class _StateBuilder:
         for text in sorted({entry.policy for entry in self._all("volume/", VolumeRecord)}):
             self._build_tables(text)
         self._drop_settings_of_deleted_buckets()
+        self._suspend_expiry_rules()
 
     def _drop_settings_of_deleted_buckets(self) -> None:
         buckets = {record.volume for record in self._all("volume/", VolumeRecord) if record.kind == "bucket"}
         for setting in self._all("setting/", BucketSettingRecord):
             if setting.volume not in buckets:
                 del self._items[bucket_setting_key(setting.volume, setting.name)]
+
+    def _suspend_expiry_rules(self) -> None:
+        """Withdraw every confirmation, because the copy may predate a suspension or a change of the rules."""
+        names = {
+            bucket.volume: bucket.name
+            for bucket in self._all("volume/", VolumeRecord)
+            if bucket.kind == "bucket"
+        }
+        for record in self._all("expiry/", ExpiryRecord):
+            if record.volume not in names:
+                del self._items[expiry_key(record.volume)]
+            elif record.has_rules:
+                self._put(expiry_key(record.volume), replace(record, digest=b"", last_run=None))
+                name = names[record.volume]
+                self.report(
+                    "known",
+                    f"The expiry rules of bucket {name!r} are disabled until you confirm them with "
+                    f"`blockstore bucket rules {name} --confirm`.",
+                )
 
     def _delete(self, volume: VolumeId, record: VolumeRecord | None, why: str) -> None:
         """Mark a volume as deleted in the rebuilt state and report the reason."""

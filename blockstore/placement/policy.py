@@ -133,7 +133,12 @@ def describe_class(disk_class: str) -> str:
 
 def for_older_clients(canonical: str) -> str:
     """Return a canonical text as releases below feature level 5 can parse it, without class or machines."""
-    return re.sub(r",class=[^,()]+", "", without_machine_domain(canonical))
+    return without_class(without_machine_domain(canonical))
+
+
+def without_class(canonical: str) -> str:
+    """Return a canonical text for the same scheme on the disks without a class."""
+    return re.sub(r",class=[^,()]+", "", canonical)
 
 
 def without_machine_domain(canonical: str) -> str:

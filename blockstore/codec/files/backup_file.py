@@ -241,6 +241,8 @@ class VersionRecord(msgspec.Struct, frozen=True):
     """Every value was read, or proven unchanged since an exact version. Releases before 0.3.0 took equal
     checksums as proof, so their versions may hold stale values."""
     settings: tuple[SavedSetting, ...] = ()  # A bucket's S3 settings. From release 0.3.0 on.
+    volume_settings: dict[str, bytes] = msgspec.field(default_factory=dict)
+    """The volume's quota and expiry rules, as the volume stores them. From release 0.3.0 on."""
 
 
 class PruneMark(msgspec.Struct, frozen=True):

@@ -18,6 +18,7 @@ from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.repository import Repository
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
+from blockstore.placement.policy import without_class
 from blockstore_cli.address import ObjectAddress
 from blockstore_cli.backup.rebuild_credentials import report_credentials
 from blockstore_cli.backup.rebuild_settings import restore_settings
@@ -74,7 +75,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
     _print_plan(plan, repository)
     with settings().open(create=True) as store:
         existing_credentials = {entry.name for entry in store.credentials()}
-        existing_buckets = {view.name for view in store.buckets()}
+        existing_volumes = {view.name for view in (*store.buckets(), *store.file_trees())}
         for view in store.block_devices():  # Refuse before the first volume is overwritten.
             if view.name in plan.volumes:
                 with suppress(Corrupt):  # The volume's restore reports that, and the others continue.
@@ -89,10 +90,12 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         restored[name] = version
         if version is not candidates[0] or name in plan.outdated:
             outdated.append(name)
-    created = {name: versions[0] for name, versions in plan.volumes.items() if name not in existing_buckets}
+    created = {name: versions[0] for name, versions in plan.volumes.items() if name not in existing_volumes}
     with settings().open() as store:
         scheduled = _restore_snapshot_schedules(store, plan)
-        s3_settings = restore_settings(store, created | restored)  # A partly restored bucket gets them too.
+        restored_settings = restore_settings(
+            store, created | restored
+        )  # A partly restored bucket gets them too.
         _record_successor(store, files, plan)
     for backup in full.backups:
         print_notice(
@@ -112,10 +115,13 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         )
     if not missing and not outdated:
         lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
-    if s3_settings.disabled:
-        lines.append(f"These buckets have a disabled policy or ACL: {', '.join(s3_settings.disabled)}.")
-    if s3_settings.failed:
-        lines.append(f"These buckets lack some of their S3 settings: {', '.join(s3_settings.failed)}.")
+    if restored_settings.disabled:
+        lines.append(f"These buckets have a disabled policy or ACL: {', '.join(restored_settings.disabled)}.")
+    if restored_settings.unconfirmed:
+        names = ", ".join(restored_settings.unconfirmed)
+        lines.append(f"These buckets have expiry rules that are disabled until you confirm them: {names}.")
+    if restored_settings.failed:
+        lines.append(f"These volumes lack some of their settings: {', '.join(restored_settings.failed)}.")
     print_result(
         {
             "restored": len(restored),
@@ -125,15 +131,16 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             "outdated": outdated,
             "deleted": plan.deleted,
             "versions": {name: version.name for name, version in restored.items()},
-            "disabled_settings": s3_settings.disabled,
-            "unrestored_settings": s3_settings.failed,
+            "disabled_settings": restored_settings.disabled,
+            "unconfirmed_rules": restored_settings.unconfirmed,
+            "unrestored_settings": restored_settings.failed,
         },
         "\n".join(lines),
     )
     if missing or outdated:
         click.get_current_context().exit(Corrupt.exit_code)
-    if s3_settings.failed:
-        click.get_current_context().exit(s3_settings.exit_code)
+    if restored_settings.failed:
+        click.get_current_context().exit(restored_settings.exit_code)
 
 
 def _print_plan(plan: RebuildPlan, repository: str) -> None:
@@ -206,10 +213,14 @@ def _record_successor(store: Store, files: Repository, plan: RebuildPlan) -> Non
 def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
     """Restore a version, falling back to another storage policy if the store rejects the original.
 
-    The first fallback is the same policy without its failure domain. The second is the default policy.
+    The fallbacks are the same policy without its failure domain, without its disk class, without both, and
+    finally the default policy.
     """
     version = selected.version
-    fallback_policies = dict.fromkeys((DOMAIN.sub("", version.policy), ""))
+    classless = without_class(version.policy)
+    fallback_policies = dict.fromkeys(
+        (DOMAIN.sub("", version.policy), classless, DOMAIN.sub("", classless), "")
+    )
     fallback_policies.pop(version.policy, None)
     while True:
         try:
@@ -237,6 +248,7 @@ def _volume_exists(name: str) -> bool:
 def _restore_volume(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
     """Restore a backup version of any kind into the volume of the same name."""
     name = selected.version.name
+    selected = VersionFile(selected.path, replace(selected.version, volume_settings={}))  # They come last.
     if selected.version.kind == "bucket":
         restore_to_bucket(files, selected, ObjectAddress(name), None, f"{name}:", False, yes)
     elif selected.version.kind == "tree":

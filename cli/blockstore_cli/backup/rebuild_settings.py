@@ -1,4 +1,4 @@
-"""The part of `backup rebuild` that restores the S3 settings of buckets."""
+"""The part of `backup rebuild` that restores S3 settings, quotas and expiry rules."""
 
 from __future__ import annotations
 
@@ -9,21 +9,24 @@ from dataclasses import dataclass, field
 from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.volume import BackupVolume
+from blockstore.codec.messages import EXPIRY_SETTING
 from blockstore.errors import BlockStoreError
+from blockstore_cli.backup.restore_settings import restore_volume_settings
 from blockstore_cli.output import print_notice
 
 
 @dataclass(slots=True)
 class RestoredSettings:
-    """The names of the settings that need the operator's attention, by bucket."""
+    """The names of the settings that need the operator's attention, by volume."""
 
     disabled: dict[str, list[str]] = field(default_factory=dict)
     failed: dict[str, list[str]] = field(default_factory=dict)
+    unconfirmed: list[str] = field(default_factory=list)  # the buckets with restored expiry rules
     exit_code: int = 0  # that of the last failure
 
 
 def restore_settings(store: Store, versions: Mapping[str, VersionFile]) -> RestoredSettings:
-    """Restore the settings of the buckets that exist. Those that can make a bucket public are disabled."""
+    """Restore the settings of the volumes that exist. Those that can publish or delete data are disabled."""
     result = RestoredSettings()
     for view in store.buckets():
         settings = versions[view.name].version.settings if view.name in versions else ()
@@ -38,6 +41,15 @@ def restore_settings(store: Store, versions: Mapping[str, VersionFile]) -> Resto
             if is_disabled:
                 print_notice(_describe_disabled(view.name, setting.name, setting.value))
                 result.disabled.setdefault(view.name, []).append(setting.name)
+    for view in (*store.buckets(), *store.file_trees()):
+        if view.name not in versions or not (version := versions[view.name].version).volume_settings:
+            continue
+        errors = restore_volume_settings(BackupVolume(store.bridge, view), version)
+        for name, refusal in errors.items():
+            result.failed.setdefault(view.name, []).append(name)
+            result.exit_code = refusal.exit_code
+        if EXPIRY_SETTING in version.volume_settings.keys() - errors.keys():
+            result.unconfirmed.append(view.name)
     return result
 
 

@@ -40,6 +40,7 @@ from blockstore_cli.address import (
     resolve_destination,
 )
 from blockstore_cli.backup.restore_device import restore_device
+from blockstore_cli.backup.restore_settings import lift_quota_if_needed, restore_volume_settings
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.files.history import format_undo_command
@@ -107,6 +108,9 @@ def restore(
 
     Restoring a folder to its original location deletes objects that were added after the backup. The command
     first saves the current state in a snapshot.
+
+    Restoring a whole volume into a new one also restores its quota and its expiry rules, which stay disabled
+    until you confirm them. An existing volume keeps its own.
 
     To restore a file tree locally, choose a path that does not exist yet. An existing path is accepted only
     to resume an interrupted restore.
@@ -421,7 +425,8 @@ def restore_to_bucket(
     is_same = single_object is None and (target_address.bucket, prefix) == (address.bucket, source)
     with settings().open() as store:
         views = {view.name: view for view in store.buckets()}
-        if target_address.bucket not in views:
+        is_new = target_address.bucket not in views
+        if is_new:
             if dry_run:
                 print_result(
                     {"creates": target_address.bucket},
@@ -433,6 +438,8 @@ def restore_to_bucket(
             )
             views = {view.name: view for view in store.buckets()}
         volume = BackupVolume(store.bridge, views[target_address.bucket])
+        if is_new and single_object is None and not source and not prefix:
+            restore_volume_settings(volume, selected.version)
 
         def list_items() -> Iterator[ListingItem]:
             items = (
@@ -470,7 +477,8 @@ def restore_to_bucket(
         progress = ProgressLine(
             "restored", planned.added + planned.changed + planned.removed, planned.n_bytes
         )
-        result, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
+        with lift_quota_if_needed(store, volume, planned):
+            result, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
     for key, error in damaged:
         print_notice(f"not restored: {escape_name(key.decode(errors='backslashreplace'))}: {error}")

@@ -22,6 +22,7 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, of_path
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import is_object_address, parse_writable_address
+from blockstore_cli.backup.restore_settings import lift_quota_if_needed, restore_volume_settings
 from blockstore_cli.files.skipped import describe_skipped, report_skipped
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
@@ -120,6 +121,8 @@ def _restore_to_store(
             )
             views = {view.name: view for view in store.file_trees()}
         volume = BackupVolume(store.bridge, views[name])
+        if not exists:
+            restore_volume_settings(volume, selected.version)
         plan = plan_tree_restore(repository, selected.version, volume)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)
@@ -142,9 +145,10 @@ def _restore_to_store(
                 yes,
             )
             safety_snapshot = volume.take_safety_snapshot(time.time())
-        reserve_inode_numbers(repository, selected.version, volume)
         progress = ProgressLine("restored", n_steps, planned.n_bytes)
-        _, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
+        with lift_quota_if_needed(store, volume, planned):
+            reserve_inode_numbers(repository, selected.version, volume)
+            _, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
     version = selected.version
     paths = fetch_key_names(repository, version.kind, version.listings, [key for key, _ in damaged])

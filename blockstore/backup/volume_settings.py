@@ -1,0 +1,37 @@
+"""Saving and restoring the quota and the expiry rules of a volume."""
+
+from __future__ import annotations
+
+from blockstore.backup.volume import BackupVolume
+from blockstore.client import expiry_control
+from blockstore.client.session import VolumeSession
+from blockstore.client.volume_settings import change_setting, fetch_setting
+from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
+from blockstore.config import OPERATION_SECONDS
+
+_NAMES = {"bucket": (EXPIRY_SETTING, QUOTA_SETTING), "tree": (QUOTA_SETTING,)}
+
+
+def fetch_volume_settings(volume: BackupVolume) -> dict[str, bytes]:
+    """Fetch the volume's current settings by name."""
+
+    async def work(session: VolumeSession) -> dict[str, bytes]:
+        return {
+            name: value
+            for name in _NAMES.get(volume.view.kind, ())
+            if (value := await fetch_setting(session, name, OPERATION_SECONDS)) is not None
+        }
+
+    return volume.run(work)
+
+
+def restore_volume_setting(volume: BackupVolume, name: str, value: bytes) -> None:
+    """Store a setting. Expiry rules stay disabled until they are confirmed, even if they are unchanged."""
+
+    async def work(session: VolumeSession) -> None:
+        if name == EXPIRY_SETTING:  # First, so that a crash cannot leave the rules enabled or unreported.
+            await expiry_control.suspend(session, OPERATION_SECONDS)
+        if await fetch_setting(session, name, OPERATION_SECONDS) != value:
+            await change_setting(session, name, value, OPERATION_SECONDS)
+
+    volume.run(work)
