@@ -14,13 +14,18 @@ from typing import Any
 import pytest
 
 import blockstore
+from blockstore.codec.files import raft_file
+from blockstore.codec.files.control_record import decode_snapshot
+from blockstore.control.state.machine import ControlState
+from blockstore.control.state.views import Views
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
-from blockstore.daemon.setup import setup
+from blockstore.daemon.setup import metadata_copies, setup
 from blockstore.errors import AlreadyExists, BlockStoreError
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.waiting import wait_until
 
 BLOCK = 4096
+RULES = [blockstore.Expiry(prefix="tmp/", days=1, id="tmp")]
 
 
 class Writers:
@@ -73,6 +78,15 @@ class Writers:
                 self.enough.wait(120)
 
 
+def has_copy_with_confirmed_rules(node: LocalNode) -> bool:
+    """Return True once the copy of the metadata on the node's disk has the confirmation."""
+    for path in node.directory.rglob(metadata_copies.NAME):
+        state = ControlState()
+        state.restore(decode_snapshot(raft_file.decode_snapshot(path.read_bytes()).data))
+        return any(record.digest for record in Views(state).expiries())
+    return False
+
+
 def recover(*directories: Path) -> dict[str, Any]:
     line = [sys.executable, "-m", "blockstore_cli.main", "cluster", "recover", *map(str, directories)]
     result = subprocess.run([*line, "--yes", "--json"], capture_output=True, text=True, check=False)
@@ -90,6 +104,9 @@ def test_recover_after_all_voters_lose_metadata_under_load(tmp_path: Path) -> No
             bucket.put("old", b"1")
             bucket.snapshot("before")
             bucket.put("old", b"2")
+            bucket.set_quota(bytes=1 << 40)
+            bucket.set_rules(RULES)
+            wait_until(lambda: has_copy_with_confirmed_rules(cluster.nodes[0]))
             store.create_block_device("vm", 1 << 30)
             with Writers(store) as written:
                 for node in cluster.nodes:
@@ -104,6 +121,12 @@ def test_recover_after_all_voters_lose_metadata_under_load(tmp_path: Path) -> No
             bucket, device = store.bucket("photos"), store.block_device("vm")
             assert bucket.get("old") == b"2"
             assert bucket.at("before").get("old") == b"1"
+            assert (bucket.usage().quota_bytes, bucket.rules()) == (1 << 40, RULES)
+            assert "expiry-unconfirmed" in {fact.code for fact in store.status().facts}
+            with pytest.raises(BlockStoreError, match="confirm"):
+                bucket.expire()
+            bucket.confirm_rules()
+            assert bucket.expire().objects == 0
             names = list(written.objects)
             assert len(names) > 100
             assert [bytes(entry) for entry in bucket.read_many(names)] == list(written.objects.values())

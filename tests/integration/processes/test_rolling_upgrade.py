@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
+
 import blockstore
 from blockstore.api.admin.upgrade_plan import UpgradePlan, plan_upgrade
 from blockstore.codec.feature_level import LEVEL, LEVELS
@@ -22,6 +24,7 @@ from blockstore.control.replica import MEMBERS_FILES
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import Views
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.errors import InvalidRequest
 from blockstore.version import RELEASE
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import CURRENT_SOURCE, released
@@ -71,6 +74,8 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
                         re.search(rf"0\.1\.0 on node {last.node}\b", fact.what) for fact in facts
                     ),
                 )
+            for node in (first, last):
+                assert_new_settings_are_refused(cluster, node)
             assert LEVELS[1] in differ.doing  # This feature waits for the last old node.
             with blockstore.connect(f"tcp://{last.address}", credentials=cluster.credentials) as store:
                 # The old node drops the new node's feature level from the record.
@@ -80,12 +85,31 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
             wait_until(lambda: upgrade_plan(cluster) == UpgradePlan(RELEASE, (), 0, ()))
             older.wait_for_writes()
             newer.wait_for_writes()
+            with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+                bucket = store.bucket("settings")
+                bucket.set_quota(objects=5)
+                bucket.set_rules([blockstore.Expiry(days=1)])
+                assert (bucket.usage().objects, bucket.expire().objects) == (1, 0)
         cluster.stop()
         cluster.start()
         for release in (before, CURRENT_SOURCE):
             subprocess.run(command(cluster, release, "check", ack_log), check=True)
     for node in cluster.nodes:
         assert "put_back" not in node.log.read_text(), "no node may be mistaken for a restored copy"
+
+
+def assert_new_settings_are_refused(cluster: LocalCluster, via: LocalNode) -> None:
+    """Assert that quotas and rules are refused with the cause, and that reading them finds none."""
+    with blockstore.connect(f"tcp://{via.address}", credentials=cluster.credentials) as store:
+        bucket = store.create_bucket("settings", exist_ok=True)
+        bucket.put("x", b"1")
+        with pytest.raises(InvalidRequest, match=r"older release .* quotas\. Upgrade all nodes"):
+            bucket.set_quota(objects=5)
+        with pytest.raises(InvalidRequest, match=r"older release .* expiry rules\. Upgrade all nodes"):
+            bucket.set_rules([blockstore.Expiry(days=1)])
+        with pytest.raises(InvalidRequest, match=r"older release .* Upgrade all nodes"):
+            store.change_policy("settings", "replicated(3,class=hdd)")
+        assert bucket.rules() == []
 
 
 def replace(cluster: LocalCluster, node: LocalNode, release: tuple[str, ...]) -> None:

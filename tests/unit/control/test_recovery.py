@@ -22,7 +22,9 @@ from blockstore.codec.files.control_record import (
 from blockstore.codec.files.fence_file import LAST_EPOCH
 from blockstore.codec.files.raft_messages import Members
 from blockstore.codec.files.recovery_report import DiskRecoveryReport, NodeRecoveryReport, RecoveredNote
+from blockstore.codec.messages import ChangeExpiry
 from blockstore.control import commands
+from blockstore.control.expiry_records import change_record
 from blockstore.control.recovery import (
     EPOCHS_SKIPPED,
     IDS_SKIPPED,
@@ -164,6 +166,17 @@ def test_volume_is_recovered_from_journal_alone() -> None:
     assert record_of(views, "new").volume == PHOTOS
     assert views.policy("ec(2,1)") is not None
     assert views.policy("replicated(2)") is not None, "its journal's"
+
+
+def test_expiry_rules_lose_their_confirmation() -> None:
+    source = cluster("photos", "kept")
+    for name in ("photos", "kept"):
+        message = ChangeExpiry(record_of(source, name).volume, "confirm", source.requests.next(), b"digest")
+        source.apply(change_record(source.views, message, 1.0))
+    surveyed = nodes(copy_of(source))
+    surveyed[1] = with_disk(surveyed[1], highest=((PHOTOS, LAST_EPOCH),))
+    [record] = recovered_views(recover(surveyed, NODES)).expiries()
+    assert (record.volume, record.digest, record.has_rules) == (record_of(source, "kept").volume, b"", True)
 
 
 def test_deleted_volume_stays_deleted() -> None:

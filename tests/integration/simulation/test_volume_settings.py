@@ -1,0 +1,52 @@
+"""Volume settings and marks on simulated clusters."""
+
+from __future__ import annotations
+
+import pytest
+
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.volume_settings import change_setting, fetch_marks, fetch_setting
+from blockstore.codec.messages import VOLUME_SETTING_BYTES_MAX
+from blockstore.control.state.views import Views
+from blockstore.errors import InvalidRequest, PreconditionFailed, Unavailable
+from blockstore.volume.serving.promises import DAY_SECONDS
+from tests.support.simulation.scenario import SimScenario, run
+
+
+def test_settings_and_marks_survive_failovers() -> None:
+    async def script(case: SimScenario) -> None:
+        session = case.store.session("x", "bucket")
+        await change_setting(session, "expiry", b"1", 30, expected=None)
+        with pytest.raises(PreconditionFailed):
+            await change_setting(session, "expiry", b"2", 30, expected=None)
+        await case.bucket.put("new", b"1")
+        written = (await session.fetch_entry(b"new", 0, 30)).sequence
+        before = await fetch_marks(session, 30)
+        assert (before.unmarked, [mark.sequence for mark in before.marks]) == (0, [written])
+        assert 0 < before.marks[0].time - (await case.bucket.stat("new")).modified <= DAY_SECONDS
+        for node in case.cluster.nodes:
+            case.cluster.kill(node, power=True)
+            case.cluster.start(node)
+        assert await fetch_setting(session, "expiry", 60) == b"1"
+        after = await fetch_marks(session, 30)
+        assert (after.unmarked, after.marks[0].time) == (0, before.marks[0].time)
+        assert after.marks[0].sequence >= written
+        await change_setting(session, "expiry", None, 60, expected=b"1")
+        assert await fetch_setting(session, "expiry", 30) is None
+
+    run("replicated(3)", 3, script)
+
+
+def test_invalid_settings_and_lower_levels_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(case: SimScenario) -> None:
+        session = case.store.session("x", "bucket")
+        for name, value in (("other", b"1"), ("expiry", bytes(VOLUME_SETTING_BYTES_MAX + 1))):
+            with pytest.raises(InvalidRequest):
+                await change_setting(session, name, value, 30)
+        monkeypatch.setattr(Views, "common_level", lambda _: 4)
+        monkeypatch.setattr(ClusterSession, "level", 5)
+        with pytest.raises(Unavailable, match="upgrade"):
+            await change_setting(session, "expiry", b"1", 2)
+        assert await fetch_setting(session, "expiry", 30) is None
+
+    run("replicated(1)", 1, script)
