@@ -183,6 +183,7 @@ class JoinNode(Request[JoinResponse], frozen=True, tag=68):
     Empty to skip the check.
     """
     machine: str = ""  # The name of the node's machine. Older releases omit it.
+    disk_class: str = ""  # The class of the node's disks. Nodes below level 5 would ignore it.
 
 
 class PeerHistory(WireStruct, frozen=True):
@@ -759,6 +760,14 @@ class ChangeMachine(Request[Ok], frozen=True, tag=199):
 
     node: NodeId
     machine: str
+    request: RequestId
+
+
+class ChangeDiskClass(Request[Ok], frozen=True, tag=242):
+    """A request to set the class of a disk. Requires feature level 5."""
+
+    disk: DiskId
+    disk_class: str
     request: RequestId
 
 

@@ -133,6 +133,7 @@ class AddDisk(Request[DiskAdded], frozen=True, tag=170):
     """
 
     directory: str
+    disk_class: str = ""  # Nodes below level 5 would ignore it.
 
 
 class DiskWarnings(WireStruct, frozen=True, tag=179):

@@ -195,7 +195,7 @@ WireMessage = (
     | FetchDurability | Durability
     | FetchAuditTrail | AuditTrail | SetDeleteLogging | FetchDeleteLogging | DeleteLogging
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
-    | ChangeNode | ChangeZone | ChangeMachine
+    | ChangeNode | ChangeZone | ChangeMachine | ChangeDiskClass
     | FetchExpiry | ExpiryStates | ChangeExpiry | RecordExpiryRun
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents

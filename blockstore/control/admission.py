@@ -13,6 +13,7 @@ from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import JOIN_PREFIX, NodeRecord
 from blockstore.codec.messages import (
     CertificateAccess,
+    ChangeDiskClass,
     ChangeExpiry,
     ChangeMachine,
     ChangeNode,
@@ -86,6 +87,7 @@ ALLOWED: dict[type, frozenset[str]] = {
     ChangeNode: _ADMINS,
     ChangeZone: _ADMINS,
     ChangeMachine: _ADMINS,
+    ChangeDiskClass: _ADMINS,
     CreateCredential: _ADMINS,
     CreateAccessKey: _ADMINS,
     CreateExtendedKey: _ADMINS,

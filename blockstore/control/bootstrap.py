@@ -48,6 +48,7 @@ def bootstrap_cluster(
     disk_bytes: Sequence[int],
     admin: CredentialRecord | None,
     rng: random.Random,
+    disk_class: str = "",
 ) -> tuple[DiskId, ...]:
     """Create a cluster of one node with disks of the given capacities, and return the disk IDs.
 
@@ -62,7 +63,7 @@ def bootstrap_cluster(
         counter_key("disk"): CounterRecord(len(ids) + 1),
     }
     for disk_id, capacity in zip(ids, disk_bytes, strict=True):
-        records[disk_key(disk_id)] = DiskRecord(disk_id, node.node, capacity)
+        records[disk_key(disk_id)] = DiskRecord(disk_id, node.node, capacity, disk_class=disk_class)
     if admin is not None:
         records[credential_key(admin.name)] = admin
     state = ControlState()

@@ -27,6 +27,7 @@ from blockstore.codec.files.control_record import (
 from blockstore.control.assignment import choose_owner, owner_load
 from blockstore.control.capacities import DiskSpace, changed_disks
 from blockstore.control.deleted_parents import drop_volume, is_deleted_parent, retain_deleted_parent
+from blockstore.control.disk_classes import accept_class
 from blockstore.control.state.group_table import (
     build_table,
     check_understands_policies,
@@ -178,7 +179,7 @@ def _put_policy(
 ) -> str:
     """Add any missing group tables for the policy and its journal, and return the canonical policy text."""
     if target:
-        text = choose(topology_of(views), target, assumptions).text
+        text = choose(topology_of(views).of_class(""), target, assumptions).text
     else:
         text = choose_policy(views, policy, prefer_zones=prefer_zones)
     for policy_text in dict.fromkeys((text, Policy.parse(text).journal_policy().text)):
@@ -359,6 +360,7 @@ def join_node(
     request: RequestId,
     level: int = 0,
     machine: str = "",
+    disk_class: str = "",
 ) -> Transaction:
     """Build a transaction that adds a node and its disks.
 
@@ -368,6 +370,7 @@ def join_node(
     _check_listening(listening)
     check_zone(zone)
     check_understands_policies(views, level)
+    disk_class = accept_class(views, disk_class)
     if machine:
         check_machine(machine)
     if not 0 < len(disk_bytes) <= DISKS_PER_NODE_MAX or min(disk_bytes) <= 0:
@@ -388,7 +391,7 @@ def join_node(
     record = _node_record(node, 0, listening, zone, fingerprint, "active", level)
     draft.put(node_key(node), replace(record, machine=_recordable_machine(views, machine)))
     for number, capacity in zip(draft.take_ids("disk", len(disk_bytes)), disk_bytes, strict=True):
-        draft.put(disk_key(DiskId(number)), DiskRecord(DiskId(number), node, capacity))
+        draft.put(disk_key(DiskId(number)), DiskRecord(DiskId(number), node, capacity, disk_class=disk_class))
     return draft.finish(request)
 
 

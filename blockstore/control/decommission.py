@@ -105,7 +105,7 @@ def replace_disk(
 ) -> tuple[Transaction, DiskId]:
     """Build a transaction that replaces `disk` with an empty one, and return it with the new disk ID.
 
-    The new ID prevents the empty disk from being mistaken for the one that held data.
+    The new ID prevents the empty disk from being mistaken for the one that held data. The class is kept.
     """
     record = views.disk(disk)
     if record is None:
@@ -114,7 +114,7 @@ def replace_disk(
     draft.rely_on(disk_key(disk))
     draft.delete(disk_key(disk))
     new = DiskId(draft.take_ids("disk", 1)[0])
-    draft.put(disk_key(new), DiskRecord(new, record.node, capacity))
+    draft.put(disk_key(new), DiskRecord(new, record.node, capacity, disk_class=record.disk_class))
     return draft.finish(request), new
 
 
@@ -139,13 +139,13 @@ def reserve_disk(views: Views, *, node: NodeId, request: RequestId) -> tuple[Tra
 
 
 def register_disk(
-    views: Views, *, node: NodeId, disk: DiskId, capacity: int, request: RequestId
+    views: Views, *, node: NodeId, disk: DiskId, capacity: int, request: RequestId, disk_class: str = ""
 ) -> Transaction:
     """Build the transaction that adds a disk with an already allocated ID to a node."""
     _check_takes_disks(views, node)
     draft = TransactionBuilder(views)
     draft.rely_on(node_key(node))
-    draft.put(disk_key(disk), DiskRecord(disk, node, max(capacity, CAPACITY_MIN)))
+    draft.put(disk_key(disk), DiskRecord(disk, node, max(capacity, CAPACITY_MIN), disk_class=disk_class))
     return draft.finish(request)
 
 

@@ -21,6 +21,7 @@ from msgspec.structs import replace as replace_message
 from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
+    ChangeDiskClass,
     ChangeExpiry,
     ChangeMachine,
     ChangeNode,
@@ -150,6 +151,7 @@ ControlRequest = (
     | ChangeNode
     | ChangeZone
     | ChangeMachine
+    | ChangeDiskClass
     | CreateCredential
     | CreateAccessKey
     | FetchAccessKey
@@ -286,6 +288,8 @@ class ControlDispatcher:
                 self._start(call, lambda: nodes.join_node(context, call, message))
             case ChangeNode():
                 self._start(call, lambda: nodes.change_node(context, call, message))
+            case ChangeDiskClass():
+                self._start(call, lambda: nodes.change_disk_class(context, call, message))
             case ChangeMachine():
                 self._start(call, lambda: nodes.change_machine(context, call, message))
             case ChangeZone():

@@ -59,7 +59,7 @@ from blockstore.control.state.views import (
 )
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, kind_words
 from blockstore.ids import DiskId, NodeId, VolumeId
-from blockstore.placement.policy import Policy
+from blockstore.placement.policy import Policy, describe_class
 
 EPOCHS_SKIPPED = 1_000
 """Margin for takeovers that only a missing disk has seen. Each takes at least a second."""
@@ -120,6 +120,7 @@ def recover(
     )
     builder.report_cluster()
     builder.add_nodes()
+    builder.correct_classes()
     missing = builder.report_missing_disks()
     builder.correct_volumes(missing)
     builder.skip_ids()
@@ -254,10 +255,26 @@ class _StateBuilder:
                 continue
             self._put(node_key(node), scan.node)
             for disk in scan.disks:
-                self._put(disk_key(disk.disk), DiskRecord(disk.disk, node, disk.capacity))
+                self._put(
+                    disk_key(disk.disk),
+                    DiskRecord(disk.disk, node, disk.capacity, disk_class=disk.disk_class),
+                )
             self.report(
                 "derived",
                 f"Node {node} joined after the copy was written. It is recovered from its own directory.",
+            )
+
+    def correct_classes(self) -> None:
+        """Take a disk's class from its superblock if it was changed after the copy was written."""
+        for disk in (disk for scan in self.scans for disk in scan.disks):
+            record = self._copy.disk(disk.disk)
+            if record is None or disk.class_revision <= self.previous.revision:
+                continue
+            self._put(disk_key(disk.disk), replace(record, disk_class=disk.disk_class))
+            self.report(
+                "derived",
+                f"Disk {disk.disk} became a disk {describe_class(disk.disk_class)} after the copy was "
+                "written.",
             )
 
     def report_missing_disks(self) -> frozenset[DiskId]:

@@ -1,8 +1,8 @@
 """Detaching disks that vanish from a running node, and attaching missing disks that appear.
 
 The node reports a missing disk as suspect in its heartbeats from the first moment, so nothing relies on it
-before the control plane has recorded it as missing. Nothing here is durable except that record: a restart
-probes every disk again. The last disk in service is never detached.
+before the control plane has recorded it as missing. A restart probes every disk again. The last disk in
+service is never detached. The watcher also copies each disk's class from its record to its superblock.
 """
 
 from __future__ import annotations
@@ -11,14 +11,17 @@ import logging
 from functools import partial
 
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
+from blockstore.codec.files.superblock import Superblock
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.decommission import LOST
 from blockstore.control.disk_removal import MissingDisk, record_presence
+from blockstore.control.state.views import disk_key
 from blockstore.daemon.disk_set import describe_error, probe_disk, why_not_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.node_directory import DiskLocation
 from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId
+from blockstore.node.disk.formatting import record_class
 
 log = logging.getLogger("blockstore.daemon")
 
@@ -34,6 +37,8 @@ class DiskWatcher:
         self._node, self._disks, self._clock = node, node.disk_set, node.backend.clock
         self._failed_once: set[DiskId] = set()
         self._returned: set[DiskId] = set()
+        self._classes: dict[DiskId, str] = {}
+        """The class that was last compared with each disk's superblock."""
         self._retry_at: dict[DiskId, float] = {}
 
     async def run(self) -> None:
@@ -46,6 +51,7 @@ class DiskWatcher:
                 async with node.disk_lock:
                     await self._check_disks()
                     await self._record()
+                    await self._record_classes()
             if len(node.node_file.disks) < 2 and len(control.views.disks_of(control.me)) < 2:
                 await control.changed(revision, "disk/")
             await self._clock.sleep_until(self._clock.now() + DISK_PROBE_SECONDS)
@@ -89,6 +95,21 @@ class DiskWatcher:
             self._retry_at[location.disk] = self._clock.now() + ATTACH_RETRY_SECONDS
         else:
             self._returned.add(location.disk)
+
+    async def _record_classes(self) -> None:
+        """Copy changed disk classes to the superblocks. After a failure, a later round tries again."""
+        views, cluster = self._node.control.views, self._node.node_file.cluster
+        for disk in list(self._disks.stores):
+            record, io = views.disk(disk), self._disks.ios[disk]
+            if record is None or self._classes.get(disk) == record.disk_class:
+                continue
+            labeled = Superblock(disk, cluster, record.disk_class, views.modified(disk_key(disk)))
+            try:
+                await io.offload(partial(record_class, io, labeled))
+            except BlockStoreError as error:
+                log.info("disk_class_not_recorded disk=%d why=%s", disk, error)
+            else:
+                self._classes[disk] = record.disk_class
 
     async def _record(self) -> None:
         """Update the records of this node's disks. After a failure, the next round tries again."""

@@ -27,6 +27,7 @@ from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, DiskWarning
 from blockstore.config import HEARTBEAT_SECONDS, OPERATION_SECONDS
 from blockstore.control.capacities import update_capacities
 from blockstore.control.decommission import register_disk, reserve_disk
+from blockstore.control.disk_classes import accept_class
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.disk_identity import (
     CHECK_BEFORE_WIPING,
@@ -39,6 +40,7 @@ from blockstore.daemon.setup.shared_file_systems import describe_shared_file_sys
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, TransactionConflict, of_path
 from blockstore.ids import DiskId, RequestId
 from blockstore.node.disk.formatting import format_disk, read_superblock
+from blockstore.placement.policy import describe_class
 from blockstore.runtime.interfaces import DiskIo, IncomingCall
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 
@@ -67,10 +69,13 @@ class AddDiskService:
         await self._node.control.started()
         async for call in self._calls:
             assert isinstance(call.message, AddDisk | CheckDisk)
-            serve = self._add if isinstance(call.message, AddDisk) else self._check
+            path = Path(call.message.directory)
             try:
                 async with self._node.disk_lock:
-                    call.respond(await serve(Path(call.message.directory)))
+                    if isinstance(call.message, AddDisk):
+                        call.respond(await self._add(path, call.message.disk_class))
+                    else:
+                        call.respond(await self._check(path))
             except BlockStoreError as error:
                 call.fail(error)
             except OSError as error:
@@ -85,18 +90,30 @@ class AddDiskService:
         describe = partial(describe_shared_file_systems, [path], self._directory.path, known)
         return DiskWarnings(tuple(await trio.to_thread.run_sync(describe)))
 
-    async def _add(self, path: Path) -> DiskAdded:
+    async def _add(self, path: Path, class_name: str) -> DiskAdded:
         """Prepare, attach and register the disk at `path`, skipping steps that are already done."""
         node = self._node
+        disk_class = accept_class(node.control.views, class_name)
         location = await trio.to_thread.run_sync(self._find, path) or await self._prepare_disk(path)
         if location.disk not in node.disks:
             await node.attachment.attach(location)
         capacity = node.disks[location.disk].stats().capacity_bytes
         me = node.node_file.node
-        if node.control.views.disk(location.disk) is None:
+        existing = node.control.views.disk(location.disk)
+        if existing is not None and class_name and existing.disk_class != disk_class:
+            raise InvalidRequest(
+                f"{path} is already disk {location.disk}, a disk {describe_class(existing.disk_class)}. To "
+                f"change that, run `blockstore node set-class {location.disk} {class_name}`."
+            )
+        if existing is None:
             await self._commit(
                 lambda request: register_disk(
-                    node.control.views, node=me, disk=location.disk, capacity=capacity, request=request
+                    node.control.views,
+                    node=me,
+                    disk=location.disk,
+                    capacity=capacity,
+                    request=request,
+                    disk_class=disk_class,
                 )
             )
             node.control.event("disk-added", f"{path} was added to node {me} as disk {location.disk}.")

@@ -7,17 +7,24 @@ from typing import TypeVar
 from blockstore.api.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_FILE_SYSTEMS
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_FILE_SYSTEMS
 from blockstore.codec.general_messages import Request, check_fields
 from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, FetchView
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
+from blockstore.placement.policy import normalize_class
 
 T = TypeVar("T")
 
 
-async def add_disk(cluster: ClusterSession, node: int, directory: str, timeout: TimeLimit) -> DiskAdded:
+async def add_disk(
+    cluster: ClusterSession, node: int, directory: str, disk_class: str, timeout: TimeLimit
+) -> DiskAdded:
     """Add `directory` as a disk of a running node, retrying until the timeout."""
-    added = await _request(cluster, node, AddDisk(directory), 1, timeout)
+    message = AddDisk(directory, disk_class)
+    check_fields(message)
+    if normalize_class(disk_class):
+        await cluster.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes", timeout)
+    added = await _request(cluster, node, message, 1, timeout)
     if added is None:
         raise InvalidRequest(
             f"Node {node} runs a release that does not support adding disks. Upgrade the node first."

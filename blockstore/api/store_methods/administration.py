@@ -18,8 +18,9 @@ from blockstore.api.admin.stop_check import confirm_machine_stop, find_machine
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.disk_messages import DiskRemoval
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_MACHINES
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
 from blockstore.codec.messages import (
+    ChangeDiskClass,
     ChangeMachine,
     ChangeNode,
     ChangeZone,
@@ -47,7 +48,7 @@ from blockstore.errors import (
     ProtocolViolation,
     Unavailable,
 )
-from blockstore.ids import NodeId
+from blockstore.ids import DiskId, NodeId
 
 
 class AdministrationMethods(StoreBase):
@@ -236,21 +237,41 @@ class AdministrationMethods(StoreBase):
         return await check_disk(self._cluster, node, os.fspath(directory), timeout)
 
     async def add_disk(
-        self, node: int, directory: str | os.PathLike[str], *, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        node: int,
+        directory: str | os.PathLike[str],
+        *,
+        disk_class: str = "",
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> DiskAdded:
         """Add a disk to a running node.
 
-        Data is rebalanced in the background until all disks are about equally full. The call is idempotent.
+        Data is rebalanced in the background until all disks of a class are about equally full. The call is
+        idempotent.
 
         Args:
             node: The ID of the node.
             directory: An empty directory on the node's machine.
+            disk_class: The disk's class, such as "hdd". Only storage policies of that class use the disk.
 
         Raises:
             NotFound: The node does not exist.
-            InvalidRequest: The directory cannot be used as a disk.
+            InvalidRequest: The directory cannot be used as a disk, or the class is invalid or unsupported.
         """
-        return await add_disk(self._cluster, node, os.fspath(directory), timeout)
+        return await add_disk(self._cluster, node, os.fspath(directory), disk_class, timeout)
+
+    async def set_disk_class(self, disk: int, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Set the class of a disk. The name "default" removes it.
+
+        Data that does not belong on the new class moves to other disks in the background.
+
+        Raises:
+            NotFound: The disk does not exist.
+            InvalidRequest: The name is invalid, a volume would be left with too few disks, or a node runs an
+                older release. Nothing was changed.
+        """
+        await self._cluster.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes", timeout)
+        await self._control(ChangeDiskClass(DiskId(disk), name, self._cluster.next_request()), timeout)
 
     async def remove_disk(
         self, node: int, disk: DiskName, *, accept_loss: bool = False, timeout: TimeLimit = OPERATION_SECONDS

@@ -51,6 +51,8 @@ class DiskRecoveryReport(_Value, frozen=True):
     highest: tuple[tuple[VolumeId, int], ...]  # The highest epoch seen for each volume.
     notes: tuple[RecoveredNote, ...]
     damaged: tuple[str, ...] = ()  # Descriptions of unreadable data.
+    disk_class: str = ""  # As in the superblock. Older releases omit it.
+    class_revision: int = 0
 
 
 class NodeRecoveryReport(_Value, frozen=True):

@@ -1,16 +1,20 @@
 r"""Format of the superblock, which identifies a directory as a disk of a cluster.
 
-`superblock` is a 512-byte file that is written once, as the last step of formatting. Little endian:
+`superblock` is a 512-byte file that is written as the last step of formatting, and replaced atomically when
+the disk's class changes. Little endian:
 
      0 magic "BSTDISK\n"    8 version u32     12 zeros u32      16 disk u64
     24 cluster length u32   28 cluster, UTF-8, at most CLUSTER_BYTES_MAX bytes, zero-padded
+   288 class revision u64  296 class length u8   297 class, ASCII, zero-padded
    508 crc u32 of the preceding bytes, at this offset in every version
+
+Releases below feature level 5 write zeros for the class, which means none, and ignore it.
 """
 
 from __future__ import annotations
 
 import struct
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, UnknownFormat
@@ -24,6 +28,8 @@ CLUSTER_BYTES_MAX = 255
 
 _MAGIC = b"BSTDISK\n"
 _FIXED = struct.Struct("<8sIIQI")
+_CLASS = struct.Struct("<Q33p")
+_CLASS_AT = 288
 _U32 = struct.Struct("<I")
 _CRC_AT = SIZE - 4
 
@@ -32,6 +38,10 @@ _CRC_AT = SIZE - 4
 class Superblock:
     disk: DiskId
     cluster: str
+    disk_class: str = field(default="", compare=False)
+    """A copy of the class in the disk's record, for `cluster recover`. It is not part of the identity."""
+    class_revision: int = field(default=0, compare=False)
+    """A control plane revision at which the record had this class, or 0 if it was set by formatting."""
 
 
 def encode_superblock(superblock: Superblock) -> bytes:
@@ -40,6 +50,7 @@ def encode_superblock(superblock: Superblock) -> bytes:
     block = bytearray(SIZE)
     _FIXED.pack_into(block, 0, _MAGIC, VERSION, 0, superblock.disk, len(cluster))
     block[_FIXED.size : _FIXED.size + len(cluster)] = cluster
+    _CLASS.pack_into(block, _CLASS_AT, superblock.class_revision, superblock.disk_class.encode("ascii"))
     _U32.pack_into(block, _CRC_AT, crc32c(block[:_CRC_AT]))
     return bytes(block)
 
@@ -60,4 +71,7 @@ def decode_superblock(block: Buffer, where: str) -> Superblock:
         cluster = bytes(view[_FIXED.size : _FIXED.size + cluster_length]).decode()
     except UnicodeDecodeError as error:
         raise Corrupt(f"The superblock of {where}", "the cluster name is not valid UTF-8") from error
-    return Superblock(DiskId(disk), cluster)
+    class_revision, disk_class = _CLASS.unpack_from(view, _CLASS_AT)
+    if not disk_class.isascii():
+        raise Corrupt(f"The superblock of {where}", "the disk class is not ASCII")
+    return Superblock(DiskId(disk), cluster, disk_class.decode(), class_revision)

@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 from blockstore.codec.files.control_record import CredentialRecord, Transaction
-from blockstore.codec.messages import ChangeMachine, ChangeNode, ChangeZone, JoinNode, JoinResponse, Ok
-from blockstore.control import commands, credentials, decommission
+from blockstore.codec.messages import (
+    ChangeDiskClass,
+    ChangeMachine,
+    ChangeNode,
+    ChangeZone,
+    JoinNode,
+    JoinResponse,
+    Ok,
+)
+from blockstore.control import commands, credentials, decommission, disk_classes
 from blockstore.control.commands import NodeEndpoints
 from blockstore.control.credentials import JOIN
 from blockstore.control.handlers.context import CallContext, Response
-from blockstore.control.handlers.submit import submit_change
+from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.health.assessment import check_removal
 from blockstore.control.health.safety import NodeReport
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.placement.policy import DEFAULT_CLASS, normalize_class
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.net.tls import fingerprint_of
 
@@ -58,6 +67,7 @@ async def join_node(context: CallContext, call: IncomingCall, message: JoinNode)
             request=message.request,
             level=message.level,
             machine=message.machine,
+            disk_class=message.disk_class,
         )
         if credential is None:
             return joining
@@ -139,6 +149,19 @@ async def change_zone(context: CallContext, call: IncomingCall, message: ChangeZ
     if await submit_change(context, call, message.request, build):
         change = f"moved to zone {'/'.join(zone)}" if zone else "removed from its zone"
         context.surroundings.event("node-changed", f"Node {node} was {change} by {call.peer}.")
+    return Ok(), ()
+
+
+async def change_disk_class(context: CallContext, call: IncomingCall, message: ChangeDiskClass) -> Response:
+    """Set the class of a disk."""
+    disk, name = message.disk, normalize_class(message.disk_class) or DEFAULT_CLASS
+
+    def build() -> Transaction | None:
+        return disk_classes.change_class(context.replica.views, disk=disk, name=name, request=message.request)
+
+    event = audit_event(context, call, "disk-class", subject=str(disk), detail=name)
+    if await submit_change(context, call, message.request, build, event):
+        context.surroundings.event("node-changed", f"Disk {disk} was given the class {name} by {call.peer}.")
     return Ok(), ()
 
 

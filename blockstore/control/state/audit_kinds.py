@@ -16,6 +16,7 @@ KINDS: Final = {
     "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
     "quota-changed": (CHANGES, "The quota of {volume!r} was {detail}"),
     "expiry-rules": (CHANGES, "The expiry rules of {volume!r} were {detail}"),
+    "disk-class": (CHANGES, "The class of disk {subject} was changed to {detail}"),
     "schedule": (CHANGES, "The {detail}"),
     "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
     "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),

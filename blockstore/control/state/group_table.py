@@ -14,17 +14,18 @@ from __future__ import annotations
 
 from blockstore import config
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL_WITH_MACHINES
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
 from blockstore.codec.files.control_record import PolicyRecord, Transaction, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.control.state.views import Views, policy_key
 from blockstore.errors import InvalidRequest
 from blockstore.ids import RequestId
 from blockstore.placement.groups import groups
-from blockstore.placement.policy import Domain, Policy, names_domain
+from blockstore.placement.policy import Domain, Policy, describe_class, names_domain
 from blockstore.placement.topology import DiskState, Topology, TopologyDisk
 
 REPLICAS_BY_DEFAULT = 3
+_ADD_DISKS = "Add disks with `blockstore node add-disk`, or relabel some with `blockstore node set-class`."
 
 
 def topology_of(views: Views) -> Topology:
@@ -78,11 +79,19 @@ def fits_machines(topology: Topology, policy: Policy) -> bool:
 
 def _widest_domain(views: Views, policy: Policy, narrowest: Domain) -> Domain:
     """Return zones or machines if the policy fits them, and otherwise `narrowest`."""
-    topology = topology_of(views)
-    if fits_zones(topology, policy):
+    topology = topology_of(views).of_class(policy.disk_class)
+
+    def fits_journal(domain: Domain) -> bool:
+        return n_domains(topology_of(views).of_class(""), domain) >= policy.journal_policy().n
+
+    if fits_zones(topology, policy) and fits_journal("zone"):
         return "zone"
     is_understood = views.common_level() >= LEVEL_WITH_MACHINES
-    return "machine" if is_understood and fits_machines(topology, policy) else narrowest
+    return (
+        "machine"
+        if is_understood and fits_machines(topology, policy) and fits_journal("machine")
+        else narrowest
+    )
 
 
 def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str:
@@ -97,7 +106,9 @@ def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str
     usual: Domain = "node" if n_domains(topology, "node") > 1 else "disk"
     if not text:
         spread = _widest_domain(views, Policy(1, REPLICAS_BY_DEFAULT - 1), usual)
-        n_copies = min(REPLICAS_BY_DEFAULT, n_domains(topology, spread))
+        n_copies = min(REPLICAS_BY_DEFAULT, n_domains(topology.of_class(""), spread))
+        if n_copies == 0 and any(topology.classes()):
+            raise InvalidRequest(f"No disk without a class accepts new data. {_ADD_DISKS}")
         if n_copies == 0:
             raise InvalidRequest("No disk accepts new data. Add a node with `blockstore cluster join`.")
         return Policy(1, n_copies - 1, spread).text
@@ -106,6 +117,10 @@ def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str
         policy = policy.with_domain(_widest_domain(views, policy, usual) if prefer_zones else usual)
     if policy.domain == "machine":
         views.require_level(LEVEL_WITH_MACHINES, f"the storage policy {text}", "omit the domain")
+    if policy.disk_class:
+        views.require_level(LEVEL_WITH_DISK_CLASSES, "disk classes")
+    if policy.disk_class or any(topology.classes()):
+        _check_classes_fit(topology, policy, text)
     available = n_domains(topology, policy.domain)
     if available < policy.n:
         fits = (
@@ -120,8 +135,28 @@ def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str
     return policy.text
 
 
+def _check_classes_fit(topology: Topology, policy: Policy, text: str) -> None:
+    """Raise InvalidRequest unless data and journal have enough failure domains in their classes."""
+    for part, purpose in ((policy, ""), (policy.journal_policy(), " for the journal and the index")):
+        available = n_domains(topology.of_class(part.disk_class), part.domain)
+        if available < part.n:
+            raise InvalidRequest(
+                f"Storage policy {text} needs disks {describe_class(part.disk_class)} in "
+                f"{_counted(part.n, part.domain)}{purpose}, but only {available} "
+                f"{'is' if available == 1 else 'are'} available. {_ADD_DISKS}"
+            )
+
+
 def check_understands_policies(views: Views, level: int) -> None:
-    """Raise InvalidRequest if a joining node of this feature level could not parse some stored policy."""
+    """Raise InvalidRequest if a joining node of this feature level would misread a policy or a disk."""
+    if level < LEVEL_WITH_DISK_CLASSES and (
+        any(disk.disk_class for disk in views.disks())
+        or any(Policy.parse(record.text).disk_class for record in views.policies())
+    ):
+        raise InvalidRequest(
+            "This node runs an older release that does not support disk classes. Upgrade the node, then join "
+            "again."
+        )
     for record in views.policies():
         if level < LEVEL_WITH_MACHINES and Policy.parse(record.text).domain == "machine":
             raise InvalidRequest(
@@ -144,7 +179,7 @@ def parity_of(text: str) -> int:
 def build_table(views: Views, text: str) -> PolicyRecord:
     """Build the policy's groups over the current disks. Raise InvalidRequest if there are too few."""
     topology, policy = topology_of(views), Policy.parse(text)
-    n_disks = sum(disk.takes_data for disk in topology.disks)
+    n_disks = sum(disk.takes_data for disk in topology.of_class(policy.disk_class).disks)
     n_groups = min(config.GROUP_MEMBERS_MAX // policy.n, -(-config.GROUPS_PER_DISK * n_disks // policy.n))
     existing = views.policy(text)
     table = groups(topology, policy, n_groups, () if existing is None else existing.groups)
@@ -158,9 +193,12 @@ def tables_due(views: Views) -> tuple[str, ...]:
     return tuple(
         record.text
         for record in views.policies()
-        if record.topology != digest
-        and n_domains(topology, Policy.parse(record.text).domain) >= Policy.parse(record.text).n
+        if record.topology != digest and _has_enough_domains(topology, Policy.parse(record.text))
     )
+
+
+def _has_enough_domains(topology: Topology, policy: Policy) -> bool:
+    return n_domains(topology.of_class(policy.disk_class), policy.domain) >= policy.n
 
 
 def table_transaction(views: Views, text: str, request: RequestId) -> Transaction:
@@ -176,7 +214,8 @@ def table_transaction(views: Views, text: str, request: RequestId) -> Transactio
 def _digest(topology: Topology) -> int:
     """Return a checksum of the topology's disks. Machines count only if one runs several nodes."""
     machines = [disk.machine for disk in topology.disks] if topology.has_shared_machines else ""
-    return crc32c(f"{topology.disks!r}{machines}".encode())
+    classes = {disk.disk: disk.disk_class for disk in topology.disks if disk.disk_class} or ""
+    return crc32c(f"{topology.disks!r}{machines}{classes}".encode())
 
 
 def _counted(n: int, noun: str) -> str:

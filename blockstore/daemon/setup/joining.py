@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import trio
 
 from blockstore.codec import credential
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import (
     FetchView,
@@ -79,6 +80,8 @@ async def join(
                 connection = network.channel(Address(host, port))
                 try:
                     await _check_all_reachable(network, connection, (request.host, request.port), clock)
+                    if request.disk_class:
+                        await _check_supports_classes(connection, clock)
                     response = await connection.call(request, (), clock.now() + CALL_SECONDS)
                 except BlockStoreError as error:
                     if code_of(error) is ErrorCode.CREDENTIALS_REQUIRED:
@@ -154,6 +157,15 @@ async def _check_all_reachable(
                 f"{node.host}:{node.port}: {reason}. If that address is wrong, start node {node.node} once "
                 "with --advertise HOST:PORT."
             )
+
+
+async def _check_supports_classes(connection: RpcChannel, clock: RealClock) -> None:
+    """Raise InvalidRequest if a member is too old for disk classes. It would ignore the request's class."""
+    view = (await connection.call(FetchView(), (), clock.now() + CALL_SECONDS)).message
+    if not isinstance(view, View) or view.level < LEVEL_WITH_DISK_CLASSES:
+        raise InvalidRequest(
+            "A node runs an older release that does not support disk classes. Upgrade all nodes first."
+        )
 
 
 async def _fetch_live_nodes(connection: RpcChannel, clock: RealClock) -> list[NodeView]:

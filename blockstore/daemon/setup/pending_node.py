@@ -132,12 +132,12 @@ class PendingNode:
             for disk, path in zip(disk_ids, self.disks, strict=True)
         )
 
-    async def format_disks(self, disk_ids: Sequence[DiskId], cluster: str) -> None:
+    async def format_disks(self, disk_ids: Sequence[DiskId], cluster: str, disk_class: str = "") -> None:
         """Format each disk that does not already have the expected superblock."""
         for disk_id, path in zip(disk_ids, self.disks, strict=True):
             async with open_real_disk(path) as disk:
                 if read_superblock(disk) != Superblock(disk_id, cluster):
-                    format_disk(disk, disk_id, cluster)
+                    format_disk(disk, disk_id, cluster, disk_class)
 
     def finish(self, node_file: NodeFile) -> None:
         """Complete the node by writing node.json."""

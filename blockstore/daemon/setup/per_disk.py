@@ -92,6 +92,7 @@ def join_per_disk(
     zone: tuple[str, ...],
     machine: str,
     on_joined: Callable[[DiskNode], None] = lambda node: None,
+    disk_class: str = "",
 ) -> list[DiskNode]:
     """Create a node in `parent` for each disk that has none there, and return the nodes of all the disks.
 
@@ -118,7 +119,7 @@ def join_per_disk(
         setup.join_cluster(
             directory, store=store, credentials=credentials, listen=chosen.listen, bus_port=chosen.bus_port,
             disks=[disk], zone=zone, advertise=chosen.advertise, metrics=chosen.metrics, machine=machine,
-            certificate_index=certificates.pop(0),
+            certificate_index=certificates.pop(0), disk_class=disk_class,
         )  # fmt: skip
         siblings[directory], owners[disk.resolve()] = NodeDirectory(directory).read(), directory
         on_joined(_disk_node(disk, directory, siblings[directory], is_new=True))

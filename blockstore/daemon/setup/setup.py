@@ -55,6 +55,7 @@ from blockstore.errors import (
     InvalidRequest,
 )
 from blockstore.ids import DiskId, NodeId, RequestId, SessionId
+from blockstore.placement.policy import normalize_class
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.disk.secret_file import read_secret_file, write_secret_file
 from blockstore.runtime.interfaces import EMBEDDED, DiskIo
@@ -83,13 +84,16 @@ def init_cluster(
     advertise: str | None = None,
     metrics: str = DEFAULT,
     machine: str = "",
+    disk_class: str = "",
 ) -> InitResult:
     """Create a one-node cluster in an empty or missing directory, and a new admin credential file.
 
     `advertise` is the address at which others reach the node, if it differs from `listen`. For a wildcard it
     defaults to the address of this machine's default route. `metrics` is the `host:port` of the metrics
-    endpoint. A node without a `machine` name counts as a machine of its own.
+    endpoint. A node without a `machine` name counts as a machine of its own. `disk_class` applies to all
+    of the node's disks.
     """
+    disk_class = normalize_class(disk_class)
     if security == "plain" and (host := listen_host(listen)) not in LOOPBACK:
         raise InvalidRequest(
             f"A cluster without TLS can listen only on a loopback address, not on {host}. Omit --plain."
@@ -114,7 +118,7 @@ def init_cluster(
             b"" if keys is None else keys.public, zone, fingerprint, level=LEVEL, machine=machine,
         )  # fmt: skip
         disk_ids = tuple(DiskId(1 + i) for i in range(len(setup.disks)))
-        _create_cluster(setup, disk_ids, name, security, node_record, admin_record)
+        _create_cluster(setup, disk_ids, name, security, node_record, admin_record, disk_class)
         save_metrics_address(setup.node, metrics_at)
         save_machine_name(setup.node, machine)
         setup.finish(
@@ -152,15 +156,22 @@ def _create_cluster(
     security: Security,
     node: NodeRecord,
     admin: CredentialRecord | None,
+    disk_class: str = "",
 ) -> None:
     """Format the disks and bootstrap a cluster with this one node. The setup token becomes the cluster ID."""
     cluster = ClusterRecord(setup.token, name, time.time(), security, secrets.token_bytes(KEY_BYTES))
-    trio.run(setup.format_disks, disk_ids, cluster.id)
+    trio.run(setup.format_disks, disk_ids, cluster.id, disk_class)
     capacities = setup.capacities()
 
     def initialize(disk: DiskIo) -> None:
         bootstrap_cluster(
-            disk, cluster=cluster, node=node, disk_bytes=capacities, admin=admin, rng=_new_rng()
+            disk,
+            cluster=cluster,
+            node=node,
+            disk_bytes=capacities,
+            admin=admin,
+            rng=_new_rng(),
+            disk_class=disk_class,
         )
 
     trio.run(_bootstrap, setup, initialize)
@@ -201,17 +212,18 @@ def join_cluster(
     metrics: str = DEFAULT,
     machine: str = "",
     certificate_index: int = 0,
+    disk_class: str = "",
 ) -> NodeId:
     """Create a node in an empty or missing directory and join it to the cluster at `store`.
 
     Repeating the call after an interruption or a timeout creates the same node. `credentials` must have the
-    role `join` or `admin`. See `init_cluster` for `advertise`, `metrics` and `machine`.
+    role `join` or `admin`. See `init_cluster` for `advertise`, `metrics`, `machine` and `disk_class`.
     `certificate_index` selects one of the node certificates in a join credential.
 
     Both this machine and the cluster test the node's ports first, because the cluster would otherwise wait
     forever for an unreachable node.
     """
-    seeds = _seeds(store)
+    seeds, disk_class = _seeds(store), normalize_class(disk_class)
     client_bundle, presigned = (
         (None, None) if not credentials else _read_credentials(credentials, certificate_index)
     )
@@ -245,6 +257,7 @@ def join_cluster(
             LEVEL,
             joining.new_probe_token(),
             machine,
+            disk_class,
         )
         setup.keep()
         try:
@@ -255,7 +268,7 @@ def join_cluster(
             raise
         if presigned is not None:  # Only now: a rejected machine must not keep another node's key.
             credential.write_bundle(str(setup.node.bundle), presigned)
-        trio.run(setup.format_disks, joined.disks, joined.cluster)
+        trio.run(setup.format_disks, joined.disks, joined.cluster, disk_class)
         trio.run(_bootstrap, setup, partial(bootstrap_node, joined=snapshot, rng=_new_rng()))
         save_metrics_address(setup.node, metrics_at)
         save_machine_name(setup.node, machine)

@@ -13,13 +13,22 @@ from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.runtime.interfaces import DiskIo
 
 
-def format_disk(disk: DiskIo, disk_id: DiskId, cluster: str) -> None:
+def format_disk(disk: DiskIo, disk_id: DiskId, cluster: str, disk_class: str = "") -> None:
     """Format `disk` as an empty disk of `cluster`, or raise `AlreadyExists` if it is formatted."""
     if disk.read_file(NAME) is not None or disk.names(FOLDER):
         raise AlreadyExists(f"store in {disk.path}")
     format_fences(disk, disk_id)
     # The superblock is written last, so its presence proves that formatting is complete.
-    disk.replace_file(NAME, encode_superblock(Superblock(disk_id, cluster)))
+    disk.replace_file(NAME, encode_superblock(Superblock(disk_id, cluster, disk_class)))
+
+
+def record_class(disk: DiskIo, labeled: Superblock) -> None:
+    """Replace the superblock with `labeled` if it names the same disk, but an older and different class."""
+    block = read_superblock(disk)
+    if block is None or block != labeled:
+        return
+    if block.disk_class != labeled.disk_class and block.class_revision < labeled.class_revision:
+        disk.replace_file(NAME, encode_superblock(labeled))
 
 
 def read_superblock(disk: DiskIo) -> Superblock | None:

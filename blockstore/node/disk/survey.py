@@ -62,6 +62,8 @@ def survey_disk(disk: DiskIo, cluster: str) -> DiskRecoveryReport:
         tuple(sorted(highest.items())),
         tuple(note for note in notes if note is not None),
         tuple(damaged),
+        superblock.disk_class,
+        superblock.class_revision,
     )
 
 

@@ -17,6 +17,8 @@ RUN = "run"
 
 Layout = tuple[int, int, bool]
 """A chunk's k and m, and whether it is stored under the journal's policy."""
+GroupKey = tuple[Placement, int, bool]
+"""A placement, a bit mask of faulty shards, and whether the chunks are stored under the journal's policy."""
 
 
 class ChunkEntry(msgspec.Struct, gc=False):
@@ -53,6 +55,15 @@ class ChunkEntry(msgspec.Struct, gc=False):
         """The live bytes that the owner can serve from a local replica."""
         is_served = self.placement.k == 1 and self.purpose in (JOURNAL, PACKED)
         return max(self.live_bytes, 0) if is_served else 0
+
+    @property
+    def is_metadata(self) -> bool:
+        """Whether the chunk belongs to the journal or the index, which follow the journal's policy."""
+        return self.purpose in (JOURNAL, RUN)
+
+    @property
+    def group_key(self) -> GroupKey:
+        return self.placement, self.faulty, self.purpose in (JOURNAL, RUN)
 
     @property
     def layout(self) -> Layout:

@@ -99,8 +99,8 @@ def required_placements(holdings: ChunkHealth) -> Iterator[Placement]:
     table = holdings.table
     yield from table.in_use
     yield from holdings.runs
-    open_chunks = ((entry.placement, entry.faulty) for _, entry in table.open_chunks())
-    for placement, faulty in chain(table.groups, open_chunks):
+    open_chunks = (entry.group_key for _, entry in table.open_chunks())
+    for placement, faulty, _ in chain(table.groups, open_chunks):
         if faulty:
             disks = (NO_DISK if faulty >> shard & 1 else disk for shard, disk in enumerate(placement.disks))
             yield Placement(placement.k, placement.m, tuple(disks))

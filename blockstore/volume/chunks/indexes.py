@@ -23,16 +23,14 @@ GROUP_PAGE_BITS = 15
 GRADUAL_FREE_CHUNKS = 20_000
 """Size from which a discarded table is freed in the background."""
 
-GroupKey = tuple[Placement, int]
-"""A placement and a bit mask of faulty shards."""
-
 
 @dataclass(slots=True, eq=False)
 class ChunkGroup:
-    """The sealed, nonempty chunks with the same placement and faulty shards, which need the same repairs."""
+    """The sealed, nonempty chunks with the same `GroupKey`, which need the same repairs."""
 
     placement: Placement
     faulty: int
+    is_metadata: bool
     chunks: ChunkMap[None] = field(default_factory=lambda: ChunkMap(GROUP_PAGE_BITS))
     length_bytes: int = 0
     """The total length of the fragments on any one of the disks."""

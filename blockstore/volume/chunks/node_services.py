@@ -79,8 +79,8 @@ class OwnerServices:
             if disk.state in ("active", "lost") and control.may_live(disk.node) and not disk.missing
         )
 
-    def disk_headroom(self) -> tuple[DiskHeadroom, ...]:
-        """Return the space on the live disks that accept new chunks.
+    def disk_headroom(self, disk_class: str) -> tuple[DiskHeadroom, ...]:
+        """Return the space on the live disks of a class that accept new chunks.
 
         The figures are current for local disks and as last reported for remote ones.
         """
@@ -92,7 +92,7 @@ class OwnerServices:
         return tuple(
             DiskHeadroom(disk.capacity, local_free.get(disk.disk, disk.capacity - used.get(disk.disk, 0)))
             for disk in self.control.views.disks()
-            if disk.disk in writable
+            if disk.disk in writable and disk.disk_class == disk_class
         )
 
     def active_disks(self) -> frozenset[DiskId]:

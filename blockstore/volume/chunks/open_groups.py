@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from functools import lru_cache
 
+from blockstore.codec.files.control_record import PolicyRecord
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId
@@ -29,11 +30,22 @@ def groups_for_new_chunk(views: Views, policy: Policy, usable: Collection[DiskId
     table = views.policy(policy.text)
     if table is None:
         return ()
-    topology = topology_of(views)
+    topology = topology_of(views).of_class(policy.disk_class)
+    if topology is not topology_of(views):
+        table = _without_other_classes(table, topology)
     if can_place_chunk(policy, table.groups, usable) or not spreads_over_machines(policy, topology):
         return table.groups
     remaining = Topology(disk for disk in topology.disks if disk.disk in usable)
     return _interim_groups(remaining, policy) or table.groups
+
+
+def _without_other_classes(table: PolicyRecord, topology: Topology) -> PolicyRecord:
+    """Leave holes for the disks outside `topology`. A table lists a relabeled disk until it is rebuilt."""
+    members = {disk.disk for disk in topology.disks}
+    if all(map(members.issuperset, table.groups)):
+        return table
+    masked = tuple(tuple(disk if disk in members else NO_DISK for disk in group) for group in table.groups)
+    return PolicyRecord(table.text, masked, table.topology)
 
 
 def can_open_chunk(views: Views, policy: Policy, usable: Collection[DiskId]) -> bool:
@@ -47,7 +59,7 @@ def _interim_groups(remaining: Topology, policy: Policy) -> tuple[Group, ...]:
     n_members = min(policy.n, len(remaining.domains("node")))
     if n_members < policy.min_write:
         return ()
-    narrowed = Policy(policy.k, n_members - policy.k)
+    narrowed = Policy(policy.k, n_members - policy.k, disk_class=policy.disk_class)
     holes = (NO_DISK,) * (policy.n - n_members)
     n_groups = INTERIM_GROUPS_PER_DISK * len(remaining.disks)
     return tuple(group + holes for group in groups(remaining, narrowed, n_groups))

@@ -165,6 +165,21 @@ class RebalanceRound:
         return self._loads[disk].used + self._moved[disk]
 
 
+def plan_round(
+    table: ChunkTable,
+    disks: Mapping[DiskId, TopologyDisk],
+    loads: Mapping[DiskId, DiskLoad],
+    local_disks: Collection[DiskId],
+    rng: random.Random,
+) -> RebalanceRound:
+    """Plan a round for each disk class, and return the one with the most moves. No move leaves its class."""
+    by_class: dict[str, dict[DiskId, DiskLoad]] = {"": {}}
+    for disk, load in loads.items():
+        by_class.setdefault(load.place.disk_class, {})[disk] = load
+    rounds = (RebalanceRound(table, disks, members, local_disks, rng) for members in by_class.values())
+    return max(rounds, key=lambda planned: (len(planned.moves), planned.is_possible))
+
+
 def _take_share(moves: list[Move], source: DiskLoad, volume_bytes: int, rng: random.Random) -> Iterator[Move]:
     """Yield the first moves, up to the volume's share of the disk's excess."""
     share, taken_bytes = min(1.0, volume_bytes / max(source.used, 1)), 0

@@ -2,9 +2,9 @@
 
 The module performs no I/O; `repair.py` sends the requests. A fragment is rebuilt if its disk is removed
 or lost, if it never existed because a member was offline when the chunk was opened, or if the disk's
-inventory shows it as missing, damaged or of the wrong length. A fragment on a leaving disk is moved. An
-unresponsive disk is awaited until the control plane declares it lost, so that a reboot does not cause a full
-rebuild.
+inventory shows it as missing, damaged or of the wrong length. A fragment on a leaving disk, or on the wrong
+disk class, is moved. An unresponsive disk is awaited until the control plane declares it lost, so that a
+reboot does not cause a full rebuild.
 
 Only sealed chunks are repaired. They are immutable, so repair never races with a writer. An open chunk is
 sealed first (`chunks_to_seal`) if a member is gone or slow, or if it has holes and enough disks are available
@@ -37,8 +37,10 @@ from blockstore.codec.messages import (
 from blockstore.ids import ChunkId, DiskId, MiB, VolumeId
 from blockstore.placement.spread import MachineSpread
 from blockstore.runtime.loop.slices import Sliced, for_each_slice
+from blockstore.volume.chunks.class_rules import ClassRules
 from blockstore.volume.chunks.disk_selection import NO_DISK
-from blockstore.volume.chunks.indexes import ChunkGroup, GroupKey, interleave_chunks
+from blockstore.volume.chunks.entry import GroupKey
+from blockstore.volume.chunks.indexes import ChunkGroup, interleave_chunks
 from blockstore.volume.chunks.table import JOURNAL, ChunkTable
 
 TASKS_LISTED_MAX = 2_000
@@ -69,6 +71,21 @@ class DiskStates:
     """Disks that delay appends. Empty if there are not enough other disks."""
     spread: MachineSpread | None = None
     """The machines to which fragments can move now. None if the failure domains suffice."""
+    classes: ClassRules | None = None
+    """None if no disk classes are in use."""
+    metadata: DiskStates | None = None
+    """The states for the journal and the index, if they are on another class than the data."""
+
+    def for_chunk(self, is_metadata: bool) -> DiskStates:
+        """Return the states whose groups, domains and spread apply to a chunk."""
+        return self.metadata if is_metadata and self.metadata is not None else self
+
+    def to_relocate(self, key: GroupKey) -> tuple[int, ...]:
+        """Return the shards that are crowded or on the wrong disk class."""
+        placement, _, is_metadata = key
+        seen = self.for_chunk(is_metadata)
+        crowded = seen.crowded(placement.disks) if seen.domains or seen.spread else ()
+        return crowded if self.classes is None else crowded + self.classes.misplaced(placement, is_metadata)
 
     @property
     def trusted(self) -> frozenset[DiskId]:
@@ -202,15 +219,16 @@ class RepairPlanner:
             if can_end and chunk in self.broken:
                 to_end.append(chunk)
                 continue
-            lost, leaving = self._classify_shards((entry.placement, entry.faulty), seen)
+            lost, leaving = self._classify_shards(entry.group_key, seen)
             if lost:
                 under_protected[entry.placement.m - len(lost)] += 1
             self._leaving.update(disks[shard] for shard in leaving)
             holes = disks.count(NO_DISK)
-            is_slow = not seen.slow.isdisjoint(disks)
-            if can_end and (is_slow or leaving or len(lost) > holes or (holes and seen.has_complete_groups)):
+            own = seen.for_chunk(entry.is_metadata)
+            is_slow = not own.slow.isdisjoint(disks)
+            if can_end and (is_slow or leaving or len(lost) > holes or (holes and own.has_complete_groups)):
                 to_end.append(chunk)
-            elif leaving and seen.crowded(disks):
+            elif leaving and seen.to_relocate(entry.group_key):
                 crowded_journals.append(chunk)
         self.broken.intersection_update(to_end)
         self.chunks_to_seal, self.crowded_journals = tuple(to_end), tuple(crowded_journals)
@@ -221,7 +239,7 @@ class RepairPlanner:
         """Yield the groups' tasks that are not in flight, most urgent first."""
         for is_move, margin in sorted(by_urgency):
             for chunk, group in interleave_chunks(by_urgency[is_move, margin]):
-                needs = self._classify_shards((group.placement, group.faulty), seen)
+                needs = self._classify_shards((group.placement, group.faulty, group.is_metadata), seen)
                 for shard in needs.leaving if is_move else needs.lost:
                     if (chunk, shard) not in self._in_flight:
                         yield RepairTask(chunk, shard, group.placement.disks[shard], margin, is_move)
@@ -234,9 +252,9 @@ class RepairPlanner:
             self._seen, self._trusted = seen, seen.trusted
         needs = self._needs.get(key)
         if needs is None:
-            placement, faulty = key
+            placement, faulty, _ = key
             lost, leaving = list[int](), list[int]()
-            crowded = seen.crowded(placement.disks) if seen.domains or seen.spread else ()
+            crowded = seen.to_relocate(key)
             for shard, disk in enumerate(placement.disks):
                 if faulty >> shard & 1 or disk not in self._trusted:
                     lost.append(shard)
@@ -375,8 +393,10 @@ class RepairPlanner:
             state = "lost"
         elif disk in seen.leaving:
             state = "leaving"
-        elif shard in seen.crowded(entry.placement.disks):
+        elif shard in seen.for_chunk(entry.is_metadata).crowded(entry.placement.disks):
             state = "crowded"
+        elif shard in seen.to_relocate(entry.group_key):
+            state = "leaving"
         else:
             state = "sound" if disk in seen.live else "silent"
         return FragmentReport(disk, state)

@@ -31,8 +31,8 @@ from blockstore.placement.policy import Policy
 from blockstore.runtime.loop.deferred_free import free_gradually
 from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_unsliced
 from blockstore.volume.chunks.chunk_map import ChunkMap
-from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED, RUN, ChunkEntry
-from blockstore.volume.chunks.indexes import GRADUAL_FREE_CHUNKS, ChunkGroup, ForeignChunks, GroupKey
+from blockstore.volume.chunks.entry import DATA, JOURNAL, OPEN, PACKED, RUN, ChunkEntry, GroupKey
+from blockstore.volume.chunks.indexes import GRADUAL_FREE_CHUNKS, ChunkGroup, ForeignChunks
 from blockstore.volume.chunks.space import Selector, SpaceIndex, packing_selector
 from blockstore.volume.chunks.table_snapshot import TableSnapshot
 
@@ -192,7 +192,7 @@ class ChunkTable:
         self.groups_version += not n_before
         if entry.length == OPEN:
             return
-        key = (entry.placement, entry.faulty)
+        key = entry.group_key
         group = self.groups.get(key)
         if group is None:
             group = self.groups[key] = ChunkGroup(*key)
@@ -211,7 +211,7 @@ class ChunkTable:
             self.groups_version += 1
         if entry.length == OPEN:
             return
-        key = (entry.placement, entry.faulty)
+        key = entry.group_key
         group = self.groups[key]
         del group.chunks[chunk]
         group.count(entry, -1)
@@ -237,7 +237,7 @@ class ChunkTable:
         if is_sealed:
             self._space.add(chunk, entry)
             if entry.length and (added := entry.small_value_bytes - small_value_bytes):
-                self.groups[entry.placement, entry.faulty].small_value_bytes += added
+                self.groups[entry.group_key].small_value_bytes += added
 
     def drop(self, chunk: ChunkId) -> None:
         """Remove a chunk and queue it for the deletion of its fragments."""
@@ -358,6 +358,13 @@ class ChunkTable:
     def bytes_under_other_policy(self, policy: Policy) -> int:
         """Return the live bytes that still have to be moved out of chunks of another policy."""
         return self._space.bytes_under_other_policy(policy, self.retained_through)
+
+    def journals_with_values(self) -> Iterator[tuple[ChunkId, ChunkEntry]]:
+        """Yield the journal chunks, sealed or open, that hold live values and that no clone retains."""
+        yield from self._space.candidates(lambda summary, _: summary.journals, self.retained_through)
+        for chunk, entry in self._open.items():
+            if entry.purpose == JOURNAL and entry.live_bytes > 0 and entry.opened > self.retained_through:
+                yield chunk, entry
 
     def retained_for_clones(self) -> tuple[int, int]:
         """Return the number of chunks retained for clones and their bytes that this volume no longer uses."""

@@ -467,6 +467,8 @@ class JournalDriver:
     def _update_is_full(self) -> None:
         """Recompute whether the policy's disks are full, and log a change."""
         was_full, self.is_full = self.is_full, is_full(self._services, self._policy)
+        if self._context.policy.disk_class:  # Values that cannot be packed must not fill the journal's disks.
+            self.is_full = self.is_full or is_full(self._services, self._context.policy)
         if self.is_full != was_full:
             log.info("volume_space volume=%d full=%s", self._record.volume, self.is_full)
 

@@ -130,7 +130,9 @@ class CloneFlattener:
 
     def _has_space(self, n_bytes: int) -> bool:
         """Return True if the disks have room to flatten `n_bytes` under the volume's policy."""
-        return has_space_to_flatten(self._services.disk_headroom(), self._policy, n_bytes)
+        return has_space_to_flatten(
+            self._services.disk_headroom(self._policy.disk_class), self._policy, n_bytes
+        )
 
     def _should_continue(self) -> bool:
         """Return True unless the disks have filled up or copying has stalled."""

@@ -95,17 +95,17 @@ class PackedStripe:
 
 
 def choose_chunks(
-    candidates: ChunkSelection, policy: Policy, bytes_max: int = ROUND_BYTES_MAX
+    candidates: ChunkSelection, policy: Policy, bytes_max: int = ROUND_BYTES_MAX, *, is_due: bool = False
 ) -> ChunkSelection:
     """Return the candidates to empty in the next pass, or none if a pass is not worthwhile.
 
-    Chunks of another policy always justify a pass. The result has at most `bytes_max` live bytes, unless it
-    is a single chunk.
+    Chunks of another policy always justify a pass, and so does `is_due`. The result has at most `bytes_max`
+    live bytes, unless it is a single chunk.
     """
     journal_bytes = sum(entry.live_bytes for _, entry in candidates if entry.purpose == JOURNAL)
     gain = sum(entry.stored_bytes - entry.live_bytes for _, entry in candidates)
     is_below_threshold = journal_bytes < RETIRED_JOURNAL_BYTES_MIN and gain < GAIN_BYTES_MIN
-    if is_below_threshold and all(entry.matches_policy(policy) for _, entry in candidates):
+    if is_below_threshold and not is_due and all(entry.matches_policy(policy) for _, entry in candidates):
         return ()
     chosen: list[tuple[ChunkId, ChunkEntry]] = []
     n_bytes = 0

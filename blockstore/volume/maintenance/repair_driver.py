@@ -10,6 +10,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import TypeVar
 
 import trio
@@ -29,13 +30,14 @@ from blockstore.placement.groups import Group, domain_of
 from blockstore.placement.policy import Domain, Policy
 from blockstore.placement.replacement import choose_replacement
 from blockstore.placement.spread import MachineSpread, spreads_over_machines
-from blockstore.placement.topology import TopologyDisk
+from blockstore.placement.topology import Topology, TopologyDisk
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.slices import run_sliced
+from blockstore.volume.chunks.class_rules import ClassRules
 from blockstore.volume.chunks.fault_tolerance import ChunkHealth
 from blockstore.volume.chunks.node_services import OwnerServices
-from blockstore.volume.chunks.rebalance import Move, RebalanceRound
+from blockstore.volume.chunks.rebalance import Move, RebalanceRound, plan_round
 from blockstore.volume.chunks.repair import DiskStates, RepairPlanner, RepairTask
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -236,11 +238,23 @@ class RepairDriver:
 
     def _disk_states(self) -> DiskStates:
         """Classify the cluster's disks for the repair planner."""
+        states = self._disk_states_under(self._policy)
+        rules = ClassRules.of(self._policy, topology_of(self._services.control.views))
+        if rules is None:
+            return states
+        metadata = self._disk_states_under(self._policy.journal_policy()) if self._policy.disk_class else None
+        return replace(states, classes=rules, metadata=metadata)
+
+    def _topology(self, disk_class: str) -> Topology:
+        return topology_of(self._services.control.views).of_class(disk_class)
+
+    def _disk_states_under(self, policy: Policy) -> DiskStates:
+        """Classify the disks, with the groups and failure domains of the policy's class."""
         control, now = self._services.control, self._services.clock.now()
         disks, full = control.views.disks(), control.full_disks()
         is_due = now >= self._complete_at
         live = frozenset(disk.disk for disk in disks if control.is_live(disk.node) and not disk.missing)
-        domains = self._domains()
+        domains = self._domains(policy)
         # Under a policy for machines, the even spread applies to the chunks that are too wide for it.
         domain = "node" if domains and self._policy.domain == "machine" else self._policy.domain
         return DiskStates(
@@ -251,26 +265,26 @@ class RepairDriver:
             ),
             frozenset(disk.disk for disk in disks if disk.state == "leaving"),
             live,
-            has_complete_group(self._services, self._policy, slow_too=is_due),
+            has_complete_group(self._services, policy, slow_too=is_due),
             frozenset(disk.disk for disk in disks if disk.state == "paused"),
             domains,
-            avoidable_slow_disks(self._services, self._policy),
-            self._spread(domain, full | ({disk.disk for disk in disks} - live)),
+            avoidable_slow_disks(self._services, policy),
+            self._spread(domain, full | ({disk.disk for disk in disks} - live), policy.disk_class),
         )
 
-    def _spread(self, domain: Domain, excluded: Collection[DiskId]) -> MachineSpread | None:
+    def _spread(self, domain: Domain, excluded: Collection[DiskId], disk_class: str) -> MachineSpread | None:
         """Return the spread over machines without the excluded disks, or None if the domain needs none."""
-        topology = topology_of(self._services.control.views)
+        topology = self._topology(disk_class)
         if not spreads_over_machines(self._policy.with_domain(domain), topology):
             return None
         return MachineSpread.of(topology, excluded)
 
-    def _domains(self) -> Mapping[DiskId, str]:
+    def _domains(self, policy: Policy) -> Mapping[DiskId, str]:
         """Return the failure domains of the disks that are not lost, if there are enough for the policy."""
-        disks = topology_of(self._services.control.views).disks
+        disks = self._topology(policy.disk_class).disks
         names = {disk.disk: domain_of(disk, self._policy.domain) for disk in disks if disk.state != "lost"}
         n_writable = len({names[disk.disk] for disk in disks if disk.takes_data})
-        return names if self._policy.n <= n_writable < len(names) else {}
+        return names if policy.n <= n_writable < len(names) else {}
 
     # --- rebuilding fragments
 
@@ -326,34 +340,49 @@ class RepairDriver:
         free_bytes: Mapping[DiskId, int],
     ) -> DiskId | None:
         """Return a replacement disk for the fragment, or None if there is none."""
-        chosen = self._draw(task, disks, free_bytes)
-        if chosen is None:  # A suspect or slow disk is better than none.
-            chosen = self._draw(task, disks, self._free_bytes_by_disk(seen, poor_too=True))
+        chosen = None
+        for disk_class in self._target_classes(task, seen):
+            chosen = chosen or self._draw(task, disks, free_bytes, disk_class)
+            if chosen is None:  # A suspect or slow disk is better than none.
+                chosen = self._draw(task, disks, self._free_bytes_by_disk(seen, poor_too=True), disk_class)
         if chosen is None:
             self.core.stuck.add((task.chunk, task.shard_index))
         else:
             self.core.stuck.discard((task.chunk, task.shard_index))
         return chosen
 
+    def _target_classes(self, task: RepairTask, seen: DiskStates) -> tuple[str, ...]:
+        """Return the disk classes that may receive the fragment, the preferred one first."""
+        entry = self._table.find(task.chunk)
+        assert entry is not None
+        if seen.classes is None:
+            return ("",)
+        return seen.classes.target_classes(entry, is_optional=task.is_move and task.disk not in seen.leaving)
+
     def _draw(
-        self, task: RepairTask, disks: Mapping[DiskId, TopologyDisk], free_bytes: Mapping[DiskId, int]
+        self,
+        task: RepairTask,
+        disks: Mapping[DiskId, TopologyDisk],
+        free_bytes: Mapping[DiskId, int],
+        disk_class: str,
     ) -> DiskId | None:
         """Choose a replacement disk that satisfies the placement policy, or return None.
 
         The fragment waits for a machine that keeps its chunk even, unless that machine is full.
         """
-        domain, occupied = self._domain_of(task), self.core.occupied_disks(task)
-        if (spread := self._spread(domain, self._services.control.full_disks())) is not None:
+        free_bytes = {disk: free for disk, free in free_bytes.items() if disks[disk].disk_class == disk_class}
+        domain, occupied = self._domain_of(task, disk_class), self.core.occupied_disks(task)
+        if (spread := self._spread(domain, self._services.control.full_disks(), disk_class)) is not None:
             free_bytes = spread.eligible(occupied, free_bytes)
         return choose_replacement(occupied, domain, self._groups_of(task), disks, free_bytes, self._rng)
 
-    def _domain_of(self, task: RepairTask) -> Domain:
+    def _domain_of(self, task: RepairTask, disk_class: str) -> Domain:
         """Return the policy's domain, or nodes for a chunk of an earlier policy that is too wide for it."""
         entry, domain = self._table.find(task.chunk), self._policy.domain
         assert entry is not None
         n_fragments = len(entry.placement.disks)
         if domain in ("machine", "zone") and n_fragments > self._policy.n:
-            topology = topology_of(self._services.control.views)
+            topology = self._topology(disk_class)
             return domain if n_fragments <= len(topology.domains(domain)) else "node"
         return domain
 
@@ -361,7 +390,8 @@ class RepairDriver:
         """Return the policy that governs the placement of the task's chunk."""
         entry = self._table.find(task.chunk)
         assert entry is not None
-        return self._policy if entry.placement.k > 1 else self._policy.journal_policy()
+        is_data = entry.placement.k > 1 or (self._policy.is_replicated and not entry.is_metadata)
+        return self._policy if is_data else self._policy.journal_policy()
 
     def _groups_of(self, task: RepairTask) -> Sequence[Group]:
         table = self._services.control.views.policy(self._policy_of(task).text)
@@ -423,7 +453,7 @@ class RepairDriver:
             return
         disks = {disk.disk: disk for disk in topology_of(world.control.views).disks}
         local_disks = local_replica_disks(world.local_disks(), loads)
-        self._round = RebalanceRound(self._table, disks, loads, local_disks, self._rng)
+        self._round = plan_round(self._table, disks, loads, local_disks, self._rng)
         if self._round.moves:
             text = (
                 f"Rebalancing volume {self._volume} onto emptier disks (fragments to move: "

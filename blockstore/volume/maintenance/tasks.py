@@ -23,6 +23,8 @@ from blockstore.config import (
 from blockstore.errors import BlockStoreError, Busy, NotFound, StaleEpoch
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.runtime.interfaces import RpcResponse
+from blockstore.volume.chunks.class_rules import holds_inherited_values
+from blockstore.volume.chunks.entry import ChunkEntry
 from blockstore.volume.journal.block_fetcher import with_blocks
 from blockstore.volume.journal.checkpoint_driver import CHANGED_KEYS_MAX, Checkpointer
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -226,8 +228,14 @@ class VolumeMaintenance:
 
     def _has_old_policy_journal(self) -> bool:
         """Return True if the journal contains a chunk of a previous storage policy."""
-        entries = map(self._state.chunks.find, self._control_record.journal_chunks())
-        return any(entry is not None and not entry.matches_policy(self._policy) for entry in entries)
+        return any(
+            (entry := self._state.chunks.find(chunk)) is not None
+            and (not entry.matches_policy(self._policy) or self._holds_inherited_values(chunk, entry))
+            for chunk in self._control_record.journal_chunks()
+        )
+
+    def _holds_inherited_values(self, chunk: ChunkId, entry: ChunkEntry) -> bool:
+        return holds_inherited_values(self._policy, self._record.epoch, chunk, entry)
 
     async def merge(self) -> None:
         """Run the compaction loop. The next checkpoint includes each merged run.
@@ -327,10 +335,14 @@ class VolumeMaintenance:
     def _chunks_to_pack(self, now: float) -> ChunkSelection:
         """Return the chunks that the next packing pass empties."""
         candidates = self._owner.chunks_to_pack(
-            self._needed_chunks(), now, self._policy, journals_too=self._policy.k > 1
+            self._needed_chunks(),
+            now,
+            self._policy,
+            journals_too=self._policy != self._policy.journal_policy(),
         )
         bytes_max = FULL_ROUND_BYTES_MAX if self._journal.is_full else ROUND_BYTES_MAX
-        return choose_chunks(candidates, self._policy, bytes_max) or self._tiny_chunks(now)
+        is_due = any(self._holds_inherited_values(chunk, entry) for chunk, entry in candidates)
+        return choose_chunks(candidates, self._policy, bytes_max, is_due=is_due) or self._tiny_chunks(now)
 
     def _tiny_chunks(self, now: float) -> ChunkSelection:
         """Return the tiny chunks to combine, if there are many.

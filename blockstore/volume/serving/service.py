@@ -54,12 +54,14 @@ from blockstore.codec.messages import (
     Watch,
 )
 from blockstore.control.deleted_parents import is_deleted_parent
+from blockstore.control.state.group_table import topology_of
 from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, PreconditionFailed, Unavailable
 from blockstore.ids import NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.chunks.allocator import ChunkAllocator
+from blockstore.volume.chunks.class_rules import count_unconverted_bytes
 from blockstore.volume.chunks.deletion_queue import FragmentDeletionQueue
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import DATA, JOURNAL
@@ -591,7 +593,9 @@ class VolumeService:
             "cache_hits": self._cache.hits,
             "cache_misses": self._cache.misses,
             "chunks_under_protected": self.repair.core.under_protected[0],
-            "bytes_of_former_policy": self.state.chunks.bytes_under_other_policy(self._policy),
+            "bytes_of_former_policy": count_unconverted_bytes(
+                self.state.chunks, self._policy, self.record.epoch, topology_of(self._services.control.views)
+            ),
             "fragments_to_repair": self.repair.core.n_to_repair,
             "map_blocks_fetched": self._blocks.n_fetched,
             "map_keys_merged": n_merged,

@@ -17,6 +17,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import InvalidRequest, QuorumLost, Unavailable
 from blockstore.formatting import escape_name
 from blockstore_cli.cluster.disk_check import confirm_disks, yes_option
+from blockstore_cli.cluster.disk_class import class_option
 from blockstore_cli.cluster.events import events
 from blockstore_cli.cluster.machine_report import format_machine_table, machines_report
 from blockstore_cli.cluster.machines import (
@@ -96,6 +97,7 @@ cluster.add_command(upgrade_check)
 )
 @_metrics_option
 @machine_option
+@class_option
 @click.option("--plain", is_flag=True, help="Disable TLS and authentication. Allowed only on loopback.")
 @click.option(
     "--credentials-out", type=click.Path(path_type=Path), help="File to write the admin credential to."
@@ -111,6 +113,7 @@ def init(
     zone: str,
     metrics: str,
     machine: str,
+    disk_class: str,
     plain: bool,
     credentials_out: Path | None,
     yes: bool,
@@ -134,6 +137,7 @@ def init(
         advertise=advertise,
         metrics=metrics,
         machine=machine,
+        disk_class=disk_class,
     )
     if advertise is None:
         _print_advertised_address(listen, created.address)
@@ -197,6 +201,7 @@ def init(
 )
 @_metrics_option
 @machine_option
+@class_option
 @yes_option
 def join(
     directory: Path,
@@ -207,6 +212,7 @@ def join(
     zone: str,
     metrics: str,
     machine: str,
+    disk_class: str,
     is_per_disk: bool,
     yes: bool,
 ) -> None:
@@ -229,7 +235,7 @@ def join(
         nodes = per_disk.join_per_disk(
             directory, store=store, credentials=credentials, disks=disks, zone=levels,
             addresses=per_disk.NodeAddresses(listen, advertise, bus_port, metrics), machine=machine,
-            on_joined=print_joined,
+            on_joined=print_joined, disk_class=disk_class,
         )  # fmt: skip
         warn_about_machine_name(nodes[-1].directory, store)
         print_disk_nodes(directory, machine, nodes)
@@ -245,6 +251,7 @@ def join(
         advertise=advertise,
         metrics=metrics,
         machine=machine,
+        disk_class=disk_class,
     )
     warn_about_machine_name(directory, store)
     address = advertise or listen

@@ -19,6 +19,7 @@ from blockstore.ids import NodeId
 from blockstore_cli.cluster import decommission, disk_removal
 from blockstore_cli.cluster.damaged_writes import discard_damaged
 from blockstore_cli.cluster.disk_check import confirm_warnings, yes_option
+from blockstore_cli.cluster.disk_class import class_option, set_class
 from blockstore_cli.cluster.machine_report import machine_report
 from blockstore_cli.cluster.machines import set_machine
 from blockstore_cli.cluster.node_report import format_node_table, node_info_report, node_status_report
@@ -143,8 +144,9 @@ def rejoin(directory: Path) -> None:
     metavar="NUMBER",
     help="ID of the node. Defaults to the node on this machine.",
 )
+@class_option
 @yes_option
-def add_disk(directory: Path, number: int | None, yes: bool) -> None:
+def add_disk(directory: Path, number: int | None, disk_class: str, yes: bool) -> None:
     """Add a disk to a running node.
 
     DIRECTORY is a path on the node's machine. It must be empty and owned by the user that runs the node. Data
@@ -157,7 +159,7 @@ def add_disk(directory: Path, number: int | None, yes: bool) -> None:
         if number is None:
             number = disk_removal.find_local_node(store)
         confirm_warnings(store.check_disk(number, directory.absolute()), yes)
-        added = store.add_disk(number, directory.absolute())
+        added = store.add_disk(number, directory.absolute(), disk_class=disk_class)
     print_result(
         {"node": added.node, "disk": added.disk, "capacity_bytes": added.capacity_bytes},
         f"Added {directory} to node {added.node} as disk {added.disk} ({format_size(added.capacity_bytes)}).",
@@ -307,6 +309,7 @@ for command in (
     decommission.replace,
     disk_removal.remove_disk,
     disk_removal.keep_disk,
+    set_class,
     set_machine,
     discard_damaged,
 ):

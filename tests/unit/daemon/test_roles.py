@@ -42,6 +42,7 @@ WRITERS = "DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
+    ChangeDiskClass
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging

@@ -47,8 +47,8 @@ RECORDS: list[tuple[ControlRecord, str]] = [
         NodeRecord(NodeId(2), 3, "h", 7440, 7441, "/u", "m", b"k", ("r1", "h1"), "ff", "active", 1, 4, "x"),
         "019f020203a168cd1d10cd1d11a22f75a16dc4016b92a27231a26831a26666a66163746976650104a178",
     ),
-    (DiskRecord(DiskId(4), NodeId(2), 1 << 30, "active", True, "f", "m", 2, True),
-     "019a030402ce40000000a6616374697665c3a166a16d02c3"),
+    (DiskRecord(DiskId(4), NodeId(2), 1 << 30, "active", True, "f", "m", 2, True, "h"),
+     "019b030402ce40000000a6616374697665c3a166a16d02c3a168"),
     (
         PolicyRecord("ec(2,1)", ((DiskId(1), DiskId(2), DiskId(3)),), 9),
         "019404a7656328322c31299193010203" + "09",
