@@ -19,6 +19,7 @@ PAGE: Final = Path(__file__).parent / "reference" / "s3.md"
 ALIASES: Final = {
     "HeadObject": "GetObject",
     "GetBucketLifecycle": "GetBucketLifecycleConfiguration",
+    "PutBucketLifecycle": "PutBucketLifecycleConfiguration",
 }
 """Operations of the service model that the gateway handles as another one."""
 
@@ -30,7 +31,7 @@ NOTES: Final = {
     "CreateMultipartUpload": "Every node must run release 0.2.0 or later.",
     "DeleteBucket": "The bucket must have no objects or snapshots.",
     "DeleteBucketEncryption": _NOTHING_TO_DELETE,
-    "DeleteBucketLifecycle": _NOTHING_TO_DELETE,
+    "DeleteBucketLifecycle": "Removes all expiry rules of the bucket.",
     "DeleteBucketOwnershipControls": _NOTHING_TO_DELETE,
     "DeletePublicAccessBlock": _NOTHING_TO_DELETE,
     "DeleteBucketReplication": _NOTHING_TO_DELETE,
@@ -43,7 +44,8 @@ NOTES: Final = {
     "GetBucketTagging": "Existing tags need a key.",
     "GetObjectTagging": "Existing tags need a key.",
     "GetBucketEncryption": _ABSENT,
-    "GetBucketLifecycleConfiguration": _ABSENT,
+    "GetBucketLifecycleConfiguration": "Existing rules need a key.",
+    "PutBucketLifecycleConfiguration": "Replaces all expiry rules. See [Lifecycle rules](#lifecycle-rules).",
     "GetBucketLocation": "Always empty, which means `us-east-1`.",
     "GetBucketOwnershipControls": _ABSENT,
     "GetBucketPolicyStatus": "Reports whether this gateway serves any part of the bucket without a key.",
@@ -72,7 +74,10 @@ NOTES: Final = {
 REFUSED_FEATURES: Final = {
     "Versioning": ("Versioning", "Take snapshots, and read them from `.snapshots/`."),
     "Object lock": ("ObjectLock|Retention|LegalHold", "Put a hold on a snapshot."),
-    "Server-side encryption": ("Encryption", "Encrypt in the client, or encrypt the disks."),
+    "Server-side encryption": (
+        "Encryption",
+        "Encrypt in the client, or [encrypt the disks](../operating/encryption.md).",
+    ),
     "Notifications": ("Notification", "List the bucket."),
 }
 """For each feature, a pattern for the names of its operations, and the alternative."""

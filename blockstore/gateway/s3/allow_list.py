@@ -41,6 +41,7 @@ _OPERATION_PARAMETERS: Final = {
     "DeleteBucketPolicy": {"policy"},
     "PutObjectAcl": {"acl", "versionId"},
     "DeleteBucketEncryption": {"encryption"},
+    "PutBucketLifecycleConfiguration": {"lifecycle"},
     "DeleteBucketLifecycle": {"lifecycle"},
     "DeleteBucketOwnershipControls": {"ownershipControls"},
     "DeletePublicAccessBlock": {"publicAccessBlock"},
@@ -93,6 +94,7 @@ _OPERATION_HEADERS: Final = {
     "CreateMultipartUpload": _CONDITIONS,
     "UploadPart": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
+    "PutBucketLifecycleConfiguration": _BODY_HEADERS,
     "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range"},
     "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size"},
 }

@@ -25,6 +25,7 @@ class S3Operation(Enum):
     DELETE_BUCKET_CORS = "DeleteBucketCors", "write"
     GET_BUCKET_ENCRYPTION = "GetBucketEncryption", "anybody"
     GET_BUCKET_LIFECYCLE = "GetBucketLifecycleConfiguration", "anybody"
+    PUT_BUCKET_LIFECYCLE = "PutBucketLifecycleConfiguration", "write"
     GET_BUCKET_LOCATION = "GetBucketLocation", "anybody"
     GET_OBJECT_LOCK = "GetObjectLockConfiguration", "anybody"
     GET_BUCKET_OWNERSHIP_CONTROLS = "GetBucketOwnershipControls", "anybody"
@@ -92,6 +93,7 @@ _OPERATIONS: Final = {
     ("bucket", "DELETE", "cors"): S3Operation.DELETE_BUCKET_CORS,
     ("bucket", "GET", "encryption"): S3Operation.GET_BUCKET_ENCRYPTION,
     ("bucket", "GET", "lifecycle"): S3Operation.GET_BUCKET_LIFECYCLE,
+    ("bucket", "PUT", "lifecycle"): S3Operation.PUT_BUCKET_LIFECYCLE,
     ("bucket", "GET", "location"): S3Operation.GET_BUCKET_LOCATION,
     ("bucket", "GET", "object-lock"): S3Operation.GET_OBJECT_LOCK,
     ("bucket", "GET", "ownershipControls"): S3Operation.GET_BUCKET_OWNERSHIP_CONTROLS,

@@ -9,10 +9,12 @@ from typing import Final
 
 import trio
 
+from blockstore.api.expiry.rules import fetch_rules
 from blockstore.api.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 from blockstore.api.store import Store
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
-from blockstore.gateway.objects.buckets import BucketCache
+from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.s3.multipart import uploads_of
 
 UPLOAD_SECONDS_MAX: Final = 7 * 86_400.0
@@ -43,7 +45,7 @@ async def delete_abandoned_uploads(
     for name in names:
         try:
             bucket = await buckets.find(name)
-            n_cleared = await uploads_of(bucket).clear(older_than_s)
+            n_cleared = await uploads_of(bucket).clear(max(older_than_s, await _fetch_rule_seconds(bucket)))
             n_cleared += await FileUploads(bucket.session, time.time).clear(ABANDONED_AFTER_SECONDS)
             if n_cleared:
                 log.info("abandoned_uploads_deleted bucket=%s n=%d", name, n_cleared)
@@ -51,3 +53,10 @@ async def delete_abandoned_uploads(
             continue
         except BlockStoreError as error:
             log.warning("upload_cleanup_failed bucket=%s why=%r", name, str(error))
+
+
+async def _fetch_rule_seconds(bucket: OpenBucket) -> float:
+    """Return the longest time that an enabled expiry rule gives an upload, including its last partial day."""
+    rules = [stored.rule for stored in await fetch_rules(bucket.session, OPERATION_SECONDS)]
+    days = [rule.abort_uploads_days + 1 for rule in rules if rule.enabled and rule.abort_uploads_days]
+    return max(days, default=0) * 86_400.0

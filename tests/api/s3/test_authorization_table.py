@@ -50,6 +50,10 @@ CORS = (
     "<CORSConfiguration><CORSRule><AllowedOrigin>https://VALUE.test</AllowedOrigin>"
     "<AllowedMethod>GET</AllowedMethod></CORSRule></CORSConfiguration>"
 )
+LIFECYCLE = (
+    "<LifecycleConfiguration><Rule><Prefix>VALUE/</Prefix><Status>Enabled</Status>"
+    "<Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
+)
 PARTS = (
     "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber>"
     "<ETag>c4ca4238a0b923820dcc509a6f75849b</ETag></Part></CompleteMultipartUpload>"
@@ -66,7 +70,7 @@ TABLE = {
     "GetObjectLockConfiguration": read("GET /BUCKET?object-lock=", for_prefix_key=True, status=404),
     "GetBucketAcl": read("GET /BUCKET?acl=&prefix=in%2F"),
     "GetBucketCors": Row("GET /BUCKET?cors=", "read"),
-    "GetBucketLifecycleConfiguration": read("GET /BUCKET?lifecycle=", status=404),
+    "GetBucketLifecycleConfiguration": Row("GET /BUCKET?lifecycle=", "read"),
     "GetBucketOwnershipControls": read("GET /BUCKET?ownershipControls=", status=404),
     "GetBucketPolicy": Row("GET /BUCKET?policy=", "read"),
     "GetBucketPolicyStatus": Row("GET /BUCKET?policyStatus=", "read"),
@@ -76,6 +80,7 @@ TABLE = {
     "GetPublicAccessBlock": read("GET /BUCKET?publicAccessBlock=", status=404),
     "PutBucketAcl": Row("PUT /BUCKET?acl=", "write", headers={"x-amz-acl": "public-read"}),
     "PutBucketCors": Row("PUT /BUCKET?cors=", "write", body=CORS),
+    "PutBucketLifecycleConfiguration": Row("PUT /BUCKET?lifecycle=", "write", body=LIFECYCLE),
     "PutBucketPolicy": Row("PUT /BUCKET?policy=", "write", body=policy_for("BUCKET"), status=204),
     "PutBucketTagging": Row("PUT /BUCKET?tagging=", "edit", body=TAGS, status=204),
     "DeleteBucketCors": Row("DELETE /BUCKET?cors=", "write", status=204),
@@ -165,7 +170,7 @@ class Table:
         store.create_bucket(EMPTY)
         for bucket in (BUCKET, "with-policy", PUBLIC):
             store.create_bucket(bucket)
-            for setting in ("cors", "policy", "tagging"):
+            for setting in ("cors", "lifecycle", "policy", "tagging"):
                 self.reset_setting(bucket, setting)
             for folder in ("in", "out"):
                 self.reset_object(bucket, folder)
@@ -185,9 +190,8 @@ class Table:
         policy = (
             policy_for(bucket) if bucket == "with-policy" else policy_for(bucket, ["s3:GetObject"], "unused")
         )
-        self.prepare(
-            "PUT", f"/{bucket}?{setting}=", {"cors": CORS, "policy": policy, "tagging": TAGS}[setting]
-        )
+        bodies = {"cors": CORS, "lifecycle": LIFECYCLE, "policy": policy, "tagging": TAGS}
+        self.prepare("PUT", f"/{bucket}?{setting}=", bodies[setting])
 
     def reset_object(self, bucket, folder):
         self.prepare("PUT", f"/{bucket}/{folder}/x", "old", {"x-amz-tagging": "a=old"})
@@ -223,6 +227,8 @@ class Table:
             self.store.create_bucket(EMPTY)
         elif operation == "PutBucketAcl":
             self.prepare("PUT", f"/{BUCKET}?acl=", headers={"x-amz-acl": "private"})
+        elif "Lifecycle" in operation:
+            self.reset_setting(BUCKET, "lifecycle")
         elif operation.endswith(("BucketCors", "BucketPolicy", "BucketTagging")):
             self.reset_setting(BUCKET, operation.partition("Bucket")[2].lower())
         elif operation.startswith(("DeleteObject", "PutObjectTagging")):
@@ -237,7 +243,7 @@ class Table:
             state.append(self.prepare("GET", f"/{bucket}/{folder}/x?tagging="))
         for bucket in (BUCKET, "with-policy", PUBLIC):
             state.append(list(self.store.bucket(bucket).list()))
-            for selector in ("acl", "cors", "policy", "tagging", "uploads"):
+            for selector in ("acl", "cors", "lifecycle", "policy", "tagging", "uploads"):
                 state.append(self.prepare("GET", f"/{bucket}?{selector}="))
         return state
 

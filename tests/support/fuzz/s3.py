@@ -23,7 +23,7 @@ from blockstore.gateway.web.urls import parse_query, parse_web_path
 from blockstore.models.multipart import decode_upload, encode_upload, parse_id
 from blockstore.runtime.http.messages import HttpRequest
 from blockstore.runtime.http.parsing import HttpParser
-from tests.support.fuzz import s3_browsers
+from tests.support.fuzz import s3_browsers, s3_lifecycle
 from tests.support.fuzz.decoder import FuzzTarget
 
 NOW = 1_369_353_600
@@ -135,6 +135,9 @@ S3 = {
     ),
     "s3-cors": FuzzTarget(
         _allow_s3_errors(s3_browsers.read_cors_document), [s3_browsers.CORS_DOCUMENT], tokens=TOKENS
+    ),
+    "s3-lifecycle": FuzzTarget(
+        _allow_s3_errors(s3_lifecycle.read_document), [s3_lifecycle.DOCUMENT], tokens=TOKENS
     ),
     "s3-cors-setting": FuzzTarget(s3_browsers.read_cors_setting, [s3_browsers.CORS_SETTING], tokens=TOKENS),
     "s3-chunks": FuzzTarget(_allow_s3_errors(_chunks), [b"2\r\nab\r\n0\r\na:b\r\n\r\n"], tokens=TOKENS),

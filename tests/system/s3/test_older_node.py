@@ -55,6 +55,12 @@ def test_only_multipart_uploads_wait_for_last_node_upgrade(home, tmp_path):
                 s3.put_bucket_tagging(Bucket=name, Tagging=tagging)
             with raises_s3_error("InvalidRequest"):
                 s3.create_bucket(Bucket="tagged", CreateBucketConfiguration={"Tags": tagging["TagSet"]})
+            rules = {"Rules": [{"Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}}]}
+            with raises_s3_error("InvalidRequest"):
+                s3.put_bucket_lifecycle_configuration(Bucket=name, LifecycleConfiguration=rules)
+            with raises_s3_error("NoSuchLifecycleConfiguration"):
+                s3.get_bucket_lifecycle_configuration(Bucket=name)
+            s3.delete_bucket_lifecycle(Bucket=name)
             assert len(s3.list_buckets()["Buckets"]) == N_BUCKETS
             s3.delete_object(Bucket=name, Key="copy")
             s3.delete_bucket(Bucket=name)

@@ -1,0 +1,207 @@
+"""Translation between S3 lifecycle configurations and expiry rules. This module does no I/O.
+
+Ignoring any part of a rule could delete too much, so an unknown, repeated or misplaced element or text
+refuses the whole document. S3 can spell one filter in several ways, and tools compare what they read with
+what they wrote, so `StoredRule.s3_form` keeps the spelling as a list of words.
+
+Source: Amazon S3 API Reference, "PutBucketLifecycleConfiguration".
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections.abc import Collection, Mapping
+from typing import Final
+from xml.etree.ElementTree import Element
+
+from blockstore.errors import InvalidRequest
+from blockstore.gateway.s3.errors import S3Error
+from blockstore.gateway.s3.request import parse_unsigned
+from blockstore.gateway.s3.snapshot_folder import FOLDER
+from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, check_tags
+from blockstore.gateway.s3.xml_documents import leaf, parse, tag
+from blockstore.models.expiry_rules import RULES_MAX, Expiry, StoredRule, check_rules
+
+ROOT: Final = "LifecycleConfiguration"
+
+_WITHOUT_FILTER: Final = "bare"
+"""The word for a `<Prefix>` directly in the rule, as in the first version of the API."""
+_WITH_AND: Final = "and"
+_WITH_EMPTY_PREFIX: Final = "empty-prefix"
+
+_ABORT: Final = "AbortIncompleteMultipartUpload"
+_LARGER: Final = "ObjectSizeGreaterThan"
+_SMALLER: Final = "ObjectSizeLessThan"
+_CONDITIONS: Final = ("Prefix", "Tag", _LARGER, _SMALLER)
+_NO_VERSIONS: Final = "Buckets have no object versions. Give snapshots a retention schedule instead."
+_REFUSED: Final = {
+    "Transition": "To move a whole bucket to other disks, run `blockstore bucket set-policy`.",
+    "NoncurrentVersionTransition": _NO_VERSIONS,
+    "NoncurrentVersionExpiration": _NO_VERSIONS,
+    "ExpiredObjectDeleteMarker": _NO_VERSIONS,
+}
+"""Elements that Amazon supports, each with the alternative."""
+
+_match_midnight = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(T00:00:00(\.0+)?(Z|\+00:00)?)?").fullmatch
+
+
+def parse_lifecycle_document(body: bytes) -> list[StoredRule]:
+    """Parse and validate a `<LifecycleConfiguration>`."""
+    root = parse(body, ROOT)
+    _index_children(root, ("Rule",), repeatable="Rule")
+    if not 1 <= len(root) <= RULES_MAX:
+        raise S3Error("MalformedXML", f"A lifecycle configuration consists of 1 to {RULES_MAX} <Rule>.")
+    rules = [_rule_of(element) for element in root]
+    try:
+        check_rules(rules)
+    except InvalidRequest as error:
+        raise S3Error("InvalidArgument", str(error)) from None
+    return rules
+
+
+def lifecycle_rule_element(stored: StoredRule, *, is_confirmed: bool = True) -> str:
+    """Build the `<Rule>` element. A rule that awaits confirmation deletes nothing, so it is `Disabled`."""
+    rule = stored.rule
+    children = [
+        leaf("ID", rule.id),
+        _filter_element(rule, stored.s3_form.split()),
+        leaf("Status", "Enabled" if rule.enabled and is_confirmed else "Disabled"),
+    ]
+    if rule.days is not None:
+        children.append(tag("Expiration", leaf("Days", rule.days)))
+    if rule.date is not None:
+        children.append(tag("Expiration", leaf("Date", f"{rule.date.isoformat()}T00:00:00.000Z")))
+    if rule.abort_uploads_days is not None:
+        children.append(tag(_ABORT, leaf("DaysAfterInitiation", rule.abort_uploads_days)))
+    return tag("Rule", *children)
+
+
+def _filter_element(rule: Expiry, form: Collection[str]) -> str:
+    """Build the rule's filter, in the stored spelling if that can express it."""
+    conditions = [tag("Tag", leaf("Key", key), leaf("Value", value)) for key, value in rule.tags.items()]
+    sizes = ((_LARGER, rule.larger_than), (_SMALLER, rule.smaller_than))
+    conditions += [leaf(name, size) for name, size in sizes if size is not None]
+    if _WITHOUT_FILTER in form and not conditions:
+        return leaf("Prefix", rule.prefix)
+    if rule.prefix or _WITH_EMPTY_PREFIX in form:
+        conditions.insert(0, leaf("Prefix", rule.prefix))
+    if _WITH_AND in form or len(conditions) > 1:
+        return tag("Filter", tag("And", *conditions))
+    return tag("Filter", *conditions)
+
+
+def _rule_of(element: Element) -> StoredRule:
+    """Return the rule that a `<Rule>` element describes. `check_rules` validates its values."""
+    children = _index_children(element, ("ID", "Prefix", "Filter", "Status", "Expiration", _ABORT))
+    status = _find_text(children, "Status")
+    if status not in ("Enabled", "Disabled"):
+        raise S3Error("MalformedXML", "Each <Rule> needs a <Status> of Enabled or Disabled.")
+    conditions, tags, form = _filter_of(children)
+    prefix = _find_text(conditions, "Prefix")
+    if prefix == "":
+        form.append(_WITH_EMPTY_PREFIX)
+    if prefix and prefix.startswith(FOLDER):
+        raise S3Error("InvalidArgument", f"A rule cannot expire {FOLDER}. Give snapshots a schedule instead.")
+    expiration = _index_action(children.get("Expiration"), ("Days", "Date"))
+    abort = _index_action(children.get(_ABORT), ("DaysAfterInitiation",))
+    rule = Expiry(
+        prefix=prefix or "",
+        days=_find_number(expiration, "Days"),
+        date=_find_date(expiration),
+        larger_than=_find_number(conditions, _LARGER),
+        smaller_than=_find_number(conditions, _SMALLER),
+        tags=tags,
+        abort_uploads_days=_find_number(abort, "DaysAfterInitiation"),
+        id=_find_text(children, "ID") or "",
+        enabled=status == "Enabled",
+    )
+    return StoredRule(rule, " ".join(form))
+
+
+def _filter_of(rule: Mapping[str, Element]) -> tuple[Mapping[str, Element], dict[str, str], list[str]]:
+    """Return a rule's conditions by name, its tags in their order, and the words for its spelling."""
+    if ("Prefix" in rule) == ("Filter" in rule):
+        raise S3Error(
+            "MalformedXML",
+            "Each <Rule> needs either a <Filter> or a <Prefix>. An empty <Filter> matches every object.",
+        )
+    if "Prefix" in rule:
+        return {"Prefix": rule["Prefix"]}, {}, [_WITHOUT_FILTER]
+    parent, form = rule["Filter"], list[str]()
+    conditions = _index_children(parent, (*_CONDITIONS, "And"))
+    if len(conditions) > 1:
+        raise S3Error("MalformedXML", "A <Filter> can have one condition. Combine several with <And>.")
+    if "And" in conditions:
+        parent, form = conditions["And"], [_WITH_AND]
+        conditions = _index_children(parent, _CONDITIONS, repeatable="Tag")
+    pairs = [_tag_of(element) for element in parent.iterfind("Tag")]
+    check_tags(pairs, OBJECT_TAGS_MAX)
+    return conditions, dict(pairs), form
+
+
+def _tag_of(element: Element) -> tuple[str, str]:
+    children = _index_children(element, ("Key", "Value"))
+    key, value = _find_text(children, "Key"), _find_text(children, "Value")
+    if key is None or value is None:
+        raise S3Error("MalformedXML", "Each <Tag> needs a <Key> and a <Value>.")
+    return key, value
+
+
+def _index_action(element: Element | None, names: Collection[str]) -> dict[str, Element]:
+    """Return the one child of an action by name, or nothing if the rule lacks the action."""
+    if element is None:
+        return {}
+    children = _index_children(element, names)
+    if len(children) != 1:
+        raise S3Error("MalformedXML", f"<{element.tag}> needs exactly one <{'> or <'.join(names)}>.")
+    return children
+
+
+def _index_children(element: Element, names: Collection[str], repeatable: str = "") -> dict[str, Element]:
+    """Return the children by name. Raise S3Error if the element contains anything but `names`."""
+    children: dict[str, Element] = {}
+    for child in element:
+        if child.tag in _REFUSED:
+            raise S3Error(
+                "NotImplemented",
+                f"This gateway does not support <{child.tag}>. Nothing was changed. {_REFUSED[child.tag]}",
+            )
+        if child.tag not in names:
+            raise S3Error("MalformedXML", f"<{element.tag}> cannot contain <{child.tag[:64]}>.")
+        if child.tag in children and child.tag != repeatable:
+            raise S3Error("MalformedXML", f"<{element.tag}> can contain only one <{child.tag}>.")
+        if any(name.partition(":")[0] != "xmlns" for name in child.attrib):
+            raise S3Error("MalformedXML", f"<{child.tag}> cannot have attributes.")
+        children[child.tag] = child
+    if any(text and text.strip() for text in (element.text, *(child.tail for child in element))):
+        raise S3Error("MalformedXML", f"<{element.tag}> can contain only elements, not text.")
+    return children
+
+
+def _find_text(children: Mapping[str, Element], name: str) -> str | None:
+    """Return the text of a child, or None if it is absent. Spaces are significant in prefixes and tags."""
+    if name not in children:
+        return None
+    if len(children[name]):
+        raise S3Error("MalformedXML", f"<{name}> can contain only text, not elements.")
+    return children[name].text or ""
+
+
+def _find_number(children: Mapping[str, Element], name: str) -> int | None:
+    text = _find_text(children, name)
+    return None if text is None else parse_unsigned(text.strip(), f"<{name}>")
+
+
+def _find_date(children: Mapping[str, Element]) -> datetime.date | None:
+    text = _find_text(children, "Date")
+    if text is None:
+        return None
+    match = _match_midnight(text.strip())
+    try:
+        return datetime.date.fromisoformat(match[1] if match else "")
+    except ValueError:
+        raise S3Error(
+            "InvalidArgument",
+            f"<Date> must be midnight UTC, such as 2030-01-01T00:00:00Z, not {text[:40]!r}.",
+        ) from None

@@ -1,0 +1,139 @@
+"""Lifecycle configurations as boto3 sees them, and their effect on the bucket."""
+
+from __future__ import annotations
+
+import datetime
+from contextlib import closing
+
+import pytest
+import trio
+
+import blockstore
+from blockstore import Expiry, aio
+from blockstore.client import expiry_control
+from blockstore.gateway.objects.buckets import BucketCache
+from blockstore.gateway.s3.upload_cleanup import delete_abandoned_uploads
+from tests.support.calendar_days import Days
+from tests.support.s3 import harness
+from tests.support.s3.harness import PUBLIC, raises_s3_error, send
+
+TAGS = [{"Key": "stage", "Value": "raw data"}, {"Key": "keep", "Value": ""}]
+ABORT = "AbortIncompleteMultipartUpload"
+FILTERS = [
+    {},
+    {"Prefix": ""},
+    {"Prefix": " a&<b>/ü "},
+    {"Tag": TAGS[0]},
+    {"ObjectSizeGreaterThan": 0},
+    {"ObjectSizeLessThan": 5 * 2**40},
+    {"And": {"Prefix": "a"}},
+    {"And": {"Tags": TAGS}},
+    {"And": {"Prefix": "", "Tags": TAGS[:1]}},
+    {"And": {"Prefix": "a/", "Tags": TAGS, "ObjectSizeGreaterThan": 1, "ObjectSizeLessThan": 9}},
+]
+
+
+def rule(name="a", **elements):
+    return {"ID": name, "Status": "Enabled", "Filter": {}, "Expiration": {"Days": 1}} | elements
+
+
+def put_rules(s3, bucket, *rules):
+    s3.put_bucket_lifecycle_configuration(Bucket=bucket.name, LifecycleConfiguration={"Rules": rules})
+
+
+def get_rules(s3, bucket):
+    return s3.get_bucket_lifecycle_configuration(Bucket=bucket.name)["Rules"]
+
+
+def test_rules_read_back_equal_until_they_are_deleted(s3, bucket):
+    rules = [rule(f"filter {number}", Filter=each) for number, each in enumerate(FILTERS)]
+    rules += [
+        rule("date", Expiration={"Date": datetime.datetime(2090, 1, 2, tzinfo=datetime.UTC)}),
+        rule("both", Status="Disabled", **{ABORT: {"DaysAfterInitiation": 3}}),
+        {"ID": "old", "Status": "Enabled", "Prefix": "", ABORT: {"DaysAfterInitiation": 2}},
+        {"ID": "older", "Status": "Enabled", "Prefix": "a/", "Expiration": {"Days": 2}},
+    ]
+    put_rules(s3, bucket, rule("replaced"))
+    put_rules(s3, bucket, *rules)
+    assert get_rules(s3, bucket) == rules
+    for _ in range(2):
+        s3.delete_bucket_lifecycle(Bucket=bucket.name)
+        with raises_s3_error("NoSuchLifecycleConfiguration"):
+            get_rules(s3, bucket)
+    assert bucket.rules() == []
+
+
+def test_python_and_s3_share_the_rules(s3, bucket):
+    native = [Expiry("a/", days=1, larger_than=1, smaller_than=9, tags={"stage": "raw data", "keep": ""})]
+    stored = bucket.set_rules(native)
+    assert get_rules(s3, bucket) == [rule("rule-1", Filter=FILTERS[-1])]
+    bucket.set_rules([])
+    put_rules(s3, bucket, {"Status": "Enabled", "Filter": FILTERS[-1], "Expiration": {"Days": 1}})
+    assert bucket.rules() == stored
+
+
+@pytest.mark.parametrize(
+    "elements",
+    [
+        {"Transitions": [{"Days": 30, "StorageClass": "GLACIER"}]},
+        {"NoncurrentVersionTransitions": [{"NoncurrentDays": 30, "StorageClass": "GLACIER"}]},
+        {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}},
+        {"Expiration": {"ExpiredObjectDeleteMarker": True}},
+    ],
+)
+def test_unsupported_element_refuses_the_whole_request(s3, bucket, elements):
+    put_rules(s3, bucket, rule("before"))
+    with raises_s3_error("NotImplemented"):
+        put_rules(s3, bucket, rule("valid"), rule("unsupported", **elements))
+    assert get_rules(s3, bucket) == [rule("before")]
+
+
+def test_unconfirmed_rules_read_as_disabled(s3, place, bucket):
+    async def suspend():
+        async with aio.open(place) as store:
+            await expiry_control.suspend((await BucketCache(store).find(bucket.name)).session, 60)
+
+    put_rules(s3, bucket, rule())
+    trio.run(suspend)
+    assert get_rules(s3, bucket) == [rule(Status="Disabled")]
+    put_rules(s3, bucket, rule())
+    assert get_rules(s3, bucket) == [rule()]
+
+
+def test_public_bucket_hides_its_rules(s3, port, store):
+    bucket = store.create_bucket(PUBLIC)
+    assert send(port, "GET", f"/{PUBLIC}?lifecycle").code == "NoSuchLifecycleConfiguration"
+    put_rules(s3, bucket, rule())
+    assert send(port, "GET", f"/{PUBLIC}?lifecycle").code == "AccessDenied"
+
+
+def test_rules_delete_tagged_objects_and_uploads_on_time(monkeypatch, tmp_path):
+    place = tmp_path / "store"
+
+    async def clean_up():
+        async with aio.open(place) as store:
+            await delete_abandoned_uploads(store, BucketCache(store))
+
+    with (
+        blockstore.open(place) as store,
+        harness.gateway(place) as port,
+        closing(harness.client(port, store.create_access_key("tests", "write"))) as s3,
+    ):
+        bucket = store.create_bucket("logs")
+        for name, tags in (("tmp/due", "stage=raw%20data"), ("tmp/kept", "stage=clean"), ("kept", "")):
+            s3.put_object(Bucket="logs", Key=name, Body=b"1", Tagging=tags)
+        s3.create_multipart_upload(Bucket="logs", Key="slow")
+        put_rules(
+            s3,
+            bucket,
+            rule(Filter={"And": {"Prefix": "tmp/", "Tags": TAGS[:1]}}),
+            {"Status": "Enabled", "Filter": {}, ABORT: {"DaysAfterInitiation": 20}},
+        )
+        assert bucket.expire().objects == 0
+        days = Days(monkeypatch)  # From here on, boto3's clock is too far behind to sign requests.
+        days.advance(10)
+        trio.run(clean_up)  # Without the rule, this would delete the upload.
+        assert bucket.expire().uploads == 0
+        assert [entry.name for entry in bucket.list()] == ["kept", "tmp/kept"]
+        days.advance(12)
+        assert bucket.expire().uploads == 1
