@@ -17,6 +17,7 @@ from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHAB
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, write_through
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
@@ -78,11 +79,15 @@ class FileHandlers:
         appends = bool(flags & os.O_APPEND)
         if flags & SYNC_FLAGS or not file.may_change(by_appending=appends) or self._is_buffer_full(file):
             return None
+        quota = self._state.access.quota
+        if not quota.is_current or not quota.has_room(estimate_growth(file.inode.size, start, n_bytes)):
+            return None
         self._put(file, start, r.body[p.WRITE_IN.size :], appends=appends)
         return p.WRITE_OUT.pack(n_bytes, 0)
 
     def _put(self, file: OpenFile[FuseNode], start: int, data: bytes | memoryview, *, appends: bool) -> None:
         """Buffer `data` at `start`, or at the end of the file if `appends` is set."""
+        self._state.access.quota.charge(estimate_growth(file.inode.size, start, len(data)))
         if appends:
             file.append(data, time.time_ns())
         else:
@@ -259,8 +264,11 @@ class FileHandlers:
         if self._is_buffer_full(file):
             await self._free_buffer(file)
         appends = bool(flags & os.O_APPEND)
-        async with file.changing(by_appending=appends):
-            self._put(file, start, data, appends=appends)
+        if await make_room(self._state, file, file.inode.size if appends else start, n_bytes):
+            async with file.changing(by_appending=appends):
+                self._put(file, start, data, appends=appends)
+        else:
+            await write_through(file, lambda: self._put(file, start, data, appends=appends), appends=appends)
         if flags & SYNC_FLAGS:
             await file.flush()
             await self._state.access.sync()

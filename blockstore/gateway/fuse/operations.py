@@ -96,6 +96,7 @@ class FuseDispatcher:
             return await self._handlers[r.op](r)
         except NoSpace:
             code = errno.ENOSPC
+            self._state.access.quota.expire()
         except PermissionDenied:
             code = errno.EACCES
         except NotFound:
@@ -169,13 +170,17 @@ class FuseDispatcher:
         return b""
 
     async def _fetch_space(self) -> tuple[int, int]:
-        """Return the store's total and free bytes, cached for `SPACE_SECONDS`."""
+        """Return the total and free bytes within the quota. The store's are cached for `SPACE_SECONDS`."""
         checked, total, free = self._cached_space
         now = self._state.access.now()
         if now - checked > SPACE_SECONDS:
             total, free = await self._space()
             self._cached_space = now, total, free
-        return total, free
+        quota = self._state.access.quota
+        if quota.limit is not None:  # the estimate counts overwrites and misses deletions
+            quota.expire()
+        await quota.update()
+        return quota.limit_space(total, free)
 
     async def _statfs(self, r: FuseRequest) -> bytes:
         """Handle STATFS by reporting total and free space in 4 KiB blocks."""

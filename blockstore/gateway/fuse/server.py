@@ -11,6 +11,8 @@ import trio
 
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
+from blockstore.client.volume_settings import fetch_setting
+from blockstore.codec.messages import QUOTA_SETTING
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
@@ -68,8 +70,19 @@ async def serve(
         policy = Policy.parse(tree.view.policy)
         return total * policy.k // policy.n, max(0, total - used) * policy.k // policy.n
 
+    async def fetch_usage(timeout: float) -> tuple[int, int | None]:
+        """Return the used bytes and the quota. Without a quota, do not make the owner count the tree."""
+        if mounted.access.quota.limit is None and not await fetch_setting(
+            tree._session, QUOTA_SETTING, timeout
+        ):
+            return 0, None
+        usage = await tree.usage(timeout=timeout)
+        return usage.bytes, usage.quota_bytes
+
     is_fixed = bool(tree._at or flags & READ_ONLY)
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
+    if not tree._at:
+        mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)
     batches = mounted.access.batches
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, space)

@@ -98,6 +98,10 @@ class MountState:
         for file in self.files:
             file.resolve_version()
 
+    def count_unstored_bytes(self) -> int:
+        """Return the size of the acknowledged writes that the owner does not have yet."""
+        return sum(file.n_dirty_bytes for file in self.files) + self.access.batches.pending.n_bytes
+
     def seconds(self, access: TreeAccess) -> int:
         """Return how long the kernel may cache entries and attributes of this view of the tree."""
         return FOREVER_SECONDS if access.at or self.is_alone else 0

@@ -210,7 +210,7 @@ def umount(directory: Path, lazy: bool) -> None:
         ) from error
     if has_lost_changes:
         cause = (
-            "the store is full"
+            "the store or the quota is full"
             if sync_error == errno.ENOSPC
             else "another client changed the same files, or the mount lost its lock or its connection"
         )

@@ -157,7 +157,7 @@ class BatchDriver:
                 # Later changes of this file were built without the other client's, so they must conflict too.
                 sequence, self._n_refused = OUTDATED, 0
         except NoSpace:
-            sequence, code, reason = 0, errno.ENOSPC, "the store is full"
+            sequence, code, reason = 0, errno.ENOSPC, "the store or the quota is full"
         except BlockStoreError as error:  # the batch may have been stored, so it must not be repeated
             self._fail(errno.EIO, str(error).rstrip("."))
             return

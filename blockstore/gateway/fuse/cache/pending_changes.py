@@ -93,6 +93,11 @@ class PendingChanges:
         return len(self._queue)
 
     @property
+    def n_bytes(self) -> int:
+        """The size of the pending keys, inodes and values."""
+        return self._n_bytes
+
+    @property
     def is_full(self) -> bool:
         """True if a batch must be stored before another change is added."""
         return len(self._queue) >= PENDING_CHANGES_MAX or self._n_bytes >= PENDING_BYTES_MAX

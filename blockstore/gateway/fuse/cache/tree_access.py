@@ -25,6 +25,7 @@ from blockstore.gateway.fuse.cache.batch_driver import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
 from blockstore.gateway.fuse.cache.pending_changes import is_batchable, is_directory_key
+from blockstore.gateway.fuse.cache.quota_driver import QuotaEstimate
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import (
     PARENT,
@@ -96,6 +97,7 @@ class TreeAccess:
         )
         """The changes that were acknowledged before being stored. There are none by default."""
         self.shared_directories = SharedDirectories()
+        self.quota = QuotaEstimate(self.now)
         self._confirmed_at = float("-inf")  # when the last successful commit was sent
         self._caller = tree._session.cluster.caller
 
@@ -347,6 +349,10 @@ class TreeAccess:
         """Queue a change that the owner is expected to accept. Return its provisional version, or else 0."""
         if not self.stored_by_fsync or not is_batchable(change):
             return 0
+        if any(change.values.values()):
+            await self.quota.update()
+            if not self.quota.allows_batching:
+                return 0
         if intent is not None and self.shared_directories.is_shared(intent.key, self.now()):
             return 0
         for key, mutation in change.mutations.items():

@@ -1,0 +1,92 @@
+"""A mount's estimate of the room that is left in its tree's quota.
+
+The owner enforces the quota when it stores a change, which is after the mount has acknowledged the write. The
+estimate lets the mount fail the `write` instead. It is the owner's last answer, minus everything that this
+mount has accepted and not stored by then or has accepted since. It misses what other clients wrote since that
+answer, so it is advisory: the owner's refusal then reaches the writer at `close` or `fsync`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from blockstore.errors import BlockStoreError
+from blockstore.ids import GiB
+
+USAGE_SECONDS = 1.0
+"""How long the owner's answer is used. An idle mount does not ask again."""
+USAGE_TIMEOUT_SECONDS = 3.0
+RETRY_SECONDS = 30.0
+"""How long the old estimate is kept after a failed request, so that an outage rarely delays a write."""
+BATCH_HEADROOM_BYTES = GiB
+"""With less room, data is not batched, because a refused batch makes the mount refuse all changes."""
+
+UsageSource = Callable[[float], Awaitable[tuple[int, int | None]]]
+"""Takes a timeout, and returns the used bytes and the quota, which is None if there is none."""
+
+
+class QuotaEstimate:
+    def __init__(self, now: Callable[[], float]) -> None:
+        self.limit: int | None = None
+        self.used = 0
+        """An upper bound for the usage, as far as this mount causes it."""
+        self._now, self._valid_until = now, float("-inf")
+        self._source: UsageSource | None = None
+        self._count_unstored: Callable[[], int] = int
+        self._n_charged = 0
+        self._fetching = trio.Lock()
+
+    def follow(self, source: UsageSource, count_unstored: Callable[[], int]) -> None:
+        """Start to track a quota. `count_unstored()` returns the accepted bytes that the owner lacks."""
+        self._source, self._count_unstored = source, count_unstored
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the estimate may be used without asking the owner."""
+        return self._source is None or self._now() < self._valid_until
+
+    @property
+    def allows_batching(self) -> bool:
+        """Whether the owner is unlikely to refuse data that is acknowledged before it is stored."""
+        return self.has_room(BATCH_HEADROOM_BYTES)
+
+    def has_room(self, n_bytes: int) -> bool:
+        """Return True if the tree can grow by `n_bytes`."""
+        return self.limit is None or not n_bytes or self.used + n_bytes <= self.limit
+
+    def charge(self, n_bytes: int) -> None:
+        """Count an accepted write."""
+        self.used += n_bytes
+        self._n_charged += n_bytes
+
+    def expire(self) -> None:
+        """Make the next `update` ask the owner."""
+        self._valid_until = float("-inf")
+
+    async def update(self) -> None:
+        """Ask the owner unless the estimate is current. If that fails, the old estimate remains."""
+        if self._source is None or self.is_current:
+            return
+        async with self._fetching:
+            if self.is_current:
+                return
+            n_unstored, n_charged = self._count_unstored(), self._n_charged
+            try:
+                used, self.limit = await self._source(USAGE_TIMEOUT_SECONDS)
+            except BlockStoreError:
+                self._valid_until = self._now() + RETRY_SECONDS
+                return
+            self.used = used + n_unstored + self._n_charged - n_charged
+            self._valid_until = self._now() + USAGE_SECONDS
+
+    def limit_space(self, total: int, free: int) -> tuple[int, int]:
+        """Return the total and free bytes for `df`, given those of the store.
+
+        If the store has less room than the quota, the total shrinks, so that the difference is the usage.
+        """
+        if self.limit is None:
+            return total, free
+        free = min(free, max(0, self.limit - self.used))
+        return min(self.limit, self.used + free), free
