@@ -115,6 +115,8 @@ def translate_s3_error(url: str, name: str, error: Exception) -> BlockStoreError
         return missing
     if status == 404 or isinstance(error, FileNotFoundError):
         return NotFound(f"file {name!r} in {url}", "backup file", name)
+    if code == "QuotaExceeded":  # The status is 403.
+        return NoSpace(f"{url}, whose quota is used up")
     if code in _DENIED or status in {401, 403} or code == "AccessDenied":
         reason, next_step = _DENIED.get(code, (message or "access is denied", ""))
         denied = PermissionDenied(f"{url} denied the request for {subject}: {reason}.")

@@ -18,7 +18,8 @@ _CODES_BY_STATUS: Final = {
     "MalformedACLError MalformedPolicy "
     "InvalidTag MaxMessageLengthExceeded MetadataTooLarge XAmzContentSHA256Mismatch "
     "BadRequest InvalidPolicyDocument MalformedPOSTRequest MaxPostPreDataLengthExceededError",
-    403: "AccessDenied AccessForbidden InvalidAccessKeyId RequestTimeTooSkewed SignatureDoesNotMatch",
+    403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed "
+    "SignatureDoesNotMatch",
     404: "NoSuchBucket NoSuchKey NoSuchUpload NoSuchVersion NoSuchBucketPolicy NoSuchCORSConfiguration "
     "NoSuchTagSet NoSuchLifecycleConfiguration NoSuchWebsiteConfiguration "
     "ObjectLockConfigurationNotFoundError "
@@ -46,6 +47,7 @@ _OF_KINDS: Final = (
     (errors.PreconditionFailed, "PreconditionFailed"),
     (errors.PermissionDenied, "AccessDenied"),
     (errors.InvalidRequest, "InvalidRequest"),
+    (errors.QuotaExceeded, "QuotaExceeded"),  # many clients retry every 5xx status
     (errors.NoSpace, "InsufficientStorage"),
     (errors.Busy, "SlowDown"),
 )

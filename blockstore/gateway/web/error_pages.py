@@ -13,6 +13,7 @@ from blockstore.errors import (
     NoSpace,
     NotFound,
     PermissionDenied,
+    QuotaExceeded,
 )
 from blockstore.gateway.objects.form import BrokenForm
 from blockstore.gateway.web.layout import WebPage
@@ -122,6 +123,9 @@ def failure_of(error: BlockStoreError, viewer: Viewer | None, place: WebPath | N
         return ErrorPage(409, "The name is already in use", str(error), "Go back and choose another name.")
     if isinstance(error, InvalidRequest):
         return ErrorPage(400, "Invalid request", str(error), "Check the name and the address.")
+    if isinstance(error, QuotaExceeded):  # its message concerns only this bucket
+        next_step = "Delete files from this bucket, or ask the administrator to raise its quota."
+        return ErrorPage(507, "The quota is exceeded", str(error), next_step)
     if isinstance(error, PermissionDenied):
         status, title = 403, "Permission denied"
     elif isinstance(error, NoSpace):

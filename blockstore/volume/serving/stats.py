@@ -6,6 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from blockstore.codec.files.run_file import ANCHOR_OPEN
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
+from blockstore.control.health.quota_checks import percent_to_report
 from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.placement.policy import Policy
@@ -33,7 +34,30 @@ def state_stats(state: VolumeState) -> dict[str, int]:
             entry.committed * sum(map(bool, entry.placement.disks)) for _, entry in state.chunks.open_chunks()
         ),
         **state.chunks.totals(),
+        **_quota_stats(state),
     }
+
+
+def _quota_stats(state: VolumeState) -> dict[str, int]:
+    """Return the limits that are set and the usage, or nothing for a volume without a quota."""
+    if state.quota is None:
+        return {}
+    stats = {
+        "used_bytes": state.map.usage.n_bytes,
+        "quota_bytes": state.quota.n_bytes,
+        "quota_objects": state.quota.n_objects,
+    }
+    return {key: value for key, value in stats.items() if value is not None}
+
+
+def quota_percents(state: VolumeState) -> tuple[int, int]:
+    """Return the percentages of the limits on bytes and objects for the health check."""
+    if state.quota is None:
+        return 0, 0
+    return (
+        percent_to_report(state.map.usage.n_bytes, state.quota.n_bytes),
+        percent_to_report(state.map.n_live, state.quota.n_objects),
+    )
 
 
 def clone_stats(state: VolumeState, views: Views) -> dict[str, int]:
@@ -119,11 +143,20 @@ _METRICS = (
 )
 """Statistic key, metric name and help text. The names of counters end in `_total`."""
 
+_QUOTA_METRICS = (
+    ("used_bytes", "volume_quota_used_bytes", "Bytes that count toward the quota, if the volume has one."),
+    ("quota_bytes", "volume_quota_bytes", "The quota's limit on bytes, if there is one."),
+    ("quota_objects", "volume_quota_objects", "The quota's limit on objects, if there is one."),
+)
+
 
 def volume_metrics(facts: Mapping[str, int | float | str]) -> Iterator[Metric]:
     """Convert a volume's statistics to metrics."""
     for key, name, help_text in _METRICS:
         yield (counter if name.endswith("_total") else gauge)(name, help_text, float(facts[key]))
+    for key, name, help_text in _QUOTA_METRICS:
+        if key in facts:
+            yield gauge(name, help_text, float(facts[key]))
     yield gauge(
         "volume_journal_waiting_bytes_max",
         "Journal queue size at which writes are delayed.",

@@ -10,6 +10,7 @@ import blockstore
 from blockstore.api.sync.bucket_prefix import as_folder
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import parse_object_address
+from blockstore_cli.files.bucket_totals import fetch_totals
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.objects import open_reader
 from blockstore_cli.output import ProgressLine, print_line, print_result
@@ -92,12 +93,14 @@ def du(target: str, summarize: bool, readable: bool) -> None:
         if target:
             place = parse_object_address(target)
             prefix = as_folder(place.name)
-            totals = _sum_by_folder(open_reader(store, place).list(prefix=prefix), prefix, progress)
+            if summarize and not prefix and not place.snapshot:
+                totals = {"": _sum_bucket(store.bucket(place.bucket), progress)}
+            else:
+                totals = _sum_by_folder(open_reader(store, place).list(prefix=prefix), prefix, progress)
         else:
             totals = {}
             for bucket in store.buckets():
-                sums = _sum_by_folder(store.bucket(bucket.name).list(), "", progress).values()
-                totals[f"{bucket.name}:"] = sum(total[0] for total in sums), sum(total[1] for total in sums)
+                totals[f"{bucket.name}:"] = _sum_bucket(store.bucket(bucket.name), progress)
     progress.end()
     for name, (n_objects, n_bytes) in totals.items():
         if name and not summarize:
@@ -116,6 +119,15 @@ def show_help_and_exit() -> None:
     context = click.get_current_context()
     click.echo(context.get_help())
     context.exit()
+
+
+def _sum_bucket(bucket: blockstore.Bucket, progress: ProgressLine) -> tuple[int, int]:
+    """Return the object and byte counts of a whole bucket, without listing it if possible."""
+    if (totals := fetch_totals(bucket)) is not None:
+        progress.advance(*totals)
+        return totals
+    sums = _sum_by_folder(bucket.list(), "", progress).values()
+    return sum(total[0] for total in sums), sum(total[1] for total in sums)
 
 
 def _sum_by_folder(

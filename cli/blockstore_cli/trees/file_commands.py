@@ -108,15 +108,25 @@ def find(place: str, pattern: str, kind: str | None, newer: str | None) -> None:
 
 
 @click.command(
-    "du", cls=TreeCommand, epilog=example("blockstore fs du home:/", "blockstore fs du -s home@monday:/docs")
+    "du",
+    cls=TreeCommand,
+    epilog=example(
+        "blockstore fs du home", "blockstore fs du home:/", "blockstore fs du -s home@monday:/docs"
+    ),
 )
-@click.argument("place", metavar="TREE:/PATH")
+@click.argument("place", metavar="TREE[:/PATH]")
 @click.option("-s", "--summarize", is_flag=True, help="Show only the total.")
 def du(place: str, summarize: bool) -> None:
     """Show the total size of each entry in a directory.
 
-    A file with several hard links is counted once. Replicas, parity and snapshots are not counted.
+    A file with several hard links is counted once. Replicas, parity and snapshots are not counted. Without
+    a path, shows the usage that a quota counts, which needs no walk and omits the holes in sparse files.
     """
+    if ":" not in place and "@" not in place:
+        with settings().open() as store:
+            n_bytes = store.file_tree(place).usage().bytes
+        print_result({"name": place, "bytes": n_bytes}, f"{format_size(n_bytes):>9}  {escape_name(place)}")
+        return
     tree_path, counted = parse_tree_path(place), ProgressLine("counted", 0, 0)
     seen: set[int] = set()
     with settings().open() as store:

@@ -32,6 +32,7 @@ from blockstore_cli.volumes.kinds import (
     parse_volume_snapshot,
     record_of,
 )
+from blockstore_cli.volumes.quota import build_set_quota, describe_quota, quota_to_json
 from blockstore_cli.volumes.s3_settings import describe_settings, format_settings
 from blockstore_cli.volumes.set_policy import convert, durability_option, no_wait_option, policy_argument
 from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
@@ -81,6 +82,8 @@ def add_volume_commands(group: click.Group, kind: VolumeKindSpec) -> None:
     ):
         group.add_command(build(kind))
     group.add_command(build_snapshot_group(kind))
+    if kind.kind != "block":
+        group.add_command(build_set_quota(kind))
 
 
 def create_volume(
@@ -167,6 +170,9 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
                     )
         result: dict[str, object] = {**stats, **claim, "snapshots": snapshots}
         displayed = {**displayed, **claim_rows}
+        if kind.kind != "block":
+            result |= quota_to_json(stats)
+            displayed = {**displayed, **describe_quota(stats)}
         if s3_settings is not None:
             result["s3_settings"] = s3_settings
         if s3_settings:

@@ -112,6 +112,15 @@ def test_store_error_is_reported_for_each_file(served, editor, name, monkeypatch
     assert page.text.count(str(error)) == 2
 
 
+def test_quota_is_explained_to_a_key_for_one_bucket(served, name):
+    bucket = served.bucket(name)
+    served.do(bucket.set_quota, bytes=1_234)
+    page = served.login(name, "edit", [name]).upload(f"/b/{name}/", {"large": bytes(2 * MiB), "small": b"1"})
+    assert page.status == 507
+    assert "quota of 1,234 bytes" in page.text
+    assert served.contents(bucket) == {"small": b"1"}
+
+
 def test_file_count_limit_is_reported(served, editor, name, monkeypatch):
     bucket = served.bucket(name)
     monkeypatch.setattr(uploading, "FILES_MAX", 2)

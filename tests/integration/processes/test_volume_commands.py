@@ -20,11 +20,11 @@ __all__ = ["command"]
 
 GROUPS: dict[str, click.Group] = {"bucket": bucket, "block": block, "fs": fs}
 OWN = {
-    "bucket": {"log-deletes"},
+    "bucket": {"log-deletes", "set-quota"},
     "block": {"attach", "detach", "diff", "discard", "read", "resize", "write"},
     "fs": {
         "cat", "check", "cp", "diff", "du", "find", "log", "log-deletes", "ls", "mkdir", "mv", "restore",
-        "rm", "upgrade",
+        "rm", "set-quota", "upgrade",
     },
 }  # fmt: skip
 """The commands that only one kind of volume has."""

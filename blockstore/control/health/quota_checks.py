@@ -1,0 +1,49 @@
+"""The health check for volumes that have used most of their quota."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+from blockstore.codec.messages import Fact
+from blockstore.control.health.shared_machine_checks import VOLUME_COMMANDS
+from blockstore.control.state.views import Views
+from blockstore.errors import kind_words
+from blockstore.ids import VolumeId
+
+WARNING_PERCENT = 90
+
+
+def percent_to_report(used: int, limit: int | None) -> int:
+    """Return the used share of a limit in whole percent up to 100, or 0 if it needs no warning.
+
+    Whole percentages keep a heartbeat unchanged by most writes.
+    """
+    if limit is None:
+        return 0
+    percent = 100 if used >= limit else 100 * used // limit
+    return percent if percent >= WARNING_PERCENT else 0
+
+
+def check_quotas(views: Views, reported: Iterable[tuple[VolumeId, int, int]]) -> Iterator[Fact]:
+    """Yield a finding for each reported volume, the fullest first.
+
+    Each entry has a volume and the results of `percent_to_report` for its bytes and its objects.
+    """
+    latest = {volume: percents for volume, *percents in reported}  # two nodes report during a handover
+    for volume, (of_bytes, of_objects) in sorted(latest.items(), key=lambda item: (-max(item[1]), item[0])):
+        record = views.volume(volume)
+        if record is None or record.kind not in VOLUME_COMMANDS:
+            continue
+        percent, unit = (of_bytes, "bytes") if of_bytes >= of_objects else (of_objects, "objects")
+        yield Fact(
+            "quota-near",
+            "warning",
+            f"{kind_words(record.kind).capitalize()} {record.name!r} has used {percent}% of its quota of "
+            f"{unit}.",
+            0.0,
+            "Writes that would exceed the quota fail. Reads, deletions and other volumes are not affected.",
+            "Nothing is deleted to make room.",
+            f"Delete data, or raise the quota with `blockstore {VOLUME_COMMANDS[record.kind]} set-quota "
+            f"{record.name} --{unit} LIMIT`.",
+            subject=record.name,
+        )
