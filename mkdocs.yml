@@ -80,6 +80,7 @@ nav:
       - operating/cluster.md
       - operating/disks.md
       - operating/monitoring.md
+      - operating/quotas.md
       - operating/schedules.md
       - operating/backup.md
       - operating/upgrade.md

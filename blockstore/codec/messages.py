@@ -109,6 +109,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Owned volumes whose journal or checkpoint is damaged; () below level 5."""
     lost_volumes: tuple[VolumeId, ...] = ()
     """The damaged volumes whose journal or checkpoint was given up with its disks; () below level 5."""
+    near_quota: tuple[tuple[VolumeId, int, int], ...] = ()
+    """Owned volumes near their quota, with the used percentage of bytes and of objects (0 if below 90)."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

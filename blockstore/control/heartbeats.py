@@ -164,6 +164,7 @@ class HeartbeatExchange:
             beat.verifying,
             damaged_volumes=beat.damaged_volumes,
             lost_volumes=beat.lost_volumes,
+            near_quota=beat.near_quota,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -291,6 +292,7 @@ class HeartbeatExchange:
             wants_all_briefs=self._is_relayed and not self.relay.reports.is_complete,
             damaged_volumes=facts.damaged_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
             lost_volumes=facts.lost_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
+            near_quota=facts.near_quota,  # empty below level 5, where no quota can be set
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

@@ -60,6 +60,7 @@ def build_node_report(
         verifying=host.verifying(),
         damaged_volumes=host.damaged(),
         lost_volumes=host.lost(),
+        near_quota=host.near_quota(),
         unheard=tuple(sorted(unheard)),
         survivals_with_unheard=host.survivals_with_unheard(
             classify_disks(views, live | unheard, suspect), all_damaged

@@ -46,6 +46,7 @@ CODES: Mapping[str, str] = {
     "no-voter-to-spare": "",
     "disk-full": "disk",
     "disk-nearly-full": "disk",
+    "quota-near": "volume",
     "kept-once": "policy",
     "zones-unused": "volume",
     "volume-on-one-machine": "volume",

@@ -32,6 +32,7 @@ from blockstore.control.health.machine_checks import (
     check_slow_disks,
 )
 from blockstore.control.health.no_leader import NETWORK_ADVICE, RECOVERY_ADVICE, needs_recovery
+from blockstore.control.health.quota_checks import check_quotas
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.health.safety import DataSafety, NodeReport
 from blockstore.control.health.schedule_checks import check_backups, check_snapshot_schedules
@@ -190,6 +191,8 @@ def run_checks(
     yield from limit_findings(check_volume_spread(views, safety))
     yield from check_machine_names(views)
     yield from _check_free_space(views, observed)
+    near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
+    yield from limit_findings(check_quotas(views, near_quota))
     yield from _check_single_copy(views, parity)
     yield from limit_findings(check_zones(views))
     yield from _check_writable(safety)

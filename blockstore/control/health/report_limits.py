@@ -47,6 +47,9 @@ def limit_report(report: NodeReport) -> NodeReport:
         report = replace(report, damaged_volumes=report.damaged_volumes[:REPORTED_VOLUMES_MAX])
     if len(report.lost_volumes) > REPORTED_VOLUMES_MAX:
         report = replace(report, lost_volumes=report.lost_volumes[:REPORTED_VOLUMES_MAX])
+    if len(report.near_quota) > REPORTED_VOLUMES_MAX:
+        fullest_first = sorted(report.near_quota, key=lambda entry: -max(entry[1:]))
+        report = replace(report, near_quota=tuple(fullest_first[:REPORTED_VOLUMES_MAX]))
     if len(report.repairs) > REPORTED_VOLUMES_MAX:
         listed = {volume for volume, _, _ in report.under_protected}
         repairs = sorted(report.repairs, key=lambda repair: repair.volume not in listed)

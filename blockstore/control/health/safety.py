@@ -69,6 +69,7 @@ class NodeReport:
     verifying: tuple[VolumeId, ...] = ()  # served, but omitted from `survivals` until their disks are listed
     damaged_volumes: tuple[VolumeId, ...] = ()  # not served because of a damaged journal or checkpoint
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
+    near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

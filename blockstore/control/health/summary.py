@@ -33,6 +33,7 @@ SEVERITIES = {"info": 0, "warning": 1, "danger": 2}
 _NON_DATA_CHECKS = {
     "disk-full": ("Disk {} is full, so writes may fail.", "Add disks or delete data."),
     "disk-nearly-full": ("Disk {} is nearly full.", "Add disks or delete data."),
+    "quota-near": ("The quota of {} is nearly or fully used.", "Delete data or raise the quota."),
     "disk-slow": ("Disk {} is slow.", "Check the disk."),
     "clock-wrong": ("The clock of node {} is wrong.", "Synchronize it."),
     "no-voter-to-spare": ("The control plane would lose its quorum if another voter failed.", ""),

@@ -34,6 +34,7 @@ class VolumeReport:
     repairs: RepairFacts | None = None
     missed: tuple[float, ...] = ()
     can_rebalance: bool = False
+    near_quota: tuple[int, int] = (0, 0)
 
 
 class HibernationSummary:

@@ -25,6 +25,7 @@ from blockstore.volume.serving.activity_driver import Phase
 from blockstore.volume.serving.hibernation import NEVER, Alarms, HibernationSummary, VolumeReport
 from blockstore.volume.serving.pacing import PacedQueue
 from blockstore.volume.serving.service import VolumeService
+from blockstore.volume.serving.stats import quota_percents
 
 HIBERNATE_AFTER_SECONDS = 20.0
 """Time without a request after which a volume without work hibernates."""
@@ -285,6 +286,11 @@ class HibernationManager:
         """Return the volumes that recently missed scheduled snapshots, with the missed times."""
         return tuple((volume, report.missed) for volume, report in self._reports() if report.missed)
 
+    def near_quota(self) -> tuple[tuple[VolumeId, int, int], ...]:
+        """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
+        reports = self._reports()
+        return tuple((volume, *report.near_quota) for volume, report in reports if any(report.near_quota))
+
     def verifying(self) -> tuple[VolumeId, ...]:
         """Return the volumes whose first inventory has not ended. None of them is hibernating."""
         return tuple(volume for volume, service in self._active.items() if service.repair.is_verifying)
@@ -310,5 +316,9 @@ class HibernationManager:
 def _report_of(service: VolumeService) -> VolumeReport:
     repair = service.repair
     return VolumeReport(
-        repair.core.under_protected, repair.core.stats(), service.schedule.missed, repair.can_rebalance
+        repair.core.under_protected,
+        repair.core.stats(),
+        service.schedule.missed,
+        repair.can_rebalance,
+        quota_percents(service.state),
     )

@@ -162,6 +162,10 @@ class VolumeHost:
         """Return the volumes that recently missed scheduled snapshots, with the missed times."""
         return self._hibernation.missed()
 
+    def near_quota(self) -> tuple[tuple[VolumeId, int, int], ...]:
+        """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
+        return self._hibernation.near_quota()
+
     def repairs(self) -> tuple[RepairFacts, ...]:
         """Return the repair statistics of the volumes that have fragments to rebuild or move."""
         return self._hibernation.repairs()

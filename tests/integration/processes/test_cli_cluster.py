@@ -140,6 +140,7 @@ def scrape_as_table(nodes: list[dict]) -> set[str]:
 def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     command("bucket", "create", "once2", "--policy", "replicated(1)")  # This triggers a health check.
     command("put", __file__, "once2:x")
+    command("bucket", "set-quota", "once2", "--bytes", "1G", "--objects", "100")
     nodes = wait_for(
         lambda: command("node", "list", "--json").json()["nodes"],
         lambda nodes: all(node["metrics"] for node in nodes),
@@ -158,6 +159,24 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     with urlopen(Request(f"http://{nodes[0]['metrics']}/healthz", method="HEAD")) as response:
         assert (response.status, response.read()) == (200, b"")
     command("bucket", "delete", "once2", "--yes")
+
+
+def test_status_warns_while_a_quota_is_nearly_used(command: CommandRunner) -> None:
+    def fetch_subjects() -> set[str]:
+        facts = command.run("cluster", "status", "--json").json()["facts"]
+        return {fact["subject"] for fact in facts if fact["code"] == "quota-near"}
+
+    names = {"near1", "near2", "near3"}  # Some owners are not the leader.
+    for name in names:
+        command("bucket", "create", name)
+        command("put", __file__, f"{name}:x")
+        command("bucket", "set-quota", name, "--objects", "1")
+    wait_for(fetch_subjects, lambda subjects: subjects == names)
+    for name in names:
+        command("bucket", "set-quota", name, "--objects", "2")
+    wait_for(fetch_subjects, lambda subjects: not subjects)
+    for name in names:
+        command("bucket", "delete", name, "--yes")
 
 
 def test_doctor_passes_on_healthy_cluster(command: CommandRunner) -> None:
