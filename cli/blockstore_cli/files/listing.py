@@ -7,10 +7,10 @@ from collections.abc import Iterable
 import click
 
 import blockstore
+from blockstore.api.bucket_totals import fetch_totals
 from blockstore.api.sync.bucket_prefix import as_folder
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import parse_object_address
-from blockstore_cli.files.bucket_totals import fetch_totals
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.objects import open_reader
 from blockstore_cli.output import ProgressLine, print_line, print_result
@@ -123,7 +123,7 @@ def show_help_and_exit() -> None:
 
 def _sum_bucket(bucket: blockstore.Bucket, progress: ProgressLine) -> tuple[int, int]:
     """Return the object and byte counts of a whole bucket, without listing it if possible."""
-    if (totals := fetch_totals(bucket)) is not None:
+    if (totals := bucket._run(fetch_totals)) is not None:
         progress.advance(*totals)
         return totals
     sums = _sum_by_folder(bucket.list(), "", progress).values()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from botocore.exceptions import ClientError
 
+from blockstore.api.bucket_totals import fetch_totals
 from blockstore.ids import KiB, MiB
-from blockstore_cli.files.bucket_totals import fetch_totals
 from tests.api.s3.test_multipart import BotoMultipartUpload
 from tests.support.s3.harness import raises_s3_error
 
@@ -40,6 +40,6 @@ def test_full_bucket_refuses_copies_and_parts_until_something_is_deleted(s3, buc
 def test_du_does_not_use_the_counter_during_an_upload(s3, bucket):
     upload = BotoMultipartUpload(s3, bucket)
     part = upload.put(1, bytes(10))
-    assert fetch_totals(bucket) is None
+    assert bucket._run(fetch_totals) is None
     upload.complete(part)
-    assert fetch_totals(bucket) == (1, 10)
+    assert bucket._run(fetch_totals) == (1, 10)

@@ -62,14 +62,14 @@ def test_full_tree_refuses_writes_and_allows_deleting(store, place, mount, optio
     assert space(root) == (QUOTA, MiB)
 
     sizes = [write_until_refused(root / "large", 300 * KiB, os.O_TRUNC)]  # replacing reuses the space
-    sizes.append(write_until_refused(root / "small", 10 * KiB))
-    assert sizes == [3_000 * KiB, 70 * KiB]
+    sizes.append(write_until_refused(root / "small", 8 * KiB))
+    assert sizes == [3_000 * KiB, 72 * KiB]
     (root / "large").rename(root / "renamed")
     (root / "renamed").unlink()
     (root / "new").write_bytes(CONTENT[: 2 * MiB])
     assert mounted.end() == 0
     assert tree.read("new") == CONTENT[: 2 * MiB]
-    assert tree.read("small") == CONTENT[: 70 * KiB]
+    assert tree.read("small") == CONTENT[: 72 * KiB]
     assert tree.check() == ([], 0)
 
 
