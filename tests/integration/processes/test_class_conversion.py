@@ -1,4 +1,4 @@
-"""A volume moves to another disk class and back on six daemons, and a node is killed on the way."""
+"""Disk classes on real daemons: converting a volume while nodes are killed, and the disk commands."""
 
 from __future__ import annotations
 
@@ -6,10 +6,17 @@ import json
 import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import blockstore
-from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.codec.files.control_record import decode_snapshot
+from blockstore.control import recovery
+from blockstore.control.state.machine import ControlState
+from blockstore.control.state.views import Views
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
+from blockstore.daemon.setup import recover
 from blockstore.daemon.setup.disk_identity import read_valid_superblock
+from blockstore.ids import NodeId
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.waiting import wait_for, wait_until
@@ -73,3 +80,40 @@ def test_volume_moves_to_hard_disks_and_back_while_a_node_is_killed(tmp_path, ca
             finally:
                 is_over.set()
             reader.result()
+
+
+def test_classes_are_set_by_commands_and_survive_recovery(tmp_path, capsys):
+    def run(*args: object) -> dict:
+        assert main.run([*map(str, args), "--json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    def superblock_classes() -> list[str]:
+        return [read_valid_superblock(disk).disk_class for disk in disks]
+
+    def recorded_classes() -> list[str]:
+        state = ControlState()
+        reports = [recover.collect(node.directory, tmp_path / f"report-{node.node}") for node in nodes]
+        state.restore(decode_snapshot(recovery.recover(reports, {1, 2}).snapshot.data))
+        return [disk.disk_class for disk in Views(state).disks()]
+
+    port, disks = find_free_ports(2), [tmp_path / "disk-1", tmp_path / "disk-2"]
+    nodes = [LocalNode(NodeId(n), tmp_path / f"node-{n}", f"127.0.0.1:{port + 2 * n - 2}") for n in (1, 2)]
+    store = ("--store", f"tcp://{nodes[0].address}")
+    first, second = (
+        (node.directory, "--listen", node.address, "--disk", disk, "--yes")
+        for node, disk in zip(nodes, disks, strict=True)
+    )
+    run("cluster", "init", *first, "--plain", "--class", "ssd")
+    with ExitStack() as stack:
+        nodes[0].start()
+        stack.callback(nodes[0].stop)
+        run("cluster", "join", *second, "--class", "HDD", *store)
+        assert superblock_classes() == ["ssd", "hdd"]
+        nodes[1].start()
+        stack.callback(nodes[1].stop)
+        assert main.run(["bucket", "create", "cold", "--policy", "replicated(1,class=hdd)", *store]) != 0
+        assert "journal" in capsys.readouterr().err
+        assert run("node", "set-class", 1, "default", *store) == {"disk": 1, "class": "default"}
+        run("bucket", "create", "cold", "--policy", "replicated(1,class=hdd)", *store)
+        wait_until(lambda: superblock_classes() == ["", "hdd"])
+    assert recorded_classes() == ["", "hdd"]

@@ -93,7 +93,7 @@ def test_repair_waits_instead_of_using_another_class() -> None:
 def test_clone_reads_chunks_that_moved_to_another_class() -> None:
     async def script(case: SimScenario) -> None:
         await case.bucket.snapshot("s")
-        clone = await case.bucket.clone("y", snapshot="s")
+        clone = await case.bucket.clone("s", "y")
         await convert(case, "replicated(3,class=hdd)")
         assert await disks_of_values(case, VALUES) <= HDD
         await trio.sleep(10)
@@ -108,8 +108,7 @@ def test_full_class_refuses_its_own_volumes_only() -> None:
         for number in HDD:
             limit_disk(case.cluster.node(number), case.cluster.node(number).node_file.disks[0].directory, 1)
         with pytest.raises(NoSpace, match="class=hdd"):
-            for number in range(1000):
-                await cold.put(f"large-{number}", bytes(60 * KiB), timeout=20.0)
+            await cold.put("large", bytes(600 * KiB), timeout=20.0)
         await trio.sleep(3)
         with pytest.raises(NoSpace, match="class=hdd"):
             await cold.put("small", b"x", timeout=20.0)

@@ -162,7 +162,8 @@ def test_rebalancing_compares_disks_within_a_class() -> None:
 def test_repair_targets(disks: tuple[int, ...], is_optional: bool, classes: tuple[str, ...]) -> None:
     rules = ClassRules.of(Policy.parse(COLD), topology_of(cluster_with(3, 3).views))
     entry = table(c1=disks).find(chunk(1))
-    assert rules is not None and entry is not None
+    assert rules is not None
+    assert entry is not None
     assert rules.target_classes(entry, is_optional=is_optional) == classes
 
 
