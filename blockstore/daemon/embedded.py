@@ -22,6 +22,7 @@ from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.embedded_add_disk import add_disks
 from blockstore.daemon.embedded_backend import EmbeddedBackend
+from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.node import open_node
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
@@ -36,7 +37,7 @@ from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.volume.serving.hosting_driver import VolumeHost
 
 BACKUP_DELAY_SECONDS = 10.0
-"""The delay before scheduled backups start, because a short-lived process would interrupt them."""
+"""The delay before scheduled backups and expiry start, because a short-lived process would interrupt them."""
 
 
 @asynccontextmanager
@@ -87,6 +88,8 @@ async def run_embedded(
             if not read_only:
                 backups = BackupScheduler(node.control, backend.clock, str(first.path.absolute()), "")
                 background.start_soon(partial(backups.run, BACKUP_DELAY_SECONDS))
+                expiry = ExpiryScheduler(node.control, backend.clock, str(first.path.absolute()), "")
+                background.start_soon(partial(expiry.run, BACKUP_DELAY_SECONDS))
             try:
                 async with backend.share():
                     yield backend.program, backend.address

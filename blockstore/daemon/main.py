@@ -21,6 +21,7 @@ from blockstore.daemon.disk_removal_driver import RemoveDiskService
 from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.disk_set import may_start_without_disks
 from blockstore.daemon.disk_watch_driver import DiskWatcher
+from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.network_backend import DaemonBackend
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.online_add_disk import AddDiskService
@@ -154,12 +155,16 @@ async def _run(
             backups = BackupScheduler(
                 node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
             )
+            expiry = ExpiryScheduler(
+                node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
+            )
             new_disks = AddDiskService(node, node_dir)
             node.on_add_disk = new_disks.take
             removals = RemoveDiskService(node, node_dir)
             node.on_remove_disk = removals.take
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(backups.run)
+                nursery.start_soon(expiry.run)
                 nursery.start_soon(node.admission_monitor.run)
                 nursery.start_soon(new_disks.run)
                 nursery.start_soon(removals.run)
