@@ -99,7 +99,7 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
 
 
 def assert_new_settings_are_refused(cluster: LocalCluster, via: LocalNode) -> None:
-    """Assert that quotas and rules are refused with the cause, and that reading them finds none."""
+    """Assert that quotas, rules and disk classes are refused with a message that names the cause."""
     with blockstore.connect(f"tcp://{via.address}", credentials=cluster.credentials) as store:
         bucket = store.create_bucket("settings", exist_ok=True)
         bucket.put("x", b"1")
@@ -107,7 +107,7 @@ def assert_new_settings_are_refused(cluster: LocalCluster, via: LocalNode) -> No
             bucket.set_quota(objects=5)
         with pytest.raises(InvalidRequest, match=r"older release .* expiry rules\. Upgrade all nodes"):
             bucket.set_rules([blockstore.Expiry(days=1)])
-        with pytest.raises(InvalidRequest, match=r"older release .* Upgrade all nodes"):
+        with pytest.raises(InvalidRequest, match=r"older release .* disk classes\. Upgrade all nodes"):
             store.change_policy("settings", "replicated(3,class=hdd)")
         assert bucket.rules() == []
 
