@@ -79,6 +79,7 @@ nav:
       - operating/encryption.md
       - operating/cluster.md
       - operating/disks.md
+      - operating/disk-classes.md
       - operating/monitoring.md
       - operating/quotas.md
       - operating/schedules.md

@@ -43,6 +43,7 @@ if TYPE_CHECKING:
         BackupScheduleView,
         BackupView,
         ChunkReport,
+        ClassStatus,
         CredentialView,
         DiskAdded,
         DiskRemoval,
@@ -95,6 +96,7 @@ _PLACES = {
     "connect": "blockstore.api.blocking",
     "mix": "blockstore.api.dataset_builder",
     "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning",
+    "ClassStatus": "blockstore.codec.messages",
     "Store": "blockstore.api.blocking",
     "Batch": "blockstore.api.blocking_bucket",
     "Bucket": "blockstore.api.blocking_bucket",
@@ -164,6 +166,7 @@ _PLACES = {
 __all__ = [
     "open",
     "connect",
+    "ClassStatus",
     "Store",
     "Bucket",
     "Batch",

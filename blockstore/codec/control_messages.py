@@ -286,6 +286,7 @@ class NodeStatus(WireStruct, frozen=True):
         release: The release that the node last reported. Empty if unknown.
         machine: The name of the node's machine. Empty if it is unnamed, and counts as a machine of its own.
         stop_warning: The writes that would fail without the node although `may_stop` is true, if any.
+        disk_classes: A tuple `(ID, class)` for each disk that has a class.
     """
 
     node: NodeId
@@ -302,6 +303,28 @@ class NodeStatus(WireStruct, frozen=True):
     release: str = ""
     machine: str = ""
     stop_warning: str = ""
+    disk_classes: tuple[tuple[DiskId, str], ...] = ()
+
+
+@public("blockstore")
+class ClassStatus(WireStruct, frozen=True):
+    """The space of a disk class, including redundancy.
+
+    Attributes:
+        name: The name of the class. The disks without a class are called `"default"`.
+        n_disks: The number of its disks.
+        capacity_bytes: Their total capacity.
+        used_bytes: The space that their fragments use.
+        free_bytes: The free space of those that are online, active and not full.
+        is_full: True if so many of them are full that some storage policy of the class cannot write.
+    """
+
+    name: str
+    n_disks: int
+    capacity_bytes: int
+    used_bytes: int
+    free_bytes: int
+    is_full: bool
 
 
 @public("blockstore")
@@ -440,6 +463,7 @@ class Status(WireStruct, frozen=True, tag=73):
         machine_margins: How many machines can fail. None if there is no data, its redundancy is not known
             yet, or the reporting node is below level 5.
         rebalancing: The progress of rebalancing. None without a leader, or below feature level 5.
+        classes: The space of each disk class. Empty if no disk has a class.
     """
 
     cluster: str
@@ -460,6 +484,7 @@ class Status(WireStruct, frozen=True, tag=73):
     machines: tuple[MachineStatus, ...] = ()
     machine_margins: MachineMargins | None = None
     rebalancing: Rebalancing | None = None
+    classes: tuple[ClassStatus, ...] = ()
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):

@@ -176,10 +176,14 @@ def _put_policy(
     target: int,
     assumptions: Assumptions,
     prefer_zones: bool,
+    target_class: str = "",
 ) -> str:
-    """Add any missing group tables for the policy and its journal, and return the canonical policy text."""
+    """Add any missing group tables for the policy and its journal, and return the canonical policy text.
+
+    A durability target is met with the disks of `target_class`.
+    """
     if target:
-        text = choose(topology_of(views).of_class(""), target, assumptions).text
+        text = choose(topology_of(views), target, assumptions, target_class).text
     else:
         text = choose_policy(views, policy, prefer_zones=prefer_zones)
     for policy_text in dict.fromkeys((text, Policy.parse(text).journal_policy().text)):
@@ -200,7 +204,7 @@ def change_policy(
 ) -> Transaction | None:
     """Build a transaction that changes a volume's policy or durability target from its next epoch on.
 
-    Returns None if the volume already has both.
+    Returns None if the volume already has both. A durability target keeps the volume in its disk class.
     """
     _check_target(policy, target)
     volume = _find_volume(views, name)
@@ -209,7 +213,8 @@ def change_policy(
     if policy and Policy.parse(policy).text == volume.policy:
         prefer_zones = False  # stored text keeps its meaning: repeating it must not move data
     draft = TransactionBuilder(views)
-    text = _put_policy(draft, views, policy, target, assumptions, prefer_zones)
+    disk_class = Policy.parse(volume.policy).disk_class
+    text = _put_policy(draft, views, policy, target, assumptions, prefer_zones, disk_class)
     if (text, target) == (volume.policy, volume.target):
         return None
     draft.put(volume_key(volume.volume), replace(volume, policy=text, target=target, epoch=volume.epoch + 1))

@@ -26,6 +26,7 @@ from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord, NodeRecord, Transaction
 from blockstore.control.capacities import CAPACITY_MIN
 from blockstore.control.commands import DISKS_PER_NODE_MAX, check_zone
+from blockstore.control.state.class_guard import check_classes_remain, has_classes
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key, node_key
 from blockstore.errors import InvalidRequest, NotFound
@@ -53,6 +54,10 @@ def change_node(views: Views, *, node: NodeId, state: str, request: RequestId) -
     ):
         raise InvalidRequest(f"Node {node} is the only node that accepts new data. Add another node first.")
     draft = TransactionBuilder(views)
+    if state != ACTIVE and has_classes(views):
+        check_classes_remain(views, [disk.disk for disk in views.disks_of(node)], f"node {node}")
+        for disk in views.disks():  # Two concurrent drains must not each count on the other's disks.
+            draft.rely_on(disk_key(disk.disk))
     draft.put(node_key(node), replace(record, state=state))
     for disk in views.disks_of(node):
         if not (disk.missing and disk.state == LOST):

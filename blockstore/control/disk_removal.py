@@ -21,13 +21,14 @@ from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.control.decommission import LOST, LOST_NODES_DIVISOR, usable_state
 from blockstore.control.health.disk_checks import is_last_usable
+from blockstore.control.state.class_guard import check_classes_remain, has_classes
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key, node_key
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_count, format_size
 from blockstore.ids import DiskId, NodeId, RequestId, VolumeId
-from blockstore.placement.policy import Domain, Policy
+from blockstore.placement.policy import Domain, Policy, describe_class
 from blockstore.placement.topology import Topology, TopologyDisk
 
 DiskContents = Mapping[tuple[VolumeId, int], int]
@@ -133,8 +134,10 @@ def check_drain_fits(
 
     `used_bytes` lists the disks that can take fragments now. A chunk with a fragment in every failure domain
     can move only within this disk's domain. For other chunks, the free space of all disks counts, although
-    some domains are closed to each of them. Other drains are assumed to need the same space.
+    some domains are closed to each of them. Other drains are assumed to need the same space. Only the disks
+    of the class in which the fragments belong count.
     """
+    check_classes_remain(views, (disk,), f"disk {disk}")
     topology = topology_of(views)
     leaving = next(entry for entry in topology.disks if entry.disk == disk)
     rest = Topology(entry for entry in topology.disks if entry.disk != disk)
@@ -143,7 +146,13 @@ def check_drain_fits(
     for (volume, n_fragments), n_bytes in sorted(contents.items()):
         record = views.volume(volume)
         if record is not None:
-            targets, cause = _find_targets(rest, leaving, Policy.parse(record.policy).domain, n_fragments)
+            policy = Policy.parse(record.policy)
+            is_journal = not leaving.disk_class and n_fragments == policy.journal_policy().n
+            disk_class = "" if is_journal else policy.disk_class
+            scope = f" {describe_class(disk_class)}" if has_classes(views) else ""
+            targets, cause = _find_targets(
+                rest.of_class(disk_class), leaving, policy.domain, n_fragments, scope
+            )
             needs[targets] = needs.get(targets, 0) + n_bytes
             causes[targets] = cause
     room = {
@@ -152,7 +161,9 @@ def check_drain_fits(
         if entry.disk in used_bytes
     }
     draining = (other for other in views.disks_of(leaving.node) if other.is_removing and other.disk != disk)
-    other_bytes = sum(used_bytes.get(other.disk, 0) for other in draining)
+    other_bytes = sum(
+        used_bytes.get(other.disk, 0) for other in draining if other.disk_class == leaving.disk_class
+    )
     for targets in sorted(needs, key=len):
         needed_bytes = other_bytes + sum(n_bytes for subset, n_bytes in needs.items() if subset <= targets)
         room_bytes = sum(room.get(target, 0) for target in targets)
@@ -165,18 +176,21 @@ def check_drain_fits(
 
 
 def _find_targets(
-    rest: Topology, leaving: TopologyDisk, domain: Domain, n_fragments: int
+    rest: Topology, leaving: TopologyDisk, domain: Domain, n_fragments: int, scope: str
 ) -> tuple[frozenset[DiskId], str]:
-    """Return the disks to which a fragment of such a chunk may move, and a phrase that explains them."""
+    """Return the disks to which a fragment of such a chunk may move, and a phrase that explains them.
+
+    `scope` describes the class of the disks in `rest`, or is empty in a cluster without classes.
+    """
     domains = rest.domains(domain)
     siblings = domains.get(leaving.unit(domain), ())
     if siblings and len(domains) <= n_fragments:
-        cause = f"other disks of the same {domain}, because every other {domain} already has a copy"
+        cause = f"other disks{scope} of the same {domain}, because every other {domain} already has a copy"
         return frozenset(sibling.disk for sibling in siblings), cause
     if len(domains) < n_fragments:
         raise InvalidRequest(
             f"Cannot drain disk {leaving.disk}: its data needs {n_fragments} different {domain}s, and only "
-            f"{format_count(len(domains), domain)} would remain. Add a disk first, or choose a smaller "
-            "storage policy."
+            f"{format_count(len(domains), domain)} would remain. Add a disk{scope} first, or choose a "
+            "smaller storage policy."
         )
-    return frozenset(disk.disk for disk in rest.disks if disk.takes_data), "other disks"
+    return frozenset(disk.disk for disk in rest.disks if disk.takes_data), f"other disks{scope}"

@@ -14,6 +14,7 @@ import trio
 from blockstore.codec.messages import Status
 from blockstore.codec.prometheus import TEXT_TYPE, encode_metrics
 from blockstore.control.capacities import count_sharing
+from blockstore.control.health.class_space import class_metrics
 from blockstore.control.health.rebalancing import rebalancing_metrics
 from blockstore.control.service import ControlPlane
 from blockstore.ids import DiskId
@@ -46,6 +47,7 @@ class MetricsEndpoint:
         yield self._backend_metrics()
         yield self._control.metrics(health)
         yield rebalancing_metrics(health.rebalancing)
+        yield class_metrics(health.classes)
         disks = dict(self._disks)  # A disk may be added during the iteration.
         file_systems = {disk: fragment_store.stats().file_system for disk, fragment_store in disks.items()}
         for disk, n_sharing in count_sharing(self._control.last_known_views, file_systems).items():

@@ -13,7 +13,8 @@ from blockstore.codec.messages import FaultTolerance
 from blockstore.formatting import format_gib
 from blockstore.ids import DiskId, NodeId
 from blockstore.placement.assumptions import assumed_bytes
-from blockstore.placement.policy import Policy
+from blockstore.placement.class_needs import required_policies
+from blockstore.placement.policy import Policy, describe_class
 from blockstore.placement.topology import Topology
 
 
@@ -137,8 +138,27 @@ def heal_without_largest(
     """Check whether full redundancy could be restored after losing the node with the most data.
 
     This requires enough failure domains, and enough space below `DISK_NEARLY_FULL`. The distribution of that
-    space among the domains is ignored.
+    space among the domains is ignored. With disk classes, each class that a policy needs must pass alone.
     """
+    parts = required_policies(policy.text for policy in policies)
+    if not any(topology.classes()) and not any(part.disk_class for part in parts):
+        return _heal_within_class(topology, used, parts)
+    results = {
+        disk_class: _heal_within_class(
+            topology.of_class(disk_class), used, [part for part in parts if part.disk_class == disk_class]
+        )
+        for disk_class in sorted({"", *(part.disk_class for part in parts)})
+    }
+    for disk_class, result in results.items():
+        if not result.is_possible:
+            reason = result.sentence.removeprefix("No: ")
+            return HealingAssessment(False, f"No: among the disks {describe_class(disk_class)}, {reason}")
+    return HealingAssessment(True, "Yes: each disk class has enough failure domains and free space.")
+
+
+def _heal_within_class(
+    topology: Topology, used: Mapping[DiskId, int], policies: Iterable[Policy]
+) -> HealingAssessment:
     held: Counter[NodeId] = Counter()
     for disk in topology.disks:
         held[disk.node] += used.get(disk.disk, 0)

@@ -12,12 +12,13 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 
 from blockstore import config
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_days
 from blockstore.placement.assumptions import Assumptions, assumed_bytes
+from blockstore.placement.class_needs import policy_parts
 from blockstore.placement.durability import (
     DAYS_PER_YEAR,
     aligned_window,
@@ -88,12 +89,14 @@ class LossForecast:
     repair_days: float  # From a disk failure to the end of its repair.
 
 
-def choose(topology: Topology, target: int, assumptions: Assumptions) -> Policy:
+def choose(topology: Topology, target: int, assumptions: Assumptions, disk_class: str = "") -> Policy:
     """Return the policy that meets the target with the least space, then the fewest fragments.
 
-    Raises InvalidRequest with the reason if no policy meets it.
+    Only the disks of `disk_class` count for the data, and only those without a class for the journal. Raises
+    InvalidRequest with the reason if no policy meets the target.
     """
     check_target(target)
+    unlabeled, topology = topology.of_class(""), topology.of_class(disk_class)
     options = [(spread, policy) for spread in _spreads(topology) for policy in _schemes(spread)]
     if not options and topology.domains("disk"):
         raise InvalidRequest(
@@ -103,17 +106,45 @@ def choose(topology: Topology, target: int, assumptions: Assumptions) -> Policy:
     if not options:
         raise InvalidRequest("No disk can accept data. Add a node with `blockstore cluster join`.")
     reaching = [policy for spread, policy in options if _loss(policy, spread, assumptions) <= 10.0**-target]
+    if reaching and disk_class:
+        reaching = [
+            replace(policy, disk_class=disk_class)
+            for policy in reaching
+            if _journal_reaches(policy.journal_policy(), unlabeled, target, assumptions)
+        ]
+        if not reaching:
+            raise InvalidRequest(
+                f"The disks of class {disk_class} can reach {target_text(target)}, but those without a "
+                "class, which hold the journal, cannot. Add disks without a class on more nodes."
+            )
     if reaching:  # the widest domain comes first, and min() keeps the first of equals
         return min(reaching, key=lambda policy: (policy.n / policy.k, policy.n))
     spread, policy = min(options, key=lambda option: _loss(option[1], option[0], assumptions))
     raise InvalidRequest(_explain_shortfall(policy, spread, target, assumptions))
 
 
+def _journal_reaches(journal: Policy, topology: Topology, target: int, assumptions: Assumptions) -> bool:
+    """Return True if the journal's policy fits the topology and meets the target there."""
+    fits = len(topology.domains(journal.domain)) >= journal.n
+    return fits and forecast(journal, topology, 1, assumptions).markov <= 10.0**-target
+
+
 def forecast(policy: Policy, topology: Topology, n_groups: int, assumptions: Assumptions) -> LossForecast:
     """Estimate a policy's loss probabilities on this topology. Without disks, loss is certain.
 
-    The `n_groups` placement groups are assumed to fail independently, which overstates `markov_any`.
+    The `n_groups` placement groups are assumed to fail independently, which overstates `markov_any`. For a
+    policy with a disk class, each figure is that of the data or of the journal, whichever is worse.
     """
+    parts = (
+        astuple(_forecast_part(part, topology.of_class(part.disk_class), n_groups, assumptions))
+        for part in policy_parts(policy)
+    )
+    return LossForecast(*map(max, zip(*parts, strict=True)))
+
+
+def _forecast_part(
+    policy: Policy, topology: Topology, n_groups: int, assumptions: Assumptions
+) -> LossForecast:
     if not topology.domains("disk"):
         return LossForecast(1.0, 1.0, 1.0, assumptions.repair_days(0, has_spare_disk=False))
     spread = _spread(topology, policy.domain, 1)
@@ -133,7 +164,7 @@ def burst_loss(policy: Policy, topology: Topology, n_groups: int) -> float:
 
     This uses the copyset model, where every m + 1 members of a group form a fatal set.
     """
-    n_domains, n_failed = len(topology.domains(policy.domain)), policy.m + 1
+    n_domains, n_failed = len(topology.of_class(policy.disk_class).domains(policy.domain)), policy.m + 1
     if n_domains < policy.n:
         return 1.0
     n_fatal = min(n_groups * math.comb(policy.n, n_failed), math.comb(n_domains, n_failed))

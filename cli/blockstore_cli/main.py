@@ -37,6 +37,7 @@ COMMANDS = {
     "dev": CommandEntry("dev:dev", "Run a local development cluster."),
     "cluster": CommandEntry("cluster.commands:cluster", "Create, join and monitor a cluster."),
     "node": CommandEntry("cluster.node:node", "Start, inspect and remove nodes."),
+    "df": CommandEntry("cluster.space:df", "Show the used and free space of each disk class."),
     "plan": CommandEntry("cluster.decommission:plan", "Apply a plan to drain, remove or replace a node."),
     "bucket": CommandEntry("volumes.bucket:bucket", "Manage buckets, which hold objects."),
     "block": CommandEntry("volumes.block:block", "Manage block devices."),
@@ -84,7 +85,7 @@ TOPICS = {
     "Block devices": ("block",),
     "Gateways": ("s3", "nbd"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup"),
-    "Cluster administration": ("cluster", "node", "plan", "credential", "durability"),
+    "Cluster administration": ("cluster", "df", "node", "plan", "credential", "durability"),
     "Tools": ("doctor", "bench", "completion"),
 }
 """The sections of `blockstore --help` and of the command reference."""

@@ -14,8 +14,10 @@ from typing import Literal, get_args
 
 from blockstore.codec.messages import NodeStatus, Status
 from blockstore.errors import InvalidRequest, NotFound
+from blockstore.ids import DiskId
 from blockstore.placement.assumptions import Assumptions
-from blockstore.placement.policy import Policy
+from blockstore.placement.class_needs import describe_domains, required_policies
+from blockstore.placement.policy import Policy, describe_class
 
 Action = Literal["drain", "remove", "replace"]
 FULLNESS_STEPS = 20
@@ -59,6 +61,7 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
                 "offline, start it. If it is paused or being drained, run `blockstore node keep "
                 f"{successor}`."
             )
+    receivers = _check_classes(status, leaving, remaining) if status.classes else remaining
     for text in sorted({volume.policy for volume in status.volumes}):
         policy = Policy.parse(text)
         domains = {_domain_of(member, policy) for member in remaining}
@@ -77,9 +80,56 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
         )
     rate = status.repair_bytes_per_second or Assumptions().repair_bytes_per_second
     return NodePlan(
-        action, node, successor, n_bytes, n_bytes / rate, len(remaining), _describe_safety(leaving),
+        action, node, successor, n_bytes, n_bytes / rate, len(receivers), _describe_safety(leaving),
         _compute_digest(status, action, node, successor), () if leaving.live else leaving.last_copies,
     )  # fmt: skip
+
+
+def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStatus]) -> list[NodeStatus]:
+    """Check failure domains and space in each class that is needed, and return the nodes that receive data.
+
+    Raises:
+        InvalidRequest: Some class in which the node has disks cannot do without them.
+    """
+    policies = required_policies(sorted({volume.policy for volume in status.volumes}))
+    needed = {"", *(policy.disk_class for policy in policies)}
+    affected = sorted(name for name in needed if _disks_of_class(leaving, name))
+    receivers: set[int] = set()
+    for disk_class in affected:
+        others = [
+            (member, disk, capacity - used)
+            for member in remaining
+            for disk, capacity, used, state in _disks_of_class(member, disk_class)
+            if state in ("active", "suspect")
+        ]
+        scope = describe_class(disk_class)
+        if not others:
+            raise InvalidRequest(
+                f"Without node {leaving.node}, no usable disk {scope} would remain. Add such disks first."
+            )
+        for policy in (policy for policy in policies if policy.disk_class == disk_class):
+            units = {
+                disk if policy.domain == "disk" else _domain_of(member, policy) for member, disk, _ in others
+            }
+            if len(units) < policy.n:
+                raise InvalidRequest(
+                    f"Without node {leaving.node}, the cluster would have "
+                    f"{describe_domains(policy, len(units), has_classes=True)}, but storage policy {policy} "
+                    f"needs {policy.n}. Add such disks first."
+                )
+        n_bytes = sum(used for _, _, used, _ in _disks_of_class(leaving, disk_class))
+        if n_bytes > (free_bytes := sum(free for _, _, free in others)):
+            raise InvalidRequest(
+                f"Node {leaving.node} stores {n_bytes:,} bytes on disks {scope}, but the other disks {scope} "
+                f"have only {free_bytes:,} bytes free. Add such disks or delete data first."
+            )
+        receivers.update(member.node for member, _, _ in others)
+    return [member for member in remaining if member.node in receivers or not affected]
+
+
+def _disks_of_class(node: NodeStatus, disk_class: str) -> list[tuple[DiskId, int, int, str]]:
+    classes = dict(node.disk_classes)
+    return [disk for disk in node.disks if classes.get(disk[0], "") == disk_class]
 
 
 def parse_digest(digest: str) -> tuple[Action, int, int]:
@@ -130,7 +180,8 @@ def _compute_digest(status: Status, action: Action, node: int, successor: int) -
         for member in status.nodes
     ]
     policies = sorted({volume.policy for volume in status.volumes})
-    inputs = repr((status.cluster, topology, policies)).encode()
+    classes = [labeled for member in status.nodes for labeled in member.disk_classes]
+    inputs = repr((status.cluster, topology, policies, *classes)).encode()
     return f"{action}-{node}-{successor}-{hashlib.sha256(inputs).hexdigest()[:10]}"
 
 

@@ -19,6 +19,7 @@ from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.health.assessment import check_removal
 from blockstore.control.health.safety import NodeReport
+from blockstore.control.state.class_guard import check_classes_remain
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.placement.policy import DEFAULT_CLASS, normalize_class
 from blockstore.runtime.interfaces import IncomingCall
@@ -126,6 +127,8 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
                 f"Node {node} is still running: node {context.replica.me} cannot reach it, but other "
                 f"nodes can. Drain node {node} before you remove it."
             )
+        if node in observed.live:
+            check_classes_remain(views, [disk.disk for disk in views.disks_of(node)], f"node {node}")
         if node not in observed.live and context.surroundings.may_live(node):
             raise Unavailable(f"It is not yet known whether node {node} is running. Try again in a moment.")
         if node not in observed.live and not message.accept_loss:

@@ -66,6 +66,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
                 f"tcp://{host_port(node.host, node.port)}", node.zone, disks, node.state,
                 not stopping, stopping, last_copies, observed.release_of(node.node), node.machine,
                 "" if stopping else writes.describe_outage((node.node,)),
+                tuple((disk.disk, disk.disk_class) for disk in views.disks_of(node.node) if disk.disk_class),
             )
         )  # fmt: skip
     machines = machine_statuses(views, observed, safety, {node.node: node.why_not_stop for node in nodes})
@@ -74,7 +75,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
         volume_views(views),
         health.facts, health.sentence, health.severity, repairs_of(observed),
         observed.repair_bytes_per_second, safety.is_unfinished(), backups.backup_views(views),
-        level=views.common_level(),
+        level=views.common_level(), classes=health.classes,
         rebalancing=health.rebalancing, machines=tuple(machines), machine_margins=health.machine_margins,
     )  # fmt: skip
 

@@ -18,8 +18,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
-from blockstore.codec.messages import Fact, MachineMargins, NodeStatus, Rebalancing
+from blockstore.codec.messages import ClassStatus, Fact, MachineMargins, NodeStatus, Rebalancing
 from blockstore.control.health.checks import ClusterObservation, run_checks
+from blockstore.control.health.class_space import assess_classes
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute, with_node_mutes
 from blockstore.control.health.port_stop_rule import why_ports_forbid_stop
@@ -44,6 +45,8 @@ CODES: Mapping[str, str] = {
     "owner-starting": "volume",
     "volume-damaged": "volume",
     "no-voter-to-spare": "",
+    "class-full": "class",
+    "class-nearly-full": "class",
     "disk-full": "disk",
     "disk-nearly-full": "disk",
     "quota-near": "volume",
@@ -81,6 +84,7 @@ class Health:
     severity: int
     machine_margins: MachineMargins | None = None
     rebalancing: Rebalancing | None = None
+    classes: tuple[ClassStatus, ...] = ()
 
 
 def assess_health(
@@ -96,9 +100,8 @@ def assess_health(
     facts = tuple(_apply_mutes(views, fact, observed.wall) for fact in checks)
     sentence = build_summary(views, observed, outlook, facts)
     severity = max((SEVERITIES[fact.severity] for fact in facts if not fact.muted_until), default=0)
-    return Health(
-        facts, sentence, severity, outlook.machines, rebalancing=assess_rebalancing(views, observed)
-    )
+    classes = assess_classes(views, observed.live, observed.reports)
+    return Health(facts, sentence, severity, outlook.machines, assess_rebalancing(views, observed), classes)
 
 
 def _apply_mutes(views: Views, fact: Fact, now: float) -> Fact:

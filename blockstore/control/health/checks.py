@@ -14,6 +14,7 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
+from blockstore.control.health.class_space import assess_classes, check_class_space
 from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
 from blockstore.control.health.disk_checks import (
     advise_on_suspect_disk,
@@ -44,12 +45,14 @@ from blockstore.control.health.shared_machine_checks import (
     find_dead_machines,
 )
 from blockstore.control.health.slow_disks import slow_disks
+from blockstore.control.state.class_guard import has_classes
 from blockstore.control.state.group_table import fits_zones, n_domains, topology_of
 from blockstore.control.state.views import Views
 from blockstore.control.state.voters import target_voter_count
 from blockstore.errors import kind_words
 from blockstore.formatting import format_ranges
 from blockstore.ids import DiskId, MiB, NodeId, VolumeId
+from blockstore.placement.class_needs import describe_domains, policy_parts
 from blockstore.placement.policy import Policy
 from blockstore.placement.topology import Topology
 
@@ -85,7 +88,9 @@ def check_zones(views: Views) -> Iterator[Fact]:
 
 def _is_safer_in_zones(topology: Topology, policy: Policy) -> bool:
     """Return True if the policy fits the zones and some zone contains several of its failure domains."""
-    return fits_zones(topology, policy) and n_domains(topology, policy.domain) > n_domains(topology, "zone")
+    own = topology.of_class(policy.disk_class)
+    fits = all(fits_zones(topology.of_class(part.disk_class), part) for part in policy_parts(policy)[1:])
+    return fits and fits_zones(own, policy) and n_domains(own, policy.domain) > n_domains(own, "zone")
 
 
 @dataclass(frozen=True, slots=True)
@@ -190,12 +195,13 @@ def run_checks(
     yield from check_voter_spread(views, observed.voters)
     yield from limit_findings(check_volume_spread(views, safety))
     yield from check_machine_names(views)
+    yield from check_class_space(assess_classes(views, observed.live, observed.reports))
     yield from _check_free_space(views, observed)
     near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
     yield from limit_findings(check_quotas(views, near_quota))
     yield from _check_single_copy(views, parity)
     yield from limit_findings(check_zones(views))
-    yield from _check_writable(safety)
+    yield from _check_writable(views, safety)
     yield from limit_findings(_check_lost_data(views, observed, safety))
     yield from limit_findings(_check_policy_compliance(views, safety))
     missed = (slots for node in sorted(observed.live) for slots in report_of(observed, node).missed)
@@ -356,13 +362,14 @@ def _find_shortages(views: Views, observed: ClusterObservation) -> dict[str, str
     shortages: dict[str, str] = {}
     live = Topology(disk for disk in topology_of(views).disks if disk.node in observed.live)
     for text in views.policies_in_use():
-        policy = Policy.parse(text)
-        n_up = len(live.domains(policy.domain))
-        if n_up < policy.n:
-            shortages[text] = (
-                f"Missing fragments cannot be rebuilt until a {policy.domain} returns or is added: {text} "
-                f"needs {policy.n} {policy.domain}s, but only {n_up} {'is' if n_up == 1 else 'are'} up."
-            )
+        for policy in policy_parts(Policy.parse(text)):
+            n_up = len(live.of_class(policy.disk_class).domains(policy.domain))
+            if n_up < policy.n:
+                needed = describe_domains(policy, policy.n, has_classes=has_classes(views))
+                shortages[text] = (
+                    f"Missing fragments cannot be rebuilt until a {policy.domain} returns or is added: "
+                    f"{text} needs {needed}, but only {n_up} {'is' if n_up == 1 else 'are'} up."
+                )
     return shortages
 
 
@@ -646,20 +653,23 @@ def _check_single_copy(views: Views, parity: Callable[[str], int]) -> Iterable[F
             )
 
 
-def _check_writable(safety: DataSafety) -> Iterable[Fact]:
+def _check_writable(views: Views, safety: DataSafety) -> Iterable[Fact]:
     """Yield a health finding for each policy with too few failure domains up for writes."""
     for text, spare in safety.writable().items():
         if spare < 0:
             policy = Policy.parse(text)
             n_up = policy.min_write + spare
+            needed = describe_domains(policy, policy.min_write, has_classes=has_classes(views))
+            is_total = policy.is_replicated and not policy.disk_class
+            journals = ", or whose journal has it" if is_total and has_classes(views) else ""
             yield Fact(
                 "too-few-to-write",
                 "danger",
-                f"Storage policy {text} needs at least {policy.min_write} {policy.domain}s for writes, but "
+                f"Storage policy {text} needs at least {needed} for writes, but "
                 f"only {n_up} {'is' if n_up == 1 else 'are'} up.",
                 0.0,
-                ("All writes fail" if policy.is_replicated else "Writes of objects over 128 KiB fail")
-                + " in volumes with this policy. Existing data can still be read.",
+                ("All writes fail" if is_total else "Writes of objects over 128 KiB fail")
+                + f" in volumes with this policy{journals}. Existing data can still be read.",
                 "Writes resume as soon as enough nodes or disks are back.",
                 "Bring the missing nodes or disks back, or add a node with `blockstore cluster join`.",
                 subject=text,

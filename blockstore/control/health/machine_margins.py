@@ -13,8 +13,8 @@ from blockstore.codec.messages import MachineMargins
 from blockstore.control.health.checks import ClusterObservation
 from blockstore.control.health.safety import DataSafety, shared_machines
 from blockstore.control.state.views import Views
+from blockstore.placement.class_needs import required_policies
 from blockstore.placement.fault_tolerance import failures_survived
-from blockstore.placement.policy import Policy
 
 
 def has_machine_groups(views: Views) -> bool:
@@ -33,8 +33,8 @@ def assess_machines(views: Views, observed: ClusterObservation, safety: DataSafe
     margins = [tolerance.machine_margin]
     if observed.voters:
         margins.append(_quorum_margin(views, observed))
-    for policy in map(Policy.parse, views.policies_in_use()):
-        domains = safety.available_topology.domains(policy.domain).values()
+    for policy in required_policies(views.policies_in_use()):
+        domains = safety.available_topology.of_class(policy.disk_class).domains(policy.domain).values()
         machines = [{views.machine_of(disk.node) for disk in disks} for disks in domains]
         margins.append(_write_margin(machines, policy.min_write))
     if observed.cut_since or observed.blocked_ports():

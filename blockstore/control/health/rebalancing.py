@@ -1,20 +1,23 @@
 """The progress of rebalancing, for the status and the metrics.
 
 The remaining work follows from the usage of the disks. Only the owners know whether their fragments can move,
-and they report that in their heartbeats.
+and they report that in their heartbeats. Disks are compared within their class, and the most uneven class
+is reported.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
-from blockstore.codec.messages import Rebalancing
+from msgspec.structs import replace
+
+from blockstore.codec.messages import Rebalancing, RepairFacts
 from blockstore.control.health.checks import ClusterObservation, report_of, suspect_disks
 from blockstore.control.health.slow_disks import slow_disks
 from blockstore.control.state.disk_loads import LEVEL_WITH_REBALANCING_STATUS, build_disk_loads
 from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, gauge
-from blockstore.placement.balance import is_uneven, mean_utilization
+from blockstore.placement.balance import DiskLoad, is_uneven, mean_utilization
 
 STATES = ("balanced", "moving", "waiting", "blocked")
 
@@ -34,8 +37,20 @@ def assess_rebalancing(views: Views, observed: ClusterObservation) -> Rebalancin
     ).values()
     if not loads or not observed.leader or views.common_level() < LEVEL_WITH_REBALANCING_STATUS:
         return None
-    shares = [load.utilization for load in loads]
     work = [facts for report in reports for facts in report.repairs]
+    by_class = [
+        _assess_class([load for load in loads if load.place.disk_class == disk_class], work)
+        for disk_class in sorted({load.place.disk_class for load in loads})
+    ]
+    worst = max(
+        by_class, key=lambda one: (one.state != "balanced", one.highest_utilization - one.lowest_utilization)
+    )
+    return replace(worst, remaining_bytes=sum(progress.remaining_bytes for progress in by_class))
+
+
+def _assess_class(loads: Sequence[DiskLoad], work: Sequence[RepairFacts]) -> Rebalancing:
+    """Return the progress among the disks of one class."""
+    shares = [load.utilization for load in loads]
     can_move = any(facts.can_rebalance for facts in work)
     if not is_uneven(loads) or (not can_move and max(shares) - min(shares) <= RESIDUAL_SPREAD_MAX):
         return Rebalancing("balanced", 0, min(shares), max(shares))

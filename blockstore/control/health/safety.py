@@ -27,6 +27,7 @@ from blockstore.codec.messages import FaultTolerance, RepairFacts
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId, NodeId, VolumeId
+from blockstore.placement.class_needs import required_policies
 from blockstore.placement.fault_tolerance import (
     DiskLocations,
     failures_survived,
@@ -306,17 +307,18 @@ class DataSafety:
     def writable(self) -> dict[str, int]:
         """Return, for each policy in use, how many more nodes may stop before new chunks lack disks.
 
-        A negative number means that too few disks are available already.
+        A negative number means that too few disks are available already. The journals of volumes with a disk
+        class are listed under their own policy.
         """
         topology = self.available_topology
         margins: dict[str, int] = {}
-        for text in self._views.policies_in_use():
-            policy = Policy.parse(text)
-            domains = topology.domains(policy.domain)
+        for policy in required_policies(self._views.policies_in_use()):
+            own = topology.of_class(policy.disk_class)
+            domains = own.domains(policy.domain)
             spare = len(domains) - policy.min_write
             if policy.domain == "disk" and len(self._views.nodes()) > 1:
-                spare = failures_survived(self.locations.nodes.values(), spare)
-            margins[text] = spare
+                spare = failures_survived((disk.node for disk in own.disks), spare)
+            margins[policy.text] = spare
         return margins
 
 

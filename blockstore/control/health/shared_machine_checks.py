@@ -16,6 +16,7 @@ from blockstore.control.state.views import Views
 from blockstore.errors import kind_words
 from blockstore.formatting import format_ranges
 from blockstore.ids import NodeId
+from blockstore.placement.class_needs import policy_parts
 from blockstore.placement.policy import Policy
 
 MACHINES_FOR_QUORUM = 3
@@ -32,8 +33,14 @@ def check_volume_spread(views: Views, safety: DataSafety) -> Iterator[Fact]:
     """
     if not shared_machines(views):
         return
-    n_machines = n_domains(topology_of(views), "machine")
-    safer = {text: _safer_policy(Policy.parse(text), n_machines) for text in views.policies_in_use()}
+    topology = topology_of(views)
+    n_machines = n_domains(topology, "machine")
+    safer: dict[str, Policy | None] = {}
+    for text in views.policies_in_use():
+        parts = policy_parts(Policy.parse(text))
+        counts = [n_domains(topology.of_class(part.disk_class), "machine") for part in parts]
+        policy = _safer_policy(parts[0], counts[0])
+        safer[text] = policy if policy is not None and policy.journal_policy().n <= counts[-1] else None
     for volume in views.volumes():
         if not safer[volume.policy] or volume.kind not in VOLUME_COMMANDS:
             continue
@@ -61,7 +68,7 @@ def _safer_policy(policy: Policy, n_machines: int) -> Policy | None:
         return None
     if n_machines >= policy.n:
         return policy.with_domain("machine")
-    return Policy(1, 2, "machine") if n_machines >= MACHINES_FOR_QUORUM else None
+    return Policy(1, 2, "machine", policy.disk_class) if n_machines >= MACHINES_FOR_QUORUM else None
 
 
 def check_voter_spread(views: Views, voters: Collection[NodeId]) -> Iterator[Fact]:

@@ -31,6 +31,8 @@ NAMES_MAX = 3
 SEVERITIES = {"info": 0, "warning": 1, "danger": 2}
 
 _NON_DATA_CHECKS = {
+    "class-full": ("Disk class {} is full, so writes may fail.", "Add disks to it or delete data."),
+    "class-nearly-full": ("Disk class {} is nearly full.", "Add disks to it or delete data."),
     "disk-full": ("Disk {} is full, so writes may fail.", "Add disks or delete data."),
     "disk-nearly-full": ("Disk {} is nearly full.", "Add disks or delete data."),
     "quota-near": ("The quota of {} is nearly or fully used.", "Delete data or raise the quota."),

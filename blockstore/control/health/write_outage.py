@@ -10,8 +10,10 @@ from collections.abc import Collection
 
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.health.summary import format_volume_names
+from blockstore.control.state.class_guard import has_classes
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
+from blockstore.placement.class_needs import describe_domains, policy_parts, required_policies
 from blockstore.placement.policy import Policy
 
 
@@ -22,31 +24,38 @@ class WriteRequirements:
         self._views = views
         self._policies = {text: Policy.parse(text) for text in views.policies_in_use()}
         self._volume_names: dict[str, str] = {}
-        self._n_up: dict[str, int] = {}
-        self._domains: dict[tuple[str, NodeId], list[set[NodeId]]] = {}
-        """The nodes of each failure domain, keyed by the type of domain and its lowest node."""
-        for domain in {policy.domain for policy in self._policies.values()}:
-            members = safety.available_topology.domains(domain).values()
-            self._n_up[domain] = len(members)
+        self._has_classes = has_classes(views)
+        self._n_up: dict[tuple[str, str], int] = {}
+        self._domains: dict[tuple[str, str, NodeId], list[set[NodeId]]] = {}
+        """The nodes of each failure domain, keyed by disk class, type of domain and its lowest node."""
+        for disk_class, domain in {
+            (part.disk_class, part.domain) for part in required_policies(self._policies)
+        }:
+            members = safety.available_topology.of_class(disk_class).domains(domain).values()
+            self._n_up[disk_class, domain] = len(members)
             for disks in members:
                 nodes = {disk.node for disk in disks}
-                self._domains.setdefault((domain, min(nodes)), []).append(nodes)
+                self._domains.setdefault((disk_class, domain, min(nodes)), []).append(nodes)
 
     def describe_outage(self, stopping: Collection[NodeId]) -> str:
         """Return which writes would fail without these nodes, or "" if no write depends on them."""
-        for text, policy in self._policies.items():
-            n_stopped = sum(
-                nodes.issubset(stopping)
-                for node in stopping
-                for nodes in self._domains.get((policy.domain, node), ())
-            )
-            n_left = self._n_up[policy.domain] - n_stopped
-            n_required = max(policy.min_write, policy.journal_policy().min_write)
-            if n_stopped and n_left < n_required and (names := self._name_volumes(text)):
-                return (
-                    f"writes to {names} would fail, because {text} needs {n_required} {policy.domain}"
-                    f"{'' if n_required == 1 else 's'} for writes and {n_left} would be up"
+        for text, whole in self._policies.items():
+            for policy in policy_parts(whole):
+                n_stopped = sum(
+                    nodes.issubset(stopping)
+                    for node in stopping
+                    for nodes in self._domains.get((policy.disk_class, policy.domain, node), ())
                 )
+                n_left = self._n_up[policy.disk_class, policy.domain] - n_stopped
+                n_required = max(
+                    policy.min_write, 0 if policy.disk_class else policy.journal_policy().min_write
+                )
+                if n_stopped and n_left < n_required and (names := self._name_volumes(text)):
+                    needed = describe_domains(policy, n_required, has_classes=self._has_classes)
+                    return (
+                        f"writes to {names} would fail, because {text} needs {needed} for writes and "
+                        f"{n_left} would be up"
+                    )
         return ""
 
     def _name_volumes(self, policy: str) -> str:

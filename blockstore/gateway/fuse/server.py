@@ -9,6 +9,7 @@ from pathlib import Path
 
 import trio
 
+from blockstore.api.admin.usable_space import find_usable_space
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
 from blockstore.client.volume_settings import fetch_setting
@@ -20,7 +21,6 @@ from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
 from blockstore.gateway.fuse.mounting import is_tree_mounted, mount, unmount
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.state import MountState
-from blockstore.placement.policy import Policy
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
 
 CLEANUP_SECONDS = 3.0
@@ -65,10 +65,9 @@ async def serve(
             status = await store.status()
         except BlockStoreError:
             return 1 << 50, 1 << 50
-        disks = [disk for node in status.nodes for disk in node.disks]
-        total, used = sum(disk[1] for disk in disks), sum(disk[2] for disk in disks)
-        policy = Policy.parse(tree.view.policy)
-        return total * policy.k // policy.n, max(0, total - used) * policy.k // policy.n
+        # The tree may have moved to another disk class since it was mounted.
+        view = next((view for view in status.volumes if view.volume == tree.view.volume), tree.view)
+        return find_usable_space(status, view.policy)
 
     async def fetch_usage(timeout: float) -> tuple[int, int | None]:
         """Return the used bytes and the quota. Without a quota, do not make the owner count the tree."""

@@ -109,6 +109,7 @@ class DiskRow:
     badge: Badge | None
     used: int
     capacity: int
+    disk_class: str = ""
 
     @property
     def usage(self) -> float:
@@ -172,6 +173,7 @@ def overview_page(overview: Overview, now: float) -> WebPage:
         "trees": [row for row in volumes if row.volume.kind == "tree"],
         "devices": [row for row in volumes if row.volume.kind == "block"],
         "nodes": _node_rows(status),
+        "classes": status.classes,
         "schedules": _schedule_rows(overview, now),
         "backups": _backup_rows(overview, now),
     }
@@ -240,7 +242,11 @@ def _node_row(node: NodeStatus, status: Status) -> NodeRow:
         badges.append(Badge("leader"))
     address = "" if node.address.endswith(":0") else node.address  # An embedded store has no port.
     location = " · ".join(filter(None, (address, "/".join(node.zone))))
-    disks = [DiskRow(disk, _disk_badge(state), used, capacity) for disk, capacity, used, state in node.disks]
+    classes = dict(node.disk_classes)
+    disks = [
+        DiskRow(disk, _disk_badge(state), used, capacity, classes.get(disk, ""))
+        for disk, capacity, used, state in node.disks
+    ]
     return NodeRow(f"Node {node.node}", badges, location, disks)
 
 

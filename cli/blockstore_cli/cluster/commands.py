@@ -30,6 +30,7 @@ from blockstore_cli.cluster.machines import (
 from blockstore_cli.cluster.node_report import format_node_table, node_status_report
 from blockstore_cli.cluster.rebalancing import describe_rebalancing, rebalancing_report
 from blockstore_cli.cluster.scrub import scrub
+from blockstore_cli.cluster.space import classes_report, format_class_table
 from blockstore_cli.cluster.upgrade_check import upgrade_check
 from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import DURATION
@@ -480,6 +481,7 @@ def _status_report(cluster_status: blockstore.Status) -> dict[str, Any]:
         ],
         "nodes": [node_status_report(node, cluster_status) for node in cluster_status.nodes],
         **machines_report(cluster_status),
+        **({"classes": classes_report(cluster_status.classes)} if cluster_status.classes else {}),
         "volumes": [
             {
                 "name": entry.name, "kind": entry.kind, "policy": entry.policy, "epoch": entry.epoch,
@@ -518,6 +520,8 @@ def _show_status(cluster_status: blockstore.Status) -> None:
         f"{cluster_status.revision}.\n"
     )
     print_line(format_machine_table(cluster_status) or format_node_table(cluster_status))
+    if cluster_status.classes:
+        print_line("\n" + format_class_table(cluster_status.classes))
     if cluster_status.volumes:
         backup_times = {entry.name: format_timestamp(entry.taken) for entry in cluster_status.backups}
         header = ["VOLUME", "KIND", "POLICY", "OWNER", "EPOCH", "LAST BACKUP"][: 6 if backup_times else 5]

@@ -9,6 +9,7 @@ import click
 
 import blockstore
 from blockstore.api.admin.stop_check import confirm_stop, describe_stop_warning
+from blockstore.api.admin.usable_space import find_disk_class
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import generation_files
@@ -214,15 +215,15 @@ def show(number: int) -> None:
         (
             disk,
             state,
+            *([find_disk_class(member, disk)] if status.classes else []),
             format_size(data[disk]) if disk in data else "?",
             format_size(used),
             format_size(capacity),
         )
         for disk, capacity, used, state in member.disks
     ]
-    print_line(
-        format_table(("DISK", "STATE", "DATA", "USED", "CAPACITY"), rows, right="DISK,DATA,USED,CAPACITY")
-    )
+    header = ("DISK", "STATE", *(["CLASS"] if status.classes else []), "DATA", "USED", "CAPACITY")
+    print_line(format_table(header, rows, right="DISK,DATA,USED,CAPACITY"))
     if member.live:
         print_line(f"\nIt {_describe_stop_safety(member)}.")
     else:

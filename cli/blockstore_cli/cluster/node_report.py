@@ -6,6 +6,7 @@ from typing import Any
 
 import blockstore
 from blockstore.api.admin.machine_groups import machine_groups
+from blockstore.api.admin.usable_space import find_disk_class
 from blockstore.formatting import format_size
 from blockstore_cli.output import format_table
 
@@ -25,6 +26,7 @@ def node_status_report(node: blockstore.NodeStatus, status: blockstore.Status) -
         "machine": node.machine,
         "disks": [
             {"id": disk, "capacity_bytes": capacity, "used_bytes": used, "state": state}
+            | ({"class": find_disk_class(node, disk)} if status.classes else {})
             for disk, capacity, used, state in node.disks
         ],
         "owns": [volume.name for volume in status.volumes if volume.owner == node.node],

@@ -8,7 +8,15 @@ from datetime import UTC, datetime
 
 import pytest
 
-from blockstore.codec.messages import BackupScheduleView, BackupView, Fact, NodeStatus, ScheduleView, Status
+from blockstore.codec.messages import (
+    BackupScheduleView,
+    BackupView,
+    ClassStatus,
+    Fact,
+    NodeStatus,
+    ScheduleView,
+    Status,
+)
 from blockstore.errors import Unavailable
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache
@@ -24,9 +32,11 @@ HOUR = 3_600
 
 
 def render_overview_text(
-    *, schedules=(), backups=(), figures=None, nodes=(), facts=(), versions=(), severity=0
+    *, schedules=(), backups=(), figures=None, nodes=(), facts=(), versions=(), severity=0, classes=()
 ) -> str:
-    status = Status("c", 1, 1, 1, nodes, (), facts, "All data is readable.", severity, backups=versions)
+    status = Status(
+        "c", 1, 1, 1, nodes, (), facts, "All data is readable.", severity, backups=versions, classes=classes
+    )
     page = overview_page(Overview(status, schedules, backups, figures or {}), NOW)
     main = render_page(page, None, NOW).decode().partition('<main id="main">')[2].partition("</main>")[0]
     return " ".join(re.sub("<[^>]*>", " ", main).split())
@@ -110,3 +120,11 @@ def test_public_buckets_are_marked(served, editor, name, monkeypatch):
 
     monkeypatch.setattr(PublicAccess, "is_public", fail)
     assert guest.get("/").text.count("access unknown") == 3
+
+
+def test_disk_classes_are_shown():
+    node = NodeStatus(1, True, True, 1, "", (), ((7, 4 * GiB, GiB, "active"),), disk_classes=((7, "hdd"),))
+    text = render_overview_text(nodes=(node,), classes=(ClassStatus("hdd", 1, 4 * GiB, GiB, 0, True),))
+    assert "Disk classes hdd full 1.0 GiB of 4.0 GiB" in text
+    assert "Disk 7 (hdd) 1.0 GiB of 4.0 GiB" in text
+    assert "Disk classes" not in render_overview_text()

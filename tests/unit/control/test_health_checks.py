@@ -595,5 +595,6 @@ def test_only_a_removable_suspect_disk_is_to_be_removed(n_disks: int, advice: st
 
 
 def test_each_code_has_a_test_here() -> None:
-    text = Path(__file__).read_text() + Path(__file__).with_name("test_machine_health.py").read_text()
+    names = ("test_health_checks.py", "test_machine_health.py", "test_class_reports.py")
+    text = "".join(Path(__file__).with_name(name).read_text() for name in names)
     assert [code for code in CODES if f'"{code}"' not in text] == []

@@ -1,0 +1,44 @@
+"""`df`, `cluster status` and `node show` on an embedded store, without and with disk classes."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore_cli import main
+
+
+def test_classes_appear_once_a_disk_has_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def output(command: str) -> str:
+        assert main.run(command.split()) in (0, 1)  # The test machine's disk may be nearly full.
+        return capsys.readouterr().out
+
+    monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "a"))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    with blockstore.open([tmp_path / name for name in "abc"]) as store:
+        store.create_bucket("hot", policy="replicated(1)")
+        [everything] = json.loads(output("df --json"))["classes"]
+        assert (everything["class"], everything["disks"]) == ("default", 3)
+        assert "classes" not in json.loads(output("cluster status --json"))
+        assert "CLASS" not in output("cluster status") + output("node show 1")
+
+        store.set_disk_class(3, "hdd")
+        store.create_bucket("cold", policy="replicated(1,class=hdd)")
+        report = json.loads(output("df --json"))
+        assert [(entry["class"], entry["disks"]) for entry in report["classes"]] == [
+            ("default", 2),
+            ("hdd", 1),
+        ]
+        assert [(entry["policy"], entry["size_bytes"]) for entry in report["policies"]] == [
+            ("replicated(1,domain=disk)", report["classes"][0]["capacity_bytes"]),
+            ("replicated(1,domain=disk,class=hdd)", report["classes"][1]["capacity_bytes"]),
+        ]
+        [node] = json.loads(output("cluster status --json"))["nodes"]
+        assert [disk["class"] for disk in node["disks"]] == ["default", "default", "hdd"]
+        for command in ("df", "cluster status", "node show 1"):
+            assert {"CLASS", "default", "hdd"} <= set(output(command).split())
