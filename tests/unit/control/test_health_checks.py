@@ -595,6 +595,6 @@ def test_only_a_removable_suspect_disk_is_to_be_removed(n_disks: int, advice: st
 
 
 def test_each_code_has_a_test_here() -> None:
-    names = ("test_health_checks.py", "test_machine_health.py", "test_class_reports.py")
-    text = "".join(Path(__file__).with_name(name).read_text() for name in names)
+    names = ("health_checks", "machine_health", "class_reports", "quota_checks")
+    text = "".join(Path(__file__).with_name(f"test_{name}.py").read_text() for name in names)
     assert [code for code in CODES if f'"{code}"' not in text] == []
