@@ -23,6 +23,8 @@ import time
 
 import pytest
 
+import blockstore.api.store  # noqa: F401  # Clients bind the real clock, whichever test runs first.
+
 DAY_SECONDS = 86_400.0
 
 
@@ -31,7 +33,9 @@ class Days:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         real_time = time.time
-        self._ahead_seconds = (DAY_SECONDS / 2 - real_time()) % DAY_SECONDS
+        # The shift ends with the test, also for a module that is first imported now and binds `time.time`.
+        self._ahead_seconds = 0.0
+        monkeypatch.setattr(self, "_ahead_seconds", (DAY_SECONDS / 2 - real_time()) % DAY_SECONDS)
         monkeypatch.setattr(time, "time", lambda: real_time() + self._ahead_seconds)
 
     def advance(self, n_days: float) -> None:

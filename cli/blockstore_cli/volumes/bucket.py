@@ -7,6 +7,7 @@ import click
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, example
 from blockstore_cli.volumes.common_commands import add_volume_commands, create_volume, new_volume_options
+from blockstore_cli.volumes.expiry import expire, rules
 from blockstore_cli.volumes.kinds import BUCKET
 from blockstore_cli.volumes.log_deletes import build_log_deletes
 
@@ -32,4 +33,6 @@ def create(name: str, policy: str, durability: str | None, exist_ok: bool) -> No
 
 
 bucket.add_command(build_log_deletes("bucket", "objects"))
+bucket.add_command(expire)
+bucket.add_command(rules)
 add_volume_commands(bucket, BUCKET)
