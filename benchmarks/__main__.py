@@ -37,6 +37,7 @@ SECTIONS = {
     "nbd": "nbd_rates:measure",
     "aging": "aging:measure",
     "backups": "builtin:measure_backups",
+    "expiry": "expiry:measure",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
     "start": "command_start:measure",

@@ -67,6 +67,13 @@ def test_snapshots_guide(tmp_path: Path) -> None:
         assert store.file_tree("home").read("/notes.txt") == b"good\n"
 
 
+def test_expiry_guide(tmp_path: Path) -> None:
+    run_page("guides/expiry.md", tmp_path)
+    with blockstore.open(tmp_path / "data") as store:
+        assert [rule.id for rule in store.bucket("logs").rules()] == ["rule-1", "rule-2", "raw"]
+        assert store.bucket("logs").get("tmp/run.log") == b"scratch\n"
+
+
 def test_file_trees_guide(tmp_path: Path) -> None:
     run_page("guides/file-trees.md", tmp_path)
     assert_has_copy_of_docs(tmp_path, "restored")
