@@ -35,3 +35,18 @@ def restore_volume_setting(volume: BackupVolume, name: str, value: bytes) -> Non
             await change_setting(session, name, value, OPERATION_SECONDS)
 
     volume.run(work)
+
+
+def fetch_quota(volume: BackupVolume) -> bytes | None:
+    """Fetch the volume's quota as it is stored, or None if it has none."""
+    return volume.run(lambda session: fetch_setting(session, QUOTA_SETTING, OPERATION_SECONDS))
+
+
+def replace_quota(volume: BackupVolume, old: bytes | None, new: bytes | None) -> None:
+    """Replace the stored quota, or raise `PreconditionFailed` if it is not `old`."""
+    volume.run(lambda session: change_setting(session, QUOTA_SETTING, new, OPERATION_SECONDS, expected=old))
+
+
+def is_restored_disabled(name: str) -> bool:
+    """Return True for the setting that needs confirmation after a restore: the expiry rules."""
+    return name == EXPIRY_SETTING

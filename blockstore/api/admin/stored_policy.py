@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from blockstore.placement.policy import names_domain, without_machine_domain
+import re
+
+from blockstore.placement.policy import names_domain, without_class, without_machine_domain
 
 
 def pin_stored_domain(stored: str, n_nodes: int) -> str:
@@ -19,3 +21,13 @@ def pin_stored_domain(stored: str, n_nodes: int) -> str:
     if not stored or names_domain(stored) or n_nodes < 2:
         return stored
     return f"{stored.removesuffix(')')},domain=node)"
+
+
+def list_fallback_policies(stored: str) -> list[str]:
+    """Return the policies to try, in order, if a store cannot satisfy the canonical text `stored`.
+
+    They lack its failure domain, its disk class, and both. The last, "", stands for the default policy.
+    """
+    classless = without_class(stored)
+    open_domain, open_both = (re.sub(r",\s*domain=\w+", "", text) for text in (stored, classless))
+    return [text for text in dict.fromkeys((open_domain, classless, open_both, "")) if text != stored]

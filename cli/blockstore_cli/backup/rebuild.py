@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
@@ -12,13 +11,13 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
+from blockstore.api.admin.stored_policy import list_fallback_policies
 from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.repository import Repository
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
-from blockstore.placement.policy import without_class
 from blockstore_cli.address import ObjectAddress
 from blockstore_cli.backup.rebuild_credentials import report_credentials
 from blockstore_cli.backup.rebuild_settings import restore_settings
@@ -30,8 +29,6 @@ from blockstore_cli.output import print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import ambiguous_time_error, format_timestamp, parse_times
 from blockstore_cli.volumes.device_guards import check_claim, fetch_status, force_option
-
-DOMAIN = re.compile(r",\s*domain=\w+")
 
 
 @click.command(
@@ -211,17 +208,9 @@ def _record_successor(store: Store, files: Repository, plan: RebuildPlan) -> Non
 
 
 def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
-    """Restore a version, falling back to another storage policy if the store rejects the original.
-
-    The fallbacks are the same policy without its failure domain, without its disk class, without both, and
-    finally the default policy.
-    """
+    """Restore a version, falling back to another storage policy if the store rejects the original."""
     version = selected.version
-    classless = without_class(version.policy)
-    fallback_policies = dict.fromkeys(
-        (DOMAIN.sub("", version.policy), classless, DOMAIN.sub("", classless), "")
-    )
-    fallback_policies.pop(version.policy, None)
+    fallback_policies = list_fallback_policies(version.policy)
     while True:
         try:
             _restore_volume(files, selected, yes, force)
@@ -229,8 +218,7 @@ def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes:
         except InvalidRequest as error:
             if not fallback_policies or _volume_exists(version.name):
                 raise
-            policy = next(iter(fallback_policies))
-            del fallback_policies[policy]
+            policy = fallback_policies.pop(0)
             print_notice(
                 f"Restoring {version.name} with {policy or 'the default policy'} instead of its original "
                 f"policy. {error}"

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.volume import BackupVolume
-from blockstore.codec.messages import EXPIRY_SETTING
+from blockstore.backup.volume_settings import is_restored_disabled
 from blockstore.errors import BlockStoreError
 from blockstore_cli.backup.restore_settings import restore_volume_settings
 from blockstore_cli.output import print_notice
@@ -44,11 +44,11 @@ def restore_settings(store: Store, versions: Mapping[str, VersionFile]) -> Resto
     for view in (*store.buckets(), *store.file_trees()):
         if view.name not in versions or not (version := versions[view.name].version).volume_settings:
             continue
-        errors = restore_volume_settings(BackupVolume(store.bridge, view), version)
+        errors = restore_volume_settings(BackupVolume(store.bridge, view), versions[view.name])
         for name, refusal in errors.items():
             result.failed.setdefault(view.name, []).append(name)
             result.exit_code = refusal.exit_code
-        if EXPIRY_SETTING in version.volume_settings.keys() - errors.keys():
+        if any(map(is_restored_disabled, version.volume_settings.keys() - errors.keys())):
             result.unconfirmed.append(view.name)
     return result
 

@@ -439,7 +439,7 @@ def restore_to_bucket(
             views = {view.name: view for view in store.buckets()}
         volume = BackupVolume(store.bridge, views[target_address.bucket])
         if is_new and single_object is None and not source and not prefix:
-            restore_volume_settings(volume, selected.version)
+            restore_volume_settings(volume, selected)
 
         def list_items() -> Iterator[ListingItem]:
             items = (

@@ -6,28 +6,30 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from blockstore.api.blocking import Store
+from blockstore.backup.histories import VersionFile
 from blockstore.backup.restore.plan import RestoreCounts
 from blockstore.backup.volume import BackupVolume
-from blockstore.backup.volume_settings import fetch_volume_settings, restore_volume_setting
-from blockstore.client.volume_settings import change_setting
-from blockstore.codec.files.backup_file import VersionRecord
-from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
-from blockstore.config import OPERATION_SECONDS
+from blockstore.backup.volume_settings import (
+    fetch_quota,
+    is_restored_disabled,
+    replace_quota,
+    restore_volume_setting,
+)
 from blockstore.errors import BlockStoreError, PermissionDenied, PreconditionFailed
 from blockstore_cli.output import print_notice
 
 
-def restore_volume_settings(volume: BackupVolume, version: VersionRecord) -> dict[str, BlockStoreError]:
+def restore_volume_settings(volume: BackupVolume, selected: VersionFile) -> dict[str, BlockStoreError]:
     """Give a volume the settings of a backup version, and return the errors of those that were refused."""
     name, errors = volume.view.name, dict[str, BlockStoreError]()
-    for setting, value in version.volume_settings.items():
+    for setting, value in selected.version.volume_settings.items():
         try:
             restore_volume_setting(volume, setting, value)
         except BlockStoreError as error:
             print_notice(f"The {setting} setting of {name} was not restored: {error}")
             errors[setting] = error
             continue
-        if setting == EXPIRY_SETTING:
+        if is_restored_disabled(setting):
             print_notice(
                 f"The expiry rules of {name} were restored but are disabled, so that they cannot delete "
                 f"restored objects. Review them with `blockstore bucket rules {name}`, then add --confirm."
@@ -42,7 +44,7 @@ def lift_quota_if_needed(store: Store, volume: BackupVolume, planned: RestoreCou
     Only the role `admin` may do so. For other roles, the quota applies to a restore as to any other write.
     """
     name, is_tree = volume.view.name, volume.view.kind == "tree"
-    quota = fetch_volume_settings(volume).get(QUOTA_SETTING)
+    quota = fetch_quota(volume)
     if quota is None:
         yield
         return
@@ -55,7 +57,7 @@ def lift_quota_if_needed(store: Store, volume: BackupVolume, planned: RestoreCou
         yield
         return
     try:
-        _replace_quota(volume, quota, None)
+        replace_quota(volume, quota, None)
     except PermissionDenied:
         print_notice(
             f"The restore may exceed the quota of {name}. With the role admin, it ignores the quota."
@@ -73,10 +75,6 @@ def lift_quota_if_needed(store: Store, volume: BackupVolume, planned: RestoreCou
     finally:
         if is_lifted:
             try:
-                _replace_quota(volume, None, quota)
+                replace_quota(volume, None, quota)
             except PreconditionFailed:
                 print_notice(f"{name} keeps the quota that was set during the restore.")
-
-
-def _replace_quota(volume: BackupVolume, old: bytes | None, new: bytes | None) -> None:
-    volume.run(lambda session: change_setting(session, QUOTA_SETTING, new, OPERATION_SECONDS, expected=old))

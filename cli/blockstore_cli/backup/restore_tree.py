@@ -122,7 +122,7 @@ def _restore_to_store(
             views = {view.name: view for view in store.file_trees()}
         volume = BackupVolume(store.bridge, views[name])
         if not exists:
-            restore_volume_settings(volume, selected.version)
+            restore_volume_settings(volume, selected)
         plan = plan_tree_restore(repository, selected.version, volume)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)
