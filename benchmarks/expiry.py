@@ -27,14 +27,22 @@ def cpu_seconds(step: Callable[[], int], n_expected: int) -> float:
 def measure_size(n_objects: int) -> list[float]:
     """Return the CPU seconds of each step in a new embedded store."""
     real_time = time.time
-    with tempfile.TemporaryDirectory() as directory, blockstore.open(f"{directory}/store") as store:
+
+    def three_days_later() -> float:
+        return real_time() + 3 * 86_400
+
+    with (
+        mock.patch("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", 86_400.0),  # No daily job interferes.
+        tempfile.TemporaryDirectory() as directory,
+        blockstore.open(f"{directory}/store") as store,
+    ):
         bucket = store.create_bucket("logs")
         for start in range(0, n_objects, BATCH_OBJECTS):
             with bucket.batch() as batch:
                 for number in range(start, min(start + BATCH_OBJECTS, n_objects)):
                     batch.put(f"tmp/{number:012}.log", bytes(100))
         bucket.set_rules([blockstore.Expiry("tmp/", days=1)])
-        with mock.patch("time.time", lambda: real_time() + 3 * 86_400):
+        with mock.patch("time.time", three_days_later):
             return [
                 cpu_seconds(lambda: bucket.expire(dry_run=True).objects, n_objects),
                 cpu_seconds(lambda: bucket.expire().objects, n_objects),

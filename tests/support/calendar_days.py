@@ -13,6 +13,8 @@ are not affected. The product has no switch for this.
         days.advance(31)  # Objects fall due at the midnight after their 30th day.
         assert bucket.expire().objects == 1
 
+The fixture also postpones the store's own daily job, which would otherwise race with a slow test.
+
 Request `days` before the store is opened, and use a store of your own: marks never move back in time, so a
 store that has seen the future delays expiry in later tests.
 """
@@ -36,6 +38,7 @@ class Days:
         # The shift ends with the test, also for a module that is first imported now and binds `time.time`.
         self._ahead_seconds = 0.0
         monkeypatch.setattr(self, "_ahead_seconds", (DAY_SECONDS / 2 - real_time()) % DAY_SECONDS)
+        monkeypatch.setattr("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", DAY_SECONDS)
         monkeypatch.setattr(time, "time", lambda: real_time() + self._ahead_seconds)
 
     def advance(self, n_days: float) -> None:
