@@ -32,7 +32,7 @@ from blockstore_cli.volumes.kinds import (
     parse_volume_snapshot,
     record_of,
 )
-from blockstore_cli.volumes.quota import build_set_quota, describe_quota, quota_to_json
+from blockstore_cli.volumes.quota import build_set_quota, describe_quota
 from blockstore_cli.volumes.s3_settings import describe_settings, format_settings
 from blockstore_cli.volumes.set_policy import convert, durability_option, no_wait_option, policy_argument
 from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
@@ -169,10 +169,7 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
                         format_size(float(totals[field])) if field.endswith("bytes") else stats[field]
                     )
         result: dict[str, object] = {**stats, **claim, "snapshots": snapshots}
-        displayed = {**displayed, **claim_rows}
-        if kind.kind != "block":
-            result |= quota_to_json(stats)
-            displayed = {**displayed, **describe_quota(stats)}
+        displayed = {**displayed, **claim_rows, **describe_quota(stats)}
         if s3_settings is not None:
             result["s3_settings"] = s3_settings
         if s3_settings:

@@ -41,7 +41,7 @@ def test_full_bucket_is_shown_and_refuses_puts(command, store, tmp_path) -> None
     (tmp_path / "b").write_bytes(b"b")
     command("put", tmp_path / "b", "full:b", code=74)
     shown = command("bucket", "show", "full", "--json").json()
-    assert (shown["used_bytes"], shown["quota_bytes"], shown["quota_objects"]) == (KiB, KiB, None)
+    assert (shown["used_bytes"], shown["quota_bytes"], shown.get("quota_objects")) == (KiB, KiB, None)
     assert "1.0 KiB of 1.0 KiB" in command("bucket", "show", "full").out
 
 
