@@ -13,7 +13,10 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+from blockstore.api.admin.encryption_check import check_encryption
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.runtime.machine.encryption import read_encryption
+from blockstore.runtime.machine.file_system_id import read_file_system_id
 from tests.support.paths import ROOT
 from tests.support.processes.command import CommandOutput, CommandRunner, command, mentions
 from tests.support.processes.waiting import wait_for
@@ -190,6 +193,18 @@ def test_doctor_passes_on_healthy_cluster(command: CommandRunner) -> None:
         return all(verdicts.get(check) == "ok" for check in ("credentials", "data", "clocks", "releases"))
 
     wait_for(lambda: command.run("doctor", "--json"), passes)
+
+
+def test_doctor_reports_encryption_of_remote_disks(command: CommandRunner, tmp_path: Path) -> None:
+    """The cluster's disks are on the same file system as `tmp_path`."""
+    (expected,) = check_encryption({"": read_encryption(read_file_system_id(tmp_path))})
+
+    def fetch_messages() -> list[str]:
+        findings = command.run("doctor", "--json").json()["findings"]
+        return [finding["what"] for finding in findings if finding["check"] == "encryption"]
+
+    (message,) = wait_for(fetch_messages, lambda messages: "of node 1" in "".join(messages))
+    assert message.startswith(expected.what.removesuffix("."))
 
 
 def test_status_of_unreachable_cluster_exits_with_2(
