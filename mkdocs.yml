@@ -61,6 +61,7 @@ nav:
       - guides/objects.md
       - guides/snapshots.md
       - guides/expiry.md
+      - guides/data-lifecycle.md
       - guides/training.md
       - guides/datasets.md
       - guides/fsspec.md
