@@ -56,7 +56,7 @@ def test_cluster_init_forwards_options(say: CommandRunner, monkeypatch: pytest.M
     options = {
         "name": "lab", "listen": "10.0.0.1:7440", "bus_port": 99, "disks": (Path("a"), Path("b")),
         "zone": ("hall", "rack"), "security": "tls", "credentials_out": Path("keys/admin.pem"),
-        "advertise": None, "metrics": "10.0.0.1:7442", "machine": "m",
+        "advertise": None, "metrics": "10.0.0.1:7442", "machine": "m", "disk_class": "",
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), options)
     assert say.json(line) == {
@@ -70,7 +70,7 @@ def test_cluster_init_forwards_options(say: CommandRunner, monkeypatch: pytest.M
     usual = {
         "name": "blockstore", "listen": "127.0.0.1:7440", "bus_port": None, "disks": (), "zone": (),
         "security": "plain", "credentials_out": None, "advertise": None, "metrics": "default",
-        "machine": "host",
+        "machine": "host", "disk_class": "",
     }  # fmt: skip
     assert calls.pop() == ((Path("n"),), usual)
 
@@ -90,7 +90,7 @@ def test_cluster_join_forwards_options(say: CommandRunner, monkeypatch: pytest.M
             "store": "tcp://10.0.0.1:7440,10.0.0.2:7441", "credentials": Path("my.pem"),
             "listen": "10.0.0.4:7440",
             "bus_port": 99, "disks": (Path("a"),), "zone": ("hall", "rack"),
-            "advertise": "outside:7440", "metrics": "*:7442", "machine": "host",
+            "advertise": "outside:7440", "metrics": "*:7442", "machine": "host", "disk_class": "",
         },
     )  # fmt: skip
     assert say.json(line) == {"node": 4, "address": "10.0.0.4:7440", "dir": "n", "machine": "host"}
