@@ -5,71 +5,80 @@ from __future__ import annotations
 import argparse
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Sequence
 from unittest import mock
 
 import blockstore
 from benchmarks.markdown import section, table
 
-SIZES = (50_000, 500_000)
+N_OBJECTS = 500_000
 BATCH_OBJECTS = 1_000
-STEPS = ("dry run", "pass", "undo")
+DAY_SECONDS = 86_400.0
+SETTLE_SECONDS_MAX = 20.0
 
 
-def cpu_seconds(step: Callable[[], int], n_expected: int) -> float:
-    """Return the process's CPU time for a step, which returns the number of objects that it handled."""
+def fill(bucket: blockstore.Bucket, prefix: str, n_objects: int) -> None:
+    for start in range(0, n_objects, BATCH_OBJECTS):
+        with bucket.batch() as batch:
+            for number in range(start, min(start + BATCH_OBJECTS, n_objects)):
+                batch.put(f"{prefix}{number:012}.log", bytes(100))
+
+
+def settle(bucket: blockstore.Bucket) -> None:
+    """Wait for the compaction that filling the bucket caused, which is no part of a pass."""
+    until = time.monotonic() + SETTLE_SECONDS_MAX
+    while bucket.facts()["map_keys_to_merge"] and time.monotonic() < until:
+        time.sleep(0.2)
+
+
+def cpu_seconds(bucket: blockstore.Bucket, n_due: int, *, dry_run: bool) -> float:
     started = time.process_time()
-    n_objects = step()
-    assert n_objects == n_expected, (n_objects, n_expected)
+    result = bucket.expire(dry_run=dry_run)
+    assert result.objects == n_due, result
     return time.process_time() - started
 
 
-def measure_size(n_objects: int) -> list[float]:
-    """Return the CPU seconds of each step in a new embedded store."""
-    real_time = time.time
+def measure_bucket(sizes: Sequence[int]) -> list[list[str]]:
+    """Fill a new bucket with one prefix for each size, expire them in order, and return a row for each."""
+    real_time, rows = time.time, list[list[str]]()
 
     def three_days_later() -> float:
-        return real_time() + 3 * 86_400
+        return real_time() + 3 * DAY_SECONDS
 
     with (
-        mock.patch("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", 86_400.0),  # No daily job interferes.
+        mock.patch("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", DAY_SECONDS),  # No daily job runs.
         tempfile.TemporaryDirectory() as directory,
         blockstore.open(f"{directory}/store") as store,
     ):
         bucket = store.create_bucket("logs")
-        for start in range(0, n_objects, BATCH_OBJECTS):
-            with bucket.batch() as batch:
-                for number in range(start, min(start + BATCH_OBJECTS, n_objects)):
-                    batch.put(f"tmp/{number:012}.log", bytes(100))
-        bucket.set_rules([blockstore.Expiry("tmp/", days=1)])
+        for index, n_objects in enumerate(sizes):
+            fill(bucket, f"{index}/", n_objects)
         with mock.patch("time.time", three_days_later):
-            return [
-                cpu_seconds(lambda: bucket.expire(dry_run=True).objects, n_objects),
-                cpu_seconds(lambda: bucket.expire().objects, n_objects),
-                cpu_seconds(lambda: bucket.undo_expiry().objects, n_objects),
-            ]
+            for index, n_due in enumerate(sizes):
+                bucket.set_rules([blockstore.Expiry(f"{index}/", days=1)])
+                settle(bucket)
+                where = "on disk" if bucket.facts()["map_runs"] else "in memory"
+                seconds = [cpu_seconds(bucket, n_due, dry_run=dry_run) for dry_run in (True, False)]
+                rows.append([f"{n_due:,} of {sum(sizes[index:]):,}", where, *(f"{s:.2f} s" for s in seconds)])
+    return rows
 
 
-def measure(sizes: tuple[int, int] = SIZES) -> str:
-    measure_size(BATCH_OBJECTS)  # Imports must not count toward the smaller size.
-    small, large = (measure_size(n_objects) for n_objects in sizes)
-    rows = [
-        (step, f"{few:.2f} s", f"{many:.2f} s", f"{many / few:.1f}")
-        for step, few, many in zip(STEPS, small, large, strict=True)
-    ]
+def measure(n_objects: int = N_OBJECTS) -> str:
+    measure_bucket([BATCH_OBJECTS])  # Imports must not count toward the first row.
+    rows = measure_bucket([n_objects // 10]) + measure_bucket([n_objects // 10, n_objects])
     return section(
         "Expiry",
-        """The CPU time of the client and an embedded store together, in one run for each size. Every object
-        has 100 bytes and is due.""",
-        table(("step", *(f"{n_objects:,} objects" for n_objects in sizes), "ratio"), rows),
+        """The CPU time of the client and an embedded store together, in one run, with objects of 100 bytes.
+        The index of a small bucket has not been written to disk yet, so the last two rows show how a pass
+        grows with the number of due objects.""",
+        table(("due objects", "index", "dry run", "pass"), rows),
     )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.expiry", description=__doc__)
-    parser.add_argument("--objects", type=int, default=SIZES[1], help="the larger number of objects")
-    n_objects = parser.parse_args().objects
-    print(measure((n_objects // 10, n_objects)))
+    parser.add_argument("--objects", type=int, default=N_OBJECTS, help="the larger number of objects")
+    print(measure(parser.parse_args().objects))
 
 
 if __name__ == "__main__":
