@@ -53,7 +53,11 @@ class Bench:
             is_stale=False, needed_chunks=needs(2),
         )  # fmt: skip
         self.record: Any = SimpleNamespace(n_journal_chunks=1, journal_chunks=needs(1))
-        self.state: Any = SimpleNamespace(map=SimpleNamespace(n_changed=5), chunks=self.table, segments=None)
+        self.state: Any = SimpleNamespace(
+            map=SimpleNamespace(n_changed=5, usage=SimpleNamespace(needs_checkpoint=False)),
+            chunks=self.table,
+            segments=None,
+        )
         self.posted: list[tuple[DeleteFragment, Callable[[object], None]]] = []
         lane = SimpleNamespace(post=lambda message, _, deadline, then: self.posted.append((message, then)))
         world: Any = SimpleNamespace(
