@@ -60,3 +60,17 @@ def test_writes_acknowledged_before_a_kill_are_readable(release: Path, tmp_path:
             for name, data in map(durable, range(DURABLE)):
                 assert store.bucket("bucket0").get(name) == data
             write_more(store, times)
+
+
+@with_each("embedded")
+def test_a_bucket_of_a_release_gets_its_usage_and_a_quota(release: Path, tmp_path: Path) -> None:
+    location = unpack(release / "embedded.tar.xz", tmp_path / "store")
+    with blockstore.open(location) as store:
+        bucket = store.bucket("bucket0")
+        sizes = [entry.size for entry in bucket.list()]
+        assert bucket.usage() == blockstore.VolumeUsage(sum(sizes), len(sizes), None, None)
+        bucket.set_quota(bytes=sum(sizes) + 1)
+    with blockstore.open(location) as store:
+        store.bucket("bucket0").put("last byte", b"1")
+        with pytest.raises(blockstore.QuotaExceeded):
+            store.bucket("bucket0").put("one more", b"1")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 
 import trio
 
@@ -66,10 +67,13 @@ def run(
     script: Callable[[SimScenario], Awaitable[None]],
     more: dict[str, int | float] | None = None,
     machines: str = "",
+    *,
+    is_monitored: bool = False,
 ) -> None:
     """Run `script` on a new cluster. The settings in `more` override `QUICK`.
 
-    `machines` has a letter for each node, which is the name of its machine.
+    `machines` has a letter for each node, which is the name of its machine. With `is_monitored`, the journal
+    invariants are checked for every applied record.
     """
 
     async def main() -> None:
@@ -87,7 +91,10 @@ def run(
                         await bucket.put(name, value, timeout=20.0)
                     await script(SimScenario(cluster, store, bucket))
 
-            await cluster.new_client_machine().live(program)
+            monitor = ClusterMonitor(cluster)
+            with monitor.listening_to_owners() if is_monitored else nullcontext():
+                await cluster.new_client_machine().live(program)
+            assert not monitor.violations, monitor.violations[:3]
             nursery.cancel_scope.cancel()
 
     with settings.applied(QUICK | (more or {})):

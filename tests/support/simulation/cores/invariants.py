@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import TYPE_CHECKING, Protocol
 
-from blockstore.codec.files.journal_record import JournalRecord, MovedRecord
+from blockstore.codec.files.journal_record import EpochRecord, JournalRecord, MovedRecord
 from blockstore.codec.files.run_file import Result, decode_version
 from blockstore.codec.messages import Extent, WriteResponse
 from blockstore.ids import ChunkId, DiskId, RequestId, VolumeId
@@ -17,10 +17,14 @@ from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.sorted_run import KeyState
 from blockstore.volume.lsm.versioned_map import VersionedMap
 from tests.support.simulation.cores.history import InvariantViolation
+from tests.support.usage_scan import sum_usage
 
 if TYPE_CHECKING:
     from tests.support.simulation.cores.node import CoreNode
     from tests.support.simulation.cores.owner import OwnerRun
+
+USAGE_CHECK_RECORDS = 50
+"""The usage counter is compared with a full scan at this interval, and after every takeover."""
 
 
 class SimLeaseHolder(Protocol):
@@ -102,6 +106,8 @@ class VolumeInvariants:
 
         Records may be discarded until the control plane lists their journal (`is_named`).
         """
+        if isinstance(record, EpochRecord) or not sequence % USAGE_CHECK_RECORDS:
+            self._check_usage(state)
         applied = self._applied.setdefault(state.volume, [])
         # A clone's journal starts after its parent's records.
         before = self._before.setdefault(state.volume, sequence - 1 if state.chunks.foreign else 0)
@@ -134,6 +140,22 @@ class VolumeInvariants:
                 raise InvariantViolation(
                     f"request {request} took effect at sequence {first} and at {sequence}"
                 )
+
+    def _check_usage(self, state: VolumeState) -> None:
+        """Check that the usage counter equals a scan of the keys that it covers."""
+        usage = state.map.usage
+        if state.quota is not None and not usage.is_known:
+            raise InvariantViolation(f"volume {state.volume} enforces a quota without knowing its usage")
+        sizes = {
+            key: version.size
+            for key, (newest, _) in self._keys_of(state.map).items()
+            if newest is not None and (usage.counted_to is None or key < usage.counted_to)
+            if (version := decode_version(newest)).meta is not None
+        }
+        if usage.n_bytes != sum_usage(sizes):
+            raise InvariantViolation(
+                f"volume {state.volume} counts {usage.n_bytes} bytes, but a scan finds {sum_usage(sizes)}"
+            )
 
     def on_dropped(self, state: VolumeState, chunk: ChunkId, others: Collection[VolumeId] = ()) -> None:
         """Check that neither this volume nor any in `others` references a chunk being deleted."""
