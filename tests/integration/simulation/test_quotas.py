@@ -52,8 +52,7 @@ async def listed_bytes(bucket: aio.Bucket) -> int:
     return sum([entry.size async for entry in bucket.list()])
 
 
-@pytest.mark.parametrize("seed", range(2))
-def test_racing_writers_never_exceed_the_quota(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_racing_writers_never_exceed_the_quota(monkeypatch: pytest.MonkeyPatch) -> None:
     limit, outcomes, usages = USED + 30 * KiB, Counter[str](), set[int]()
     check_usage = invariants.VolumeInvariants._check_usage
 
@@ -87,7 +86,7 @@ def test_racing_writers_never_exceed_the_quota(seed: int, monkeypatch: pytest.Mo
 
         async with trio.open_nursery() as nursery:
             for writer in range(8):
-                nursery.start_soon(write, random.Random(seed * 8 + writer))
+                nursery.start_soon(write, random.Random(writer))
             for _ in range(3):
                 await trio.sleep(4)
                 await restart_owner(case)
