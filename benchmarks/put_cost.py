@@ -19,17 +19,17 @@ PROGRAM = """
 import time, blockstore
 with blockstore.open("store") as store:
     bucket, value = store.create_bucket("bench"), bytes(1_024)
-    for number in range(200):
+    for number in range(100):
         bucket.put(f"warm/{number}", value)
     start = time.process_time()
-    for number in range(2_000):
-        bucket.put(f"single/{number % 1_000}", value)
+    for number in range(1_000):
+        bucket.put(f"single/{number % 500}", value)
     middle = time.process_time()
-    for first in range(0, 20_000, 500):
+    for first in range(0, 10_000, 500):
         with bucket.batch() as batch:
             for number in range(first, first + 500):
-                batch.put(f"batched/{number % 10_000}", b"value")
-    print((middle - start) / 2_000 * 1e6, (time.process_time() - middle) / 20_000 * 1e6)
+                batch.put(f"batched/{number % 5_000}", b"value")
+    print((middle - start) / 1_000 * 1e6, (time.process_time() - middle) / 10_000 * 1e6)
 """
 """The measured program, which uses only the released API. Half of its puts overwrite an object."""
 
