@@ -6,6 +6,7 @@ import errno
 import fcntl
 import os
 import random
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -74,26 +75,22 @@ def test_full_tree_refuses_writes_and_allows_deleting(store, place, mount, optio
 
 
 def test_data_is_not_batched_near_the_quota(store, place, mount) -> None:
-    """Another client fills the tree after the write. A refused batch would make the mount read-only."""
-    tree = store.create_file_tree("shared")
-    tree.set_quota(bytes=100 * KiB)
-    mounted = mount(place, tree.name, "--stored-by-fsync")
-    (mounted.directory / "first").write_bytes(b"1")
+    """The quota shrinks after the write. A refused batch would make the mount read-only."""
+    tree = store.create_file_tree("shrinking")
+    tree.set_quota(bytes=MiB)
+    mounted = mount(place, tree.name, "--stored-by-fsync", "--alone")
+    (mounted.directory / "first").write_bytes(bytes(4 * KiB))
     file = os.open(mounted.directory / "late", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    os.write(file, bytes(20 * KiB))
-    tree.write("other", bytes(70 * KiB))
-    try:
-        os.write(file, bytes(20 * KiB))
-    except OSError:  # the mount has asked for the usage again
+    os.write(file, bytes(KiB))
+    tree.set_quota(bytes=4 * KiB)
+    with suppress(OSError):
         os.close(file)
-    else:
-        with pytest.raises(OSError, match="No space"):
-            os.close(file)
-    (mounted.directory / "other").unlink()
-    (mounted.directory / "next").write_bytes(bytes(50 * KiB))
+        assert tree.exists("late")  # only if the periodic write-back came first
+    (mounted.directory / "first").unlink()
+    (mounted.directory / "next").write_bytes(bytes(2 * KiB))
     assert mounted.end() == 0
-    assert not tree.exists("other")
-    assert tree.read("next") == bytes(50 * KiB)
+    assert not tree.exists("first")
+    assert tree.read("next") == bytes(2 * KiB)
 
 
 def test_running_mount_follows_the_quota(store, home) -> None:

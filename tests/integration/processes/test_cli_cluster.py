@@ -167,9 +167,7 @@ def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
 def test_status_warns_while_a_quota_is_nearly_used(command: CommandRunner) -> None:
     def fetch_subjects() -> set[str]:
         facts = command.run("cluster", "status", "--json").json()["facts"]
-        return {
-            name for name in names for fact in facts if fact["code"] == "quota-near" and name in fact.values()
-        }
+        return {fact["of"] for fact in facts if fact["code"] == "quota-near"}
 
     names = {"near1", "near2", "near3"}  # Some owners are not the leader.
     for name in names:
