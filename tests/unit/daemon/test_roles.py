@@ -29,14 +29,14 @@ EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry
-    FetchUsage CheckQuota
+    FetchUsage CheckQuota FetchSetting FetchMarks
     Watch FetchBucketSettings
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    JoinKeys SkipSequences
+    JoinKeys SkipSequences ChangeSetting
 """
 WRITERS = "DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
@@ -57,7 +57,7 @@ RESPONSES = """
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
-    UsageResponse
+    UsageResponse SettingValue Marks
     WatchResponse AccessKeyView DiskAdded
     ExpiryStates
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
