@@ -9,6 +9,9 @@ from blockstore.client.volume_settings import change_setting, fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
 from blockstore.config import OPERATION_SECONDS
 
+QUOTA, RULES = QUOTA_SETTING, EXPIRY_SETTING
+"""The keys of a backup version's `volume_settings`."""
+
 _NAMES = {"bucket": (EXPIRY_SETTING, QUOTA_SETTING), "tree": (QUOTA_SETTING,)}
 
 
@@ -40,11 +43,6 @@ def restore_volume_setting(volume: BackupVolume, name: str, value: bytes) -> Non
 def fetch_quota(volume: BackupVolume) -> bytes | None:
     """Fetch the volume's quota as it is stored, or None if it has none."""
     return volume.run(lambda session: fetch_setting(session, QUOTA_SETTING, OPERATION_SECONDS))
-
-
-def replace_quota(volume: BackupVolume, old: bytes | None, new: bytes | None) -> None:
-    """Replace the stored quota, or raise `PreconditionFailed` if it is not `old`."""
-    volume.run(lambda session: change_setting(session, QUOTA_SETTING, new, OPERATION_SECONDS, expected=old))
 
 
 def is_restored_disabled(name: str) -> bool:

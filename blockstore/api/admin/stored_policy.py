@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import re
 
-from blockstore.placement.policy import names_domain, without_class, without_machine_domain
+from blockstore.placement.policy import (
+    DEFAULT_CLASS,
+    Policy,
+    names_domain,
+    without_class,
+    without_machine_domain,
+)
 
 
 def pin_stored_domain(stored: str, n_nodes: int) -> str:
@@ -31,3 +37,8 @@ def list_fallback_policies(stored: str) -> list[str]:
     classless = without_class(stored)
     open_domain, open_both = (re.sub(r",\s*domain=\w+", "", text) for text in (stored, classless))
     return [text for text in dict.fromkeys((open_domain, classless, open_both, "")) if text != stored]
+
+
+def find_class_name(policy: str) -> str:
+    """Return the name under which the status reports the disk class of a policy."""
+    return Policy.parse(policy).disk_class or DEFAULT_CLASS

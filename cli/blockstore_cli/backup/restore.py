@@ -40,7 +40,7 @@ from blockstore_cli.address import (
     resolve_destination,
 )
 from blockstore_cli.backup.restore_device import restore_device
-from blockstore_cli.backup.restore_settings import lift_quota_if_needed, restore_volume_settings
+from blockstore_cli.backup.restore_settings import explain_quota_error, restore_quota, restore_rules
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.files.history import format_undo_command
@@ -49,6 +49,7 @@ from blockstore_cli.output import ProgressLine, confirm, print_notice, print_res
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import check_unambiguous, format_timestamp, parse_times
 from blockstore_cli.volumes.device_guards import force_option
+from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
 repository_argument = click.argument("repository", metavar="REPOSITORY")
 
@@ -438,8 +439,9 @@ def restore_to_bucket(
             )
             views = {view.name: view for view in store.buckets()}
         volume = BackupVolume(store.bridge, views[target_address.bucket])
-        if is_new and single_object is None and not source and not prefix:
-            restore_volume_settings(volume, selected)
+        is_whole = single_object is None and not source and not prefix
+        if is_new and is_whole:
+            restore_rules(volume, selected)
 
         def list_items() -> Iterator[ListingItem]:
             items = (
@@ -461,7 +463,11 @@ def restore_to_bucket(
             f"Restoring the backup of {backup_time} would add {planned.added:,} objects, change "
             f"{planned.changed:,} and remove {planned.removed:,}."
         )
+        if planned.added or planned.changed:
+            warn_of_expiry(store.bucket(target_address.bucket), prefix, is_prefix=single_object is None)
         if dry_run or not planned:
+            if is_whole:
+                restore_quota(volume, selected, is_new=is_new)  # A dry run creates no bucket.
             print_result(
                 _restore_report(planned, ""),
                 f"{preview} Nothing was changed."
@@ -477,9 +483,11 @@ def restore_to_bucket(
         progress = ProgressLine(
             "restored", planned.added + planned.changed + planned.removed, planned.n_bytes
         )
-        with lift_quota_if_needed(store, volume, planned):
+        with explain_quota_error(volume, safety_snapshot):
             result, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
+        if is_whole:
+            restore_quota(volume, selected, is_new=is_new)
     for key, error in damaged:
         print_notice(f"not restored: {escape_name(key.decode(errors='backslashreplace'))}: {error}")
     text = (

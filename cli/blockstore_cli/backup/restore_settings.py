@@ -5,24 +5,27 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
-from blockstore.backup.restore.plan import RestoreCounts
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import (
+    QUOTA,
+    RULES,
     fetch_quota,
     is_restored_disabled,
-    replace_quota,
     restore_volume_setting,
 )
-from blockstore.errors import BlockStoreError, PermissionDenied, PreconditionFailed
+from blockstore.errors import BlockStoreError, QuotaExceeded
 from blockstore_cli.output import print_notice
 
 
-def restore_volume_settings(volume: BackupVolume, selected: VersionFile) -> dict[str, BlockStoreError]:
-    """Give a volume the settings of a backup version, and return the errors of those that were refused."""
+def restore_volume_settings(
+    volume: BackupVolume, selected: VersionFile, only: str | None = None
+) -> dict[str, BlockStoreError]:
+    """Give a volume the settings of a backup version, or `only` one. Return the errors by setting."""
     name, errors = volume.view.name, dict[str, BlockStoreError]()
     for setting, value in selected.version.volume_settings.items():
+        if only not in (None, setting):
+            continue
         try:
             restore_volume_setting(volume, setting, value)
         except BlockStoreError as error:
@@ -37,44 +40,41 @@ def restore_volume_settings(volume: BackupVolume, selected: VersionFile) -> dict
     return errors
 
 
-@contextmanager
-def lift_quota_if_needed(store: Store, volume: BackupVolume, planned: RestoreCounts) -> Iterator[None]:
-    """Remove the volume's quota for the duration of a restore that it could stop.
+def restore_rules(volume: BackupVolume, selected: VersionFile) -> None:
+    """Give a new bucket its disabled rules. They precede the data, so an interruption cannot lose them."""
+    restore_volume_settings(volume, selected, RULES)
 
-    Only the role `admin` may do so. For other roles, the quota applies to a restore as to any other write.
+
+def restore_quota(volume: BackupVolume, selected: VersionFile, *, is_new: bool) -> None:
+    """Give a new volume its quota, after its data, which may exceed it. An existing volume keeps its own.
+
+    A resumed restore finds an existing volume, so a quota that is missing there is reported.
     """
-    name, is_tree = volume.view.name, volume.view.kind == "tree"
-    quota = fetch_quota(volume)
-    if quota is None:
-        yield
-        return
-    usage = (store.file_tree(name) if is_tree else store.bucket(name)).usage()
-    limits = {
-        "bytes": (usage.quota_bytes, usage.bytes + planned.n_bytes),
-        "objects": (usage.quota_objects, usage.objects + planned.added),
-    }
-    if all(limit is None or peak <= limit for limit, peak in limits.values()):
-        yield
-        return
-    try:
-        replace_quota(volume, quota, None)
-    except PermissionDenied:
+    if is_new:
+        restore_volume_settings(volume, selected, QUOTA)
+    elif QUOTA in selected.version.volume_settings and fetch_quota(volume) is None:
         print_notice(
-            f"The restore may exceed the quota of {name}. With the role admin, it ignores the quota."
+            f"The backup has a quota, but {volume.view.name} already existed and has none. To set one, run "
+            f"`{_format_quota_command(volume, 'bytes')}`."
         )
-        is_lifted = False
-    else:
-        options = " ".join(f"--{unit} {limit}" for unit, (limit, _) in limits.items() if limit is not None)
-        print_notice(
-            f"The quota of {name} is lifted until the restore ends. If this command cannot put it back, run: "
-            f"blockstore {'fs' if is_tree else 'bucket'} set-quota {name} {options}"
-        )
-        is_lifted = True
+
+
+@contextmanager
+def explain_quota_error(volume: BackupVolume, safety_snapshot: str) -> Iterator[None]:
+    """Add to a quota error how to finish the restore, and where the previous state is."""
     try:
         yield
-    finally:
-        if is_lifted:
-            try:
-                replace_quota(volume, None, quota)
-            except PreconditionFailed:
-                print_notice(f"{name} keeps the quota that was set during the restore.")
+    except QuotaExceeded as error:
+        command = _format_quota_command(volume, str(error.fields[2]))
+        error.next_step = (
+            f"The restore is incomplete. Raise the quota with `{command}`, which needs the role admin, and "
+            "run the restore again."
+        )
+        if safety_snapshot:
+            error.next_step += f" The previous state is saved in snapshot @{safety_snapshot}."
+        raise
+
+
+def _format_quota_command(volume: BackupVolume, unit: str) -> str:
+    noun = "fs" if volume.view.kind == "tree" else "bucket"
+    return f"blockstore {noun} set-quota {volume.view.name} --{unit} {'SIZE' if unit == 'bytes' else 'COUNT'}"

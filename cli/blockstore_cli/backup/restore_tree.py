@@ -22,7 +22,7 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, of_path
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import is_object_address, parse_writable_address
-from blockstore_cli.backup.restore_settings import lift_quota_if_needed, restore_volume_settings
+from blockstore_cli.backup.restore_settings import explain_quota_error, restore_quota
 from blockstore_cli.files.skipped import describe_skipped, report_skipped
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
@@ -121,8 +121,6 @@ def _restore_to_store(
             )
             views = {view.name: view for view in store.file_trees()}
         volume = BackupVolume(store.bridge, views[name])
-        if not exists:
-            restore_volume_settings(volume, selected)
         plan = plan_tree_restore(repository, selected.version, volume)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)
@@ -132,6 +130,7 @@ def _restore_to_store(
             planned.added + planned.changed + planned.removed,
         )
         if dry_run or not planned:
+            restore_quota(volume, selected, is_new=not exists)  # A dry run creates no tree.
             print_result(
                 {"changes": n_steps},
                 f"{n_steps:,} records differ from the backup of {backup_time}. Nothing was changed.",
@@ -146,10 +145,11 @@ def _restore_to_store(
             )
             safety_snapshot = volume.take_safety_snapshot(time.time())
         progress = ProgressLine("restored", n_steps, planned.n_bytes)
-        with lift_quota_if_needed(store, volume, planned):
+        with explain_quota_error(volume, safety_snapshot):
             reserve_inode_numbers(repository, selected.version, volume)
             _, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
         progress.end()
+        restore_quota(volume, selected, is_new=not exists)
     version = selected.version
     paths = fetch_key_names(repository, version.kind, version.listings, [key for key, _ in damaged])
     for key, error in damaged:

@@ -24,6 +24,7 @@ from blockstore_cli.output import (
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes.clones import describe_clones, fetch_clone_status, flatten
 from blockstore_cli.volumes.device_guards import check_claim, describe_claim, force_option, report_fence
+from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 from blockstore_cli.volumes.kinds import (
     Volume,
     VolumeKindSpec,
@@ -201,7 +202,8 @@ def _build_set_policy(kind: VolumeKindSpec) -> click.Command:
     @no_wait_option
     def run(name: str, policy: str, durability: str | None, no_wait: bool) -> None:
         with settings().open() as store:
-            convert(store, kind.open(store, name).facts, name, policy, durability, wait=not no_wait)
+            fetch_stats = kind.open(store, name).facts
+            convert(store, fetch_stats, kind.noun, name, policy, durability, wait=not no_wait)
 
     return run
 
@@ -334,6 +336,8 @@ def _roll_bucket_back(
     )
     compared.end()
     n_changes = preview.added + preview.changed + preview.removed
+    if preview.added or preview.changed:
+        warn_of_expiry(bucket, "", is_prefix=True)
     if n_changes:
         confirm(f"{describe_restore_preview(preview)} Roll back bucket {bucket.name}", yes)
     progress = ProgressLine("restored", n_changes, 0)

@@ -5,6 +5,7 @@ The command only shows the progress. The conversion continues if the command exi
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Callable
 from typing import Any
@@ -12,10 +13,15 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.errors import InvalidRequest
+from blockstore.api.admin.stored_policy import find_class_name
+from blockstore.errors import InvalidRequest, NoSpace, Unavailable
 from blockstore_cli.output import ProgressLine, print_notice, print_result
 
 POLL_SECONDS = 0.5
+SPACE_CHECK_POLLS = 20
+"""After this many polls without progress, the command checks whether the target class is full."""
+STALL_NOTICE_POLLS = 120
+"""After this many polls without progress, the command says so, whatever the cause."""
 
 policy_argument = click.argument("policy", default="")
 durability_option = click.option(
@@ -29,18 +35,25 @@ no_wait_option = click.option(
 def convert(
     store: blockstore.Store,
     fetch_stats: Callable[[], dict[str, Any]],
+    noun: str,
     name: str,
     policy: str,
     durability: str | None,
     *,
     wait: bool,
 ) -> None:
-    """Change the volume's policy and, with `wait`, show progress until all data is converted."""
+    """Change the volume's policy and, with `wait`, show progress until all data is converted.
+
+    Raises:
+        NoSpace: The conversion has stalled and the target class is full. The new policy stays in effect.
+    """
     if not policy and not durability:
         raise InvalidRequest(
             "Specify a storage policy, such as 'replicated(3)', or a durability target, such as "
             "--durability '9 nines'."
         )
+    list_views = {"bucket": store.buckets, "fs": store.file_trees, "block": store.block_devices}[noun]
+    previous = next((view for view in list_views() if view.name == name), None)
     view = store.change_policy(name, policy or None, durability=durability)
     report = {"name": name, "policy": view.policy}
     if not wait:
@@ -54,18 +67,50 @@ def convert(
         time.sleep(POLL_SECONDS / 10)  # The previous owner is still responding and knows only the old policy.
     n_bytes = remaining = int(stats["bytes_of_former_policy"])
     progress = ProgressLine("converted", 1, n_bytes)
+    n_stalled_polls = 0
     try:
         while remaining:
             time.sleep(POLL_SECONDS)
             stats = fetch_stats()
-            remaining = int(stats["bytes_of_former_policy"])
+            before, remaining = remaining, int(stats["bytes_of_former_policy"])
             progress.advance(0, max(n_bytes - remaining - progress.bytes, 0))
+            n_stalled_polls = 0 if remaining < before else n_stalled_polls + 1
+            if n_stalled_polls and n_stalled_polls % SPACE_CHECK_POLLS == 0:
+                _check_space(store, noun, view, previous)
+            if n_stalled_polls == STALL_NOTICE_POLLS:
+                print_notice(
+                    f"The conversion of {name} is making no progress. Check `blockstore cluster status` and "
+                    "`blockstore df`. If you interrupt this command, the conversion continues."
+                )
     except KeyboardInterrupt:
-        progress.end()
         print_notice(f"The conversion of {name} continues in the background.")
         raise
-    progress.end()
+    finally:
+        progress.end()
     print_result(report, _describe_result(name, view.policy, stats))
+
+
+def _check_space(
+    store: blockstore.Store, noun: str, view: blockstore.VolumeView, previous: blockstore.VolumeView | None
+) -> None:
+    """Raise NoSpace, with the way forward and the way back, if the class of the new policy is full."""
+    disk_class = find_class_name(view.policy)
+    try:
+        classes = store.status().classes
+    except Unavailable:  # The next check tries again.
+        return
+    if not any(entry.is_full for entry in classes if entry.name == disk_class):
+        return
+    is_known = previous is not None and previous.policy != view.policy
+    former = shlex.quote(previous.policy) if previous and is_known else "FORMER_POLICY"
+    option = f" --class {disk_class}" if disk_class != "default" else ""
+    error = NoSpace(f"the disks of class {disk_class}, so the conversion of {view.name} has stalled")
+    error.next_step = (
+        f"All data is still readable, but {view.name} keeps the policy {view.policy}, so writes to it can "
+        f"fail. The conversion resumes when you delete data or run `blockstore node add-disk{option}`. To go "
+        f"back, run `blockstore {noun} set-policy {view.name} {former}`."
+    )
+    raise error
 
 
 def _describe_result(name: str, policy: str, stats: dict[str, Any]) -> str:

@@ -114,6 +114,7 @@ def test_waiting_commands_show_progress(
             ScriptedStore(
                 bucket=ResultSequence(volume("bytes_of_former_policy", 8 * GiB, 6 * GiB, 0)),
                 change_policy=ResultSequence(view),
+                buckets=ResultSequence([view]),
             ),
             ["converted 0 of 1, 2.0 GiB of 8.0 GiB", "converted 0 of 1, 8.0 GiB of 8.0 GiB"],
         ),

@@ -285,7 +285,14 @@ def test_show_reports_clone_parent(say: CommandRunner, kind: str) -> None:
 def test_set_policy_reports_data_shared_with_clones(say: CommandRunner, shared: str) -> None:
     facts = {"epoch": 4, "bytes_of_former_policy": 0, "kept_for_clones_chunks": 0, "foreign_chunks": 0}
     volume = SimpleNamespace(name="v", facts=ResultSequence(facts | ({shared: 1} if shared else {})))
-    say.to(ScriptedStore(bucket=ResultSequence(volume), change_policy=ResultSequence(view("v"))))
+    say.to(
+        ScriptedStore(
+            bucket=ResultSequence(volume),
+            change_policy=ResultSequence(view("v")),
+            buckets=ResultSequence([]),
+            block_devices=ResultSequence([]),
+        )
+    )
     printed = say("bucket set-policy v replicated(3)")
     assert ("All data" in printed, "flatten" in printed) == (not shared, bool(shared))
 
@@ -304,6 +311,8 @@ def test_set_policy_waits_until_conversion_finishes(
         bucket=ResultSequence(volume),
         block_device=ResultSequence(volume),
         change_policy=ResultSequence(view("v")),
+        buckets=ResultSequence([]),
+        block_devices=ResultSequence([]),
     )
     say.to(store)
     printed = say(f"{kind} set-policy v replicated(3)")
@@ -326,7 +335,7 @@ def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: Command
     volume = SimpleNamespace(
         name="b", snapshots=ResultSequence([SimpleNamespace(name="one")]), restore=ResultSequence(done)
     )
-    volume.rollback = volume.restore
+    volume.rollback, volume.rules = volume.restore, ResultSequence([])
     volume.at = lambda moment: SimpleNamespace(list=lambda prefix: [f"{prefix}x"])
     say.to(ScriptedStore(bucket=ResultSequence(volume)))
     store_options = "--store tcp://10.0.0.1:7440 --credentials my.pem"
@@ -378,6 +387,8 @@ def test_ctrl_c_leaves_conversion_and_scrub_running(
         ScriptedStore(
             bucket=ResultSequence(volume),
             change_policy=ResultSequence(view("v")),
+            buckets=ResultSequence([]),
+            block_devices=ResultSequence([]),
             status=ResultSequence(SimpleNamespace(nodes=[])),
             scrub=ResultSequence([disk]),
         )
