@@ -323,7 +323,8 @@ class VolumeState:
             self._check_expected(key, expected)
         for change in record.changes:
             self._check_expected(change.key, change.expected)
-            if change.meta is None and self.map.find(change.key) is None:
+            # A key that has the expected version exists, and needs no second lookup.
+            if change.meta is None and change.expected in (ANY, ABSENT) and self.map.find(change.key) is None:
                 raise no_object(change.key)
             self._check_referable(change.extents)
         if self.quota is not None:

@@ -113,6 +113,24 @@ class SortedRun:
         _, newest, older = self._visible_entry(entry) if self._as_of else entry
         return newest, older
 
+    def find_bodies(self, low: bytes, high: bytes, bytes_max: int) -> list[bytes] | None:
+        """Return the bodies of all blocks that may hold a key in [low, high].
+
+        The result is None if a block is not cached, or if together they exceed `bytes_max`.
+        """
+        first, last = max(0, bisect_right(self._first_keys, low) - 1), bisect_right(self._first_keys, high)
+        if not last:
+            return []
+        start, end = self.span(first, last)
+        if end - start > bytes_max:
+            return None
+        bodies: list[bytes] = []
+        for block in range(first, last):
+            if (body := self._cache.find(self.serial, block)) is None:
+                return None
+            bodies.append(body)
+        return bodies
+
     def _read_local(self, block: int) -> bytes:
         """Read and cache a block from a local disk, or raise `BlocksMissing`."""
         data = self._cache.read_local(self, block)

@@ -21,7 +21,6 @@ per stored key.
 
 from __future__ import annotations
 
-import heapq
 from bisect import bisect_left
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
@@ -42,6 +41,7 @@ from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.lsm.bloom_filter import hash_key
 from blockstore.volume.lsm.key_cache import KeyCache
 from blockstore.volume.lsm.memtable import GONE, Memtable
+from blockstore.volume.lsm.run_reads import NEIGHBOR_KEYS_MIN, ScanItem, find_neighbors, merge_sources
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, KeyState, SkipPredicate, SortedRun
 from blockstore.volume.lsm.usage import UsageCounter
 from blockstore.volume.memory.cache_pool import CachePool
@@ -87,9 +87,6 @@ FreedVersions = list[StoredVersion]
 
 VersionChange = tuple[bytes, StoredVersion | None, StoredVersion | None]
 """A key with its old and new version. None means that the key is absent."""
-
-ScanItem = tuple[bytes, KeyState | None]
-"""A key and its state, or a scan position with None."""
 
 
 class _Pin:
@@ -174,12 +171,30 @@ class VersionedMap:
             BlocksMissing: No key was pinned. Fetch the blocks and call again.
         """
         pins = self._pins
-        for key, state in zip(keys, self.states_of(keys), strict=True):
+        states = self.states_of(keys) if len(keys) < NEIGHBOR_KEYS_MIN else self._states_of_batch(keys)
+        for key, state in zip(keys, states, strict=True):
             pin = pins.get(key)
             if pin is None:
                 pins[key] = _Pin(state)
             else:
                 pin.n += 1
+
+    def _states_of_batch(self, keys: Collection[bytes]) -> list[KeyState]:
+        """Return the result of `states_of`, but decode a block once for all neighboring keys in it.
+
+        These keys are about to change, so they do not enter the key cache. Hidden keys lie far from the
+        others, and are looked up individually.
+        """
+        if not self._runs:
+            return self.states_of(keys)
+        recent, frozen = self._recent.states, () if self._frozen is None else self._frozen.states
+        stored = [key for key in keys if key >= FIRST_VISIBLE_KEY and key not in recent and key not in frozen]
+        states = find_neighbors(self._runs, stored)
+        if not states:
+            return self.states_of(keys)
+        others = [key for key in keys if key not in states]
+        states.update(zip(others, self.states_of(others), strict=True))
+        return [states[key] or GONE for key in keys]
 
     def unpin(self, keys: Iterable[bytes]) -> None:
         """Release one pin on each key."""
@@ -410,14 +425,7 @@ class VersionedMap:
             return
         sources: list[Iterator[RunEntry | bytes]] = [table.entries_from(start) for table in recent]
         sources += [run.entries_from(start, passes) for run in runs]
-        last: bytes | None = None
-        for key, _, state in heapq.merge(*map(_ranked, sources, range(len(sources)))):
-            if state is None:
-                if key != last:  # Otherwise a newer source has already yielded this key.
-                    yield key, None
-            elif key != last:
-                last = key
-                yield key, state
+        yield from merge_sources(sources)
 
     # --- changing
 
@@ -606,15 +614,6 @@ def _versions(state: KeyState) -> Iterator[StoredVersion]:
 def _in_chunks(version: StoredVersion, chunks: Collection[ChunkId]) -> bool:
     """Return True if any extent of the version lies in one of the chunks."""
     return any(extent.chunk in chunks for extent in version.extents)
-
-
-def _ranked(source: Iterator[RunEntry | bytes], rank: int) -> Iterator[tuple[bytes, int, KeyState | None]]:
-    """Yield `(key, rank, state)` for each item of a source; a bare key has no state."""
-    for entry in source:
-        if isinstance(entry, bytes):
-            yield entry, rank, None
-        else:
-            yield entry[0], rank, (entry[1], entry[2])
 
 
 def are_identical(old: StoredVersion | None, new: StoredVersion | None) -> bool:
