@@ -6,6 +6,7 @@ import argparse
 import tempfile
 import time
 from collections.abc import Sequence
+from typing import NamedTuple
 from unittest import mock
 
 import blockstore
@@ -38,9 +39,16 @@ def cpu_seconds(bucket: blockstore.Bucket, n_due: int, *, dry_run: bool) -> floa
     return time.process_time() - started
 
 
-def measure_bucket(sizes: Sequence[int]) -> list[list[str]]:
+class Measurement(NamedTuple):
+    objects: str
+    index: str
+    seconds: tuple[float, ...]
+    """The CPU time of a pass with nothing due, of a dry run and of a pass that deletes every object."""
+
+
+def measure_bucket(sizes: Sequence[int]) -> list[Measurement]:
     """Fill a new bucket with one prefix for each size, expire them in order, and return a row for each."""
-    real_time, rows = time.time, list[list[str]]()
+    real_time, rows = time.time, list[Measurement]()
 
     def three_days_later() -> float:
         return real_time() + 3 * DAY_SECONDS
@@ -55,23 +63,31 @@ def measure_bucket(sizes: Sequence[int]) -> list[list[str]]:
             fill(bucket, f"{index}/", n_objects)
         with mock.patch("time.time", three_days_later):
             for index, n_due in enumerate(sizes):
+                # No object has this tag, so the pass examines every object and deletes none.
+                bucket.set_rules([blockstore.Expiry(f"{index}/", days=1, tags={"temporary": "yes"})])
+                settle(bucket)
+                seconds = [cpu_seconds(bucket, 0, dry_run=False)]
                 bucket.set_rules([blockstore.Expiry(f"{index}/", days=1)])
                 settle(bucket)
                 where = "on disk" if bucket.facts()["map_runs"] else "in memory"
-                seconds = [cpu_seconds(bucket, n_due, dry_run=dry_run) for dry_run in (True, False)]
-                rows.append([f"{n_due:,} of {sum(sizes[index:]):,}", where, *(f"{s:.2f} s" for s in seconds)])
+                seconds += [cpu_seconds(bucket, n_due, dry_run=dry_run) for dry_run in (True, False)]
+                rows.append(Measurement(f"{n_due:,} of {sum(sizes[index:]):,}", where, tuple(seconds)))
     return rows
 
 
 def measure(n_objects: int = N_OBJECTS) -> str:
     measure_bucket([BATCH_OBJECTS])  # Imports must not count toward the first row.
-    rows = measure_bucket([n_objects // 10]) + measure_bucket([n_objects // 10, n_objects])
+    results = measure_bucket([n_objects // 10]) + measure_bucket([n_objects // 10, n_objects])
+    rows = [[each.objects, each.index, *(f"{s:.2f} s" for s in each.seconds)] for each in results]
+    for small in results[:-1]:
+        ratios = (f"{a / b:.1f}" for a, b in zip(results[-1].seconds, small.seconds, strict=True))
+        rows.append([f"ratio to {small.objects}", small.index, *ratios])
     return section(
         "Expiry",
         """The CPU time of the client and an embedded store together, in one run, with objects of 100 bytes.
-        The index of a small bucket has not been written to disk yet, so the last two rows show how a pass
-        grows with the number of due objects.""",
-        table(("due objects", "index", "dry run", "pass"), rows),
+        The index of a small bucket has not been written to disk yet, so the largest pass is compared with a
+        small one over each kind of index.""",
+        table(("objects", "index", "nothing due", "dry run", "pass"), rows),
     )
 
 
