@@ -21,6 +21,7 @@ from blockstore.control import expiry_records
 from blockstore.control.health.expiry_checks import overdue_seconds
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import expiry_key
+from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import Clock
@@ -48,7 +49,7 @@ class ExpiryScheduler:
         while True:
             while not control.views.expiries():
                 await control.changed(control.revision, "expiry/")
-            due = self._find_due()
+            due = [] if is_one_shot() else self._find_due()
             if due and await self._run_while_leading(due) and all(map(self._is_unchanged, due)):
                 await trio.sleep(STALL_SECONDS)
             else:

@@ -38,11 +38,13 @@ class ExpiryUndone(msgspec.Struct, frozen=True):
         objects: The number of restored objects.
         skipped: The number of expired objects that were not restored because their name is in use again.
         disabled_rules: The IDs of the rules that were disabled.
+        snapshots: The names of the undo snapshots that held the restored and skipped objects.
     """
 
     objects: int = 0
     skipped: int = 0
     disabled_rules: tuple[str, ...] = ()
+    snapshots: tuple[str, ...] = ()
 
 
 @public("blockstore")

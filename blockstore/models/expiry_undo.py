@@ -81,6 +81,11 @@ def record_key(snapshot_sequence: int, number: int) -> bytes:
     return log_prefix(snapshot_sequence) + b"%016x" % number
 
 
+def pin_prefix(snapshot_sequence: int) -> bytes:
+    """Return the key prefix of the empty undo records with which running undos keep this snapshot."""
+    return log_prefix(snapshot_sequence) + b"pin"
+
+
 def plan_batches(groups: Iterable[DueGroup]) -> Iterator[list[DueGroup]]:
     """Split due objects into records, and yield lists of records that fit in one atomic batch."""
     batch: list[DueGroup] = []

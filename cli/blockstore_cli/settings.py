@@ -13,12 +13,15 @@ import click
 
 import blockstore
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, resolve
-from blockstore.errors import InvalidRequest
+from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore_cli.short_help import FullSummaryCommand
 from blockstore_cli.startup_gc import without_collections
 from blockstore_cli.suggestions import SuggestingGroup
 
 OptionValue = TypeVar("OptionValue")
+
+SERVER_COMMANDS = ("serve", "mount")
+"""The names of the commands that run the daily expiry pass of an embedded store."""
 
 
 @dataclass(slots=True)
@@ -38,6 +41,13 @@ class CliSettings:
     def location(self) -> EmbeddedLocation | ClusterLocation:
         """Return the location of the selected store. Raise InvalidRequest if none is configured."""
         return resolve(self.store or None, self.credentials or None)
+
+    def is_embedded(self) -> bool:
+        """Return True if an embedded store is selected. Opening the store reports an invalid selection."""
+        try:
+            return isinstance(self.location(), EmbeddedLocation)
+        except BlockStoreError:
+            return False
 
     def cluster(self) -> ClusterLocation:
         """Return the location of the selected cluster. Raise InvalidRequest if the store is embedded."""
@@ -79,6 +89,15 @@ class StoreCommand(FullSummaryCommand):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self.params += store_options() + json_option()
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command. Unless it is a server, its embedded store starts no daily expiry pass."""
+        if self.name in SERVER_COMMANDS or not settings().is_embedded():
+            return super().invoke(ctx)
+        from blockstore.daemon.one_shot import one_shot_command
+
+        with one_shot_command():
+            return super().invoke(ctx)
 
 
 class LocalCommand(FullSummaryCommand):

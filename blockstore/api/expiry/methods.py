@@ -148,6 +148,8 @@ class ExpiryMethods:
             timeout: The time limit in seconds for each request.
 
         Raises:
+            NotFound: Only other rules than `rule` have objects to bring back, or a snapshot was deleted
+                during the call.
             NoSpace: The objects do not fit in the bucket's quota. Raise the quota and repeat the call.
         """
         from blockstore.api.expiry.undo import undo_passes

@@ -12,13 +12,23 @@ from contextlib import aclosing, suppress
 from blockstore.api.expiry.keys import list_pages, stop_passes
 from blockstore.api.expiry.rules import edit_rules, fetch_rules, with_enabled
 from blockstore.api.objects.batch import delete_keys
+from blockstore.client.expiry_control import fetch_cluster_time
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.messages import ABSENT, ChangeKeys, Entry, KeyMutation, SnapshotDelete, SnapshotRecord
+from blockstore.codec.messages import (
+    ABSENT,
+    ChangeKeys,
+    Entry,
+    KeyMutation,
+    Put,
+    SnapshotDelete,
+    SnapshotRecord,
+)
 from blockstore.errors import NotFound, PreconditionFailed, SnapshotHeld, in_use
+from blockstore.formatting import format_count
 from blockstore.models.expiry_results import ExpiryUndone
-from blockstore.models.expiry_rules import StoredRule
+from blockstore.models.expiry_rules import RULES_MAX, StoredRule
 from blockstore.models.expiry_undo import (
     SEPARATOR,
     UNDO_LOG,
@@ -26,9 +36,11 @@ from blockstore.models.expiry_undo import (
     UndoRecord,
     decode_undo_record,
     effect_digest,
+    encode_undo_record,
     id_digest,
     is_undo_snapshot,
     log_prefix,
+    pin_prefix,
 )
 
 OnRestored = Callable[[int], None]
@@ -71,6 +83,11 @@ async def _try_retire(
         async for _, record in records:
             if record.deleted > cutoff:
                 return False
+    # An undo may have begun while the log was being read.
+    async with aclosing(list_pages(session, pin_prefix(snapshot.sequence), timeout)) as pages:
+        async for page in pages:
+            if any(decode_undo_record(pin.meta).deleted > cutoff for pin in page):
+                return False
     try:
         await session.request(SnapshotDelete(snapshot.name), timeout)
     except SnapshotHeld:
@@ -90,23 +107,84 @@ async def undo_passes(
     """
     if not dry_run:
         await stop_passes(session, timeout)
+    snapshots = await fetch_undo_snapshots(session, timeout)
+    pins = [] if dry_run else await _pin(session, snapshots, timeout)
     n_restored = n_skipped = 0
-    effects, disabled = set[bytes](), list[str]()
-    for snapshot in reversed(await fetch_undo_snapshots(session, timeout)):
-        async with aclosing(_read_log(session, snapshot, timeout)) as records:
-            async for entry, record in records:
-                if rule_id is not None and id_digest(rule_id) not in dict(record.rules):
-                    continue
-                if new_effects := {effect for _, effect in record.rules} - effects:
-                    effects |= new_effects
-                    disabled += await _disable_rules(session, new_effects, timeout, dry_run=dry_run)
-                if dry_run:
-                    n_objects = len(await _fetch_free_keys(session, record.keys, timeout))
-                else:
-                    n_objects = await _restore(session, snapshot, entry, record.keys, timeout)
-                n_restored, n_skipped = n_restored + n_objects, n_skipped + len(record.keys) - n_objects
-                on_progress(n_objects)
-    return ExpiryUndone(n_restored, n_skipped, tuple(disabled))
+    effects, other_ids, disabled, used = set[bytes](), set[bytes](), list[str](), dict[str, None]()
+    try:
+        for snapshot in reversed(snapshots):
+            async with aclosing(_read_log(session, snapshot, timeout)) as records:
+                async for entry, record in records:
+                    if not record.keys or (
+                        rule_id is not None and id_digest(rule_id) not in dict(record.rules)
+                    ):
+                        other_ids.update(dict(record.rules))
+                        continue
+                    used[snapshot.name] = None
+                    if new_effects := {effect for _, effect in record.rules} - effects:
+                        effects |= new_effects
+                        disabled += await _disable_rules(session, new_effects, timeout, dry_run=dry_run)
+                    if dry_run:
+                        n_objects = len(await _fetch_free_keys(session, record.keys, timeout))
+                    else:
+                        n_objects = await _restore(session, snapshot, entry, record.keys, timeout)
+                    n_restored, n_skipped = n_restored + n_objects, n_skipped + len(record.keys) - n_objects
+                    on_progress(n_objects)
+    except NotFound:
+        await _require_snapshots(session, used, n_restored, timeout)
+        raise
+    if pins:
+        await delete_keys(session, pins, timeout)
+        await _require_snapshots(session, used, n_restored, timeout)
+    if rule_id is not None and other_ids and not used:
+        raise _unknown_rule(session.name, rule_id, other_ids, await fetch_rules(session, timeout))
+    return ExpiryUndone(n_restored, n_skipped, tuple(disabled), tuple(used))
+
+
+def lost_snapshot_error(bucket: str, snapshot: str, n_restored: int) -> NotFound:
+    """Return the error for an undo whose snapshot was deleted before its objects were restored."""
+    error = NotFound(f"undo snapshot {snapshot!r} of bucket {bucket!r} anymore", "snapshot", snapshot)
+    error.next_step = (
+        "A pass or a user deleted the snapshot, so the undo is incomplete. It restored "
+        f"{format_count(n_restored, 'object')}. "
+        "Repeat the undo, and restore what is still missing from another snapshot or a backup."
+    )
+    return error
+
+
+async def _require_snapshots(
+    session: VolumeSession, names: Collection[str], n_restored: int, timeout: TimeLimit
+) -> None:
+    if lost := set(names) - {each.name for each in await fetch_undo_snapshots(session, timeout)}:
+        raise lost_snapshot_error(session.name, min(lost), n_restored)
+
+
+def _unknown_rule(bucket: str, rule_id: str, digests: set[bytes], rules: Sequence[StoredRule]) -> NotFound:
+    """Name the rules that can be undone. The log has only digests, so a removed rule's ID may be unknown."""
+    candidates = {each.rule.id for each in rules} | {f"rule-{n + 1}" for n in range(RULES_MAX)}
+    choices = [repr(each) for each in sorted(candidates) if id_digest(each) in digests]
+    if n_removed := len(digests) - len(choices):
+        choices.append(format_count(n_removed, "removed rule"))
+    error = NotFound(f"expiry rule {rule_id!r} with objects to restore in bucket {bucket!r}", "rule", rule_id)
+    error.next_step = f"These can be undone: {', '.join(choices)}. Choose one, or omit the ID to undo all."
+    return error
+
+
+async def _pin(
+    session: VolumeSession, snapshots: Sequence[SnapshotRecord], timeout: TimeLimit
+) -> list[bytes]:
+    """Add an empty record with the current time to each snapshot's log, and return the keys.
+
+    Passes keep a snapshot for a day after its newest record, so an interrupted undo leaves no lasting hold.
+    """
+    if not snapshots:
+        return []
+    meta = encode_undo_record(UndoRecord(await fetch_cluster_time(session, timeout), (), ()))
+    suffix = b"%016x" % session.cluster.rng.getrandbits(64)
+    keys = [pin_prefix(snapshot.sequence) + suffix for snapshot in snapshots]
+    for key in keys:
+        await session.request(Put(key, meta, 0, 0, (), ABSENT), timeout)
+    return keys
 
 
 async def _read_log(

@@ -10,12 +10,14 @@ import click
 import msgspec
 
 import blockstore
+from blockstore.errors import NotFound
 from blockstore.formatting import escape_name, format_count
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.quantities import BYTES
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes import expiry_text
 from blockstore_cli.volumes.common_commands import yes_option
+from blockstore_cli.volumes.expiry_options import describe_unmatched_prefix, refuse_option_as_value
 
 EXAMPLES_MAX = 10
 
@@ -31,7 +33,7 @@ EXAMPLES_MAX = 10
     ),
 )
 @click.argument("name")
-@click.option("--prefix", help="Match only names with this prefix.")
+@click.option("--prefix", callback=refuse_option_as_value, help="Match only names with this prefix.")
 @click.option("--days", type=click.IntRange(1), help="Delete objects after this many days.")
 @click.option(
     "--date", type=click.DateTime(["%Y-%m-%d"]), metavar="YYYY-MM-DD", help="Delete objects from this day on."
@@ -39,12 +41,22 @@ EXAMPLES_MAX = 10
 @click.option("--larger-than", type=BYTES, help="Match only objects larger than this.")
 @click.option("--smaller-than", type=BYTES, help="Match only objects smaller than this.")
 @click.option(
-    "--tag", "tags", multiple=True, metavar="KEY=VALUE", help="Match only objects with this S3 tag."
+    "--tag",
+    "tags",
+    multiple=True,
+    metavar="KEY=VALUE",
+    callback=refuse_option_as_value,
+    help="Match only objects with this S3 tag.",
 )
 @click.option(
     "--abort-uploads-days", type=click.IntRange(1), help="Abort multipart uploads after this many days."
 )
-@click.option("--id", "rule_id", help="The ID of the new rule, or with --undo the only rule to undo.")
+@click.option(
+    "--id",
+    "rule_id",
+    callback=refuse_option_as_value,
+    help="The ID of the new rule, or with --undo the only rule to undo.",
+)
 @click.option("--now", is_flag=True, help="Delete what is due without waiting for the daily pass.")
 @click.option("--undo", is_flag=True, help="Bring back recently expired objects and disable their rules.")
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
@@ -97,6 +109,16 @@ def _build_rule(
     return blockstore.Expiry(prefix or "", date=day, tags=pairs, id=rule_id, **numbers)
 
 
+def _warn_of_prefix(bucket: blockstore.Bucket, rule: blockstore.Expiry | None) -> list[str]:
+    """Warn if no object has the prefix of a new rule, and return the warnings for the JSON result."""
+    warning = describe_unmatched_prefix(
+        bucket.name, rule.prefix if rule else "", lambda prefix: any(True for _ in bucket.list(prefix))
+    )
+    if warning and not settings().json:
+        print_notice(warning)
+    return [warning] if warning else []
+
+
 def _preview(
     bucket: blockstore.Bucket, rules: Sequence[blockstore.Expiry] | None
 ) -> tuple[blockstore.Expired, list[str]]:
@@ -124,6 +146,7 @@ def _show_due(bucket: blockstore.Bucket, rules: Sequence[blockstore.Expiry] | No
 
 def _dry_run(bucket: blockstore.Bucket, rule: blockstore.Expiry | None, *, lists_all: bool) -> None:
     rules, options = None if rule is None else [rule], settings()
+    warnings = _warn_of_prefix(bucket, rule)
 
     def print_names(changes: Sequence[blockstore.Change]) -> None:
         for change in changes:
@@ -137,12 +160,20 @@ def _dry_run(bucket: blockstore.Bucket, rule: blockstore.Expiry | None, *, lists
     if rule is None and not bucket.expiry_status().confirmed:
         text += f"\n{expiry_text.describe_unconfirmed(bucket.name)}"
     print_result(
-        {"name": bucket.name, "dry_run": True, **msgspec.to_builtins(due), "examples": examples}, text
+        {
+            "name": bucket.name,
+            "dry_run": True,
+            **msgspec.to_builtins(due),
+            "examples": examples,
+            "warnings": warnings,
+        },
+        text,
     )
 
 
 def _add(bucket: blockstore.Bucket, rule: blockstore.Expiry, *, yes: bool) -> None:
     due = _show_due(bucket, [rule])
+    warnings = _warn_of_prefix(bucket, rule)
     summary = f"{expiry_text.describe_filter(rule)}: {expiry_text.describe_action(rule)}"
     confirm(
         f"Add the rule ({summary}) to {bucket.name}, with {expiry_text.describe_amount(due)} due now", yes
@@ -156,6 +187,7 @@ def _add(bucket: blockstore.Bucket, rule: blockstore.Expiry, *, yes: bool) -> No
             "rule": _rule_json(rule),
             "confirmed": is_confirmed,
             "due": msgspec.to_builtins(due),
+            "warnings": warnings,
         },
         f"Added the rule {escape_name(rule.id)} ({summary}). "
         + (applies if is_confirmed else expiry_text.describe_unconfirmed(bucket.name)),
@@ -179,6 +211,26 @@ def _run_now(bucket: blockstore.Bucket, *, yes: bool) -> None:
     )
 
 
+def _restore_announced(
+    bucket: blockstore.Bucket, rule_id: str | None, announced: blockstore.ExpiryUndone
+) -> blockstore.ExpiryUndone:
+    """Run the undo, and raise NotFound if a snapshot that its dry run counted on has been deleted since."""
+    from blockstore.api.expiry.undo import lost_snapshot_error
+
+    progress = ProgressLine("restored", announced.objects, 0)
+    try:
+        result = bucket.undo_expiry(rule=rule_id, on_progress=lambda n_done: progress.advance(n_done, 0))
+    except NotFound as error:
+        if error.kind != "rule":
+            raise
+        result = blockstore.ExpiryUndone()  # The rule's objects are gone, or another undo has restored them.
+    finally:
+        progress.end()
+    if lost := set(announced.snapshots) - set(result.snapshots) - {each.name for each in bucket.snapshots()}:
+        raise lost_snapshot_error(bucket.name, min(lost), result.objects)
+    return result
+
+
 def _undo(bucket: blockstore.Bucket, rule_id: str | None, *, dry_run: bool, yes: bool) -> None:
     result = bucket.undo_expiry(rule=rule_id, dry_run=True)
     has_work = bool(result.objects or result.skipped)
@@ -189,11 +241,7 @@ def _undo(bucket: blockstore.Bucket, rule_id: str | None, *, dry_run: bool, yes:
             + (f" and disable {rule_ids}" if rule_ids else ""),
             yes,
         )
-        progress = ProgressLine("restored", result.objects, 0)
-        try:
-            result = bucket.undo_expiry(rule=rule_id, on_progress=lambda n_done: progress.advance(n_done, 0))
-        finally:
-            progress.end()
+        result = _restore_announced(bucket, rule_id, result)
     scope = "" if rule_id is None else f" under the rule {escape_name(rule_id)}"
     nothing = f"Nothing to undo: {bucket.name} keeps no objects that expired{scope}."
     print_result(

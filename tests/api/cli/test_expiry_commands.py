@@ -9,6 +9,7 @@ import pytest
 
 import blockstore
 from blockstore.client import expiry_control
+from blockstore.daemon.one_shot import is_one_shot
 from tests.support.calendar_days import Days, days
 from tests.support.processes.command import CommandRunner, mentions
 from tests.support.processes.embedded_command import command
@@ -80,9 +81,47 @@ def test_ambiguous_options_change_nothing(logs: blockstore.Bucket, command: Comm
         ("--now", "--undo"),
         ("--prefix", "", "--days", "1"),
         ("--prefix", "tmp/"),
+        ("--days", "1", "--prefix", "--dry-run"),
+        ("--days", "1", "--id", "--json"),
+        ("--days", "1", "--tag", "--prefix=tmp/"),
         ("--days", "1", "--tag", "cold"),
         ("--days", "1", "--tag", "a=1", "--tag", "a=2"),
         ("--days", "1", "--date", "2030-01-01"),
     ):
         assert command.run(*EXPIRE, *options, "--yes").code != 0, options
     assert (len(logs.rules()), len(names(logs))) == (1, 3)
+
+
+def test_undo_fails_if_its_snapshot_is_pruned_during_the_question(
+    logs: blockstore.Bucket, command: CommandRunner, days: Days, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs.set_rules([blockstore.Expiry("keep", 1), blockstore.Expiry("tmp/", 42)])
+    snapshot = logs.expire().undo_snapshot
+
+    def run_pass(*_: object) -> None:
+        assert is_one_shot()
+        days.advance(4)
+        assert logs.expire().objects == 2  # More than the undo announced, so a count cannot reveal the loss.
+
+    monkeypatch.setattr("blockstore_cli.volumes.expiry.confirm", run_pass)
+    failed = command.run(*EXPIRE, "--undo")
+    assert (failed.code, snapshot in failed.err, names(logs)) == (66, True, ["tmp/a", "tmp/b"])
+    assert not is_one_shot()
+
+
+def test_undo_of_an_unknown_id_names_the_others(logs: blockstore.Bucket, command: CommandRunner) -> None:
+    logs.set_rules([blockstore.Expiry("tmp/", 1, id="scratch"), blockstore.Expiry("keep", 1, id="gone")])
+    logs.expire()
+    logs.remove_rule("gone")
+    failed = command.run(*EXPIRE, "--undo", "--id", "typo", "--yes")
+    assert (failed.code, names(logs)) == (66, [])
+    assert mentions(failed.err, "scratch", "1 removed rule")
+
+
+def test_an_unmatched_prefix_gets_a_suggestion(logs: blockstore.Bucket, command: CommandRunner) -> None:
+    logs.put("caf\u00e9/c", b"")
+    mistakes = dict.fromkeys(("/tmp/", "tmp/*", "logs:tmp/", "s3://logs/tmp/*.log"), "tmp/")
+    for prefix, intended in {**mistakes, "cafe\u0301/": "caf\u00e9/"}.items():
+        assert f"'{intended}'?" in command.run(*EXPIRE, "--prefix", prefix, "--days", "1", "--yes").err
+    assert command(*EXPIRE, "--prefix", "new/", "--days", "1", "--dry-run", "--json").json()["warnings"]
+    assert command(*EXPIRE, *RULE, "--dry-run", "--json").json()["warnings"] == []

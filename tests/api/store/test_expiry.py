@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import datetime
+import itertools
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -181,7 +183,9 @@ async def test_undo_restores_only_what_expired_and_disables_its_rule(bucket: aio
     days.advance(0.99)
     await bucket.expire()
     assert (
-        await bucket.undo_expiry(dry_run=True) == await bucket.undo_expiry() == ExpiryUndone(2, 1, ("wrong",))
+        await bucket.undo_expiry(dry_run=True)
+        == await bucket.undo_expiry()
+        == ExpiryUndone(2, 1, ("wrong",), snapshots=ANY)
     )
     assert await names(bucket) == ["added", "edited", "tmp/a", "tmp/large", "tmp/reused"]
     assert [await bucket.get(name) for name in ("edited", "tmp/reused", "tmp/large")] == [
@@ -203,7 +207,7 @@ async def test_undo_of_one_rule_leaves_its_correction_enabled(bucket: aio.Bucket
     days.advance(2)
     await bucket.expire()
     await bucket.set_rules([Expiry("a/", 100, id="a"), Expiry("b/", 1, id="b")])
-    assert await bucket.undo_expiry(rule="a") == ExpiryUndone(1)
+    assert await bucket.undo_expiry(rule="a") == ExpiryUndone(1, snapshots=ANY)
     assert await names(bucket) == ["a/1"]
 
 
@@ -270,3 +274,28 @@ def test_blocking_api_refuses_invalid_changes_whole(tmp_path: Path) -> None:
         bucket.set_rules([])
         assert bucket.rules() == []
         assert bucket.expire() == Expired()
+
+
+@pytest.mark.parametrize("by_pass", [True, False])
+async def test_a_running_undo_keeps_its_snapshot_or_reports_the_loss(
+    bucket: aio.Bucket, days: Days, monkeypatch: pytest.MonkeyPatch, by_pass: bool
+) -> None:
+    await fill_due(bucket, days, "a")
+    snapshot = (await bucket.expire()).undo_snapshot
+    days.advance(3)
+    request = bucket._session.request
+
+    async def intercept(op, *args):
+        if isinstance(op, ChangeKeys) and next(n_changes) == 0:
+            await (bucket.expire() if by_pass else bucket.delete_snapshot(snapshot))
+        return await request(op, *args)
+
+    n_changes = itertools.count()
+    monkeypatch.setattr(bucket._session, "request", intercept)
+    if by_pass:
+        assert (await bucket.undo_expiry()).objects == 1
+        await bucket.expire()
+        assert (await names(bucket), await bucket.snapshots()) == (["a"], [])
+    else:
+        with pytest.raises(NotFound, match="undo snapshot"):
+            await bucket.undo_expiry()

@@ -13,6 +13,7 @@ from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeExpiry
 from blockstore.control.expiry_records import change_record
 from blockstore.daemon.expiry_scheduler import POLL_SECONDS, STALL_SECONDS, ExpiryScheduler
+from blockstore.daemon.one_shot import one_shot_command
 from blockstore.ids import VolumeId
 from blockstore.schedules.expiry_passes import DAY_SECONDS, RETRY_SECONDS
 from tests.unit.control.test_expiry_records import ExpiryHarness
@@ -89,3 +90,14 @@ async def test_a_job_without_results_is_not_restarted_immediately(
     nursery.start_soon(ExpiryScheduler(node, node, "", "").run)
     await trio.sleep(1.5 * STALL_SECONDS)
     assert len(node.jobs) == 2
+
+
+async def test_a_one_shot_command_starts_no_job(
+    autojump_clock: MockClock, node: FakeNode, nursery: trio.Nursery
+) -> None:
+    with one_shot_command():
+        nursery.start_soon(ExpiryScheduler(node, node, "", "").run)
+        await trio.sleep(100)
+        assert node.jobs == []
+    await trio.sleep(2 * POLL_SECONDS)
+    assert len(node.jobs) == 1
