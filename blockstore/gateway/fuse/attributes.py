@@ -7,15 +7,18 @@ import os
 import stat
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.codec.messages import SET
+from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
-from blockstore.gateway.fuse.cache.nodes import FuseNode
+from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
 from blockstore.gateway.fuse.files import FileHandlers
+from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
@@ -140,10 +143,16 @@ class AttributeHandlers:
     def read_xattrs_now(self, r: FuseRequest) -> bytes | None:
         """Reply to GETXATTR or LISTXATTR from the cache, or return None on a cache miss."""
         inode = self._state.find_cached_inode(self._state.nodes.find(r.node))
-        return None if inode is None else _encode_xattrs(r, inode)
+        return None if inode is None or _asks_for_lost_writes(r) else _encode_xattrs(r, inode)
 
     async def _read_xattrs(self, r: FuseRequest) -> bytes:
         """Reply with the value of one extended attribute or with the list of names."""
+        if _asks_for_lost_writes(r):
+            for file in list(self._state.files):
+                if not file.n_open:  # wait for the outcome of its RELEASE
+                    with suppress(OSError, BlockStoreError):
+                        await file.flush()
+            refuse(self._state.lost_writes.code or errno.ENODATA, "it")
         return _encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
 
     async def _set_xattr(self, r: FuseRequest) -> bytes:
@@ -180,6 +189,12 @@ class AttributeHandlers:
             return inode._replace(xattrs=xattrs, ctime=time.time_ns())
 
         await self._change_inode(node, become)
+
+
+def _asks_for_lost_writes(r: FuseRequest) -> bool:
+    if r.node != ROOT_ID or r.op != FuseOp.GETXATTR:
+        return False
+    return p.parse_names(r.body, p.GETXATTR_IN.size)[0] == LOST_WRITES_XATTR.encode()
 
 
 def _with_updates(inode: Inode, now: int, updates: dict[str, Any]) -> Inode:

@@ -42,11 +42,13 @@ class MountBackgroundTasks:
                     file.dirty_since = now  # close() will report the error
                     if file.n_open or isinstance(error, UNREACHABLE_ERRORS):
                         continue
-                    await self._state.discard_changes(
-                        file
-                    )  # close() already failed while the store was unreachable
+                    await self._state.discard_changes(file, error)
                 if not file.n_open:  # the flush at close had failed
                     self._state.drop_file(file)
+
+    async def drop_stale_pages(self) -> None:
+        """Make the kernel drop cached data that could not be stored."""
+        await self._state.lost_writes.drop_stale_pages(self._state.invalidate_data)
 
     async def flush_all(self) -> None:
         """Flush every file that has a name, and then raise the first error, if any.

@@ -9,7 +9,7 @@ import time
 from collections.abc import Awaitable, Callable
 
 from blockstore.api.trees.orphans import reclaim_orphan
-from blockstore.errors import BlockStoreError
+from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
@@ -17,7 +17,7 @@ from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHAB
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, write_through
+from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, may_buffer, note_write
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
@@ -77,10 +77,10 @@ class FileHandlers:
         assert isinstance(handle, FuseFileHandle)
         file = handle.file
         appends = bool(flags & os.O_APPEND)
+        note_write(self._state, handle)
         if flags & SYNC_FLAGS or not file.may_change(by_appending=appends) or self._is_buffer_full(file):
             return None
-        quota = self._state.access.quota
-        if not quota.is_current or not quota.has_room(estimate_growth(file.inode.size, start, n_bytes)):
+        if not self._state.access.quota.is_current or not may_buffer(self._state, n_bytes):
             return None
         self._put(file, start, r.body[p.WRITE_IN.size :], appends=appends)
         return p.WRITE_OUT.pack(n_bytes, 0)
@@ -96,17 +96,24 @@ class FileHandlers:
     def flush_now(self, r: FuseRequest) -> bytes | None:
         """Reply to FLUSH inline if there is nothing to store or unlock, and otherwise return None."""
         number, _, _, owner = p.FLUSH_IN.unpack_from(r.body)
-        file = self._state.handle(number).file
+        handle = self._state.handle(number)
+        file = handle.file
         is_idle = file.is_clean and not file.busy.locked() and not self._locks.has_locks(file.node, owner)
-        return b"" if is_idle else None
+        return b"" if is_idle and not handle.error_code else None
 
     def release_now(self, r: FuseRequest) -> bytes | None:
         """Handle RELEASE inline if it needs no I/O, and otherwise return None."""
         number, *_ = p.RELEASE_IN.unpack_from(r.body)
         file = self._state.handle(number).file
-        is_idle = file.is_clean and not file.busy.locked() and not self._locks.has_locks_through(number)
-        if not is_idle or file.node.home.startswith(b"g"):
+        if file.busy.locked() or self._locks.has_locks_through(number) or file.node.home.startswith(b"g"):
             return None
+        if not file.is_clean:
+            if file.n_open > 1 or not isinstance(file.reported_error, NoSpace):
+                return None
+            # The last close has failed. Drop the writes now, so that the next request does not see them.
+            self._state.lost_writes.record(file.node, file.reported_error, is_reported=True)
+            self._state.lost_writes.mark_stale(file.node)
+            self._state.invalidate_attributes(file.node.id)
         del self._state.handles[number]
         file.n_open -= 1
         if not file.n_open:
@@ -160,7 +167,9 @@ class FileHandlers:
         mode = 0
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's cached file size may be stale
-        elif node.access.at or self._state.is_alone or node.cached == content_stamp(file.inode):
+        elif not self._state.lost_writes.is_stale(node) and (
+            node.access.at or self._state.is_alone or node.cached == content_stamp(file.inode)
+        ):
             mode = p.OPEN_KEEP_CACHE
         else:
             file.has_moved = False  # the kernel drops its cached pages
@@ -258,7 +267,18 @@ class FileHandlers:
         return await file.read(start, n_bytes)
 
     async def _write(self, r: FuseRequest) -> bytes:
-        """Handle WRITE by buffering the data, and flush it for a synchronous handle."""
+        """Handle WRITE. If it comes from a memory mapping, no caller receives its error."""
+        number, _, _, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
+        file = self._state.handle(number).file
+        try:
+            return await self._accept_write(r)
+        except (OSError, BlockStoreError) as error:
+            if write_flags & p.WRITE_CACHE:
+                self._state.note_lost_pages(file, error)
+            raise
+
+    async def _accept_write(self, r: FuseRequest) -> bytes:
+        """Buffer the data of a WRITE, and store it for a synchronous handle or near the quota."""
         number, start, n_bytes, _, _, flags, _ = p.WRITE_IN.unpack_from(r.body)
         file, data = self._state.handle(number).file, r.body[p.WRITE_IN.size :]
         if self._is_buffer_full(file):
@@ -268,7 +288,7 @@ class FileHandlers:
             async with file.changing(by_appending=appends):
                 self._put(file, start, data, appends=appends)
         else:
-            await write_through(file, lambda: self._put(file, start, data, appends=appends), appends=appends)
+            await file.write_through(lambda: self._put(file, start, data, appends=appends))
         if flags & SYNC_FLAGS:
             await file.flush()
             await self._state.access.sync()
@@ -292,39 +312,51 @@ class FileHandlers:
     async def _flush(self, r: FuseRequest) -> bytes:
         """Store a file's buffered writes, and on FLUSH release the process's locks."""
         [number] = p.HANDLE_IN.unpack_from(r.body)
-        file = self._state.handle(number).file
+        handle = self._state.handle(number)
+        file = handle.file
         has_name = not file.node.home.startswith(b"g")  # an unlinked file need not be stored
         if has_name and (not file.is_clean or file.busy.locked()):
-            await file.flush()
+            try:
+                await file.flush()
+            except (OSError, BlockStoreError) as error:
+                if handle.is_writable:
+                    file.reported_error = error
+                self._state.invalidate_attributes(file.node.id)  # RELEASE may change the size
+                raise
             is_cache_valid = file.inode.size <= SPAN_BYTES and not file.has_moved
             file.node.cached = content_stamp(file.inode) if is_cache_valid else None
         if r.op == FuseOp.FLUSH:
             await self._locks.release_process_locks(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
         else:
             await self._state.access.sync()
+        if handle.error_code:
+            refuse(handle.error_code, "it")
         return b""
 
     async def _release(self, r: FuseRequest) -> bytes:
-        """Handle RELEASE. The kernel ignores the result; FLUSH has already reported any write error."""
+        """Handle RELEASE. The kernel ignores the result, so a write error goes to `LostWrites`."""
         number, *_ = p.RELEASE_IN.unpack_from(r.body)
         handle = self._state.handles.pop(number)
         assert isinstance(handle, FuseFileHandle)
         file, node, has_locks = handle.file, handle.node, self._locks.has_locks_through(number)
         file.n_open -= 1
         has_name = not node.home.startswith(b"g")
-        if has_name and not file.is_clean and (has_locks or not file.n_open):
+        if has_name and not file.is_clean and (has_locks or not file.n_open or self._was_last_writer(handle)):
             try:
                 await file.flush()
             except (OSError, BlockStoreError) as error:
                 if isinstance(error, UNREACHABLE_ERRORS) and not has_locks:
                     return b""  # the background flush retries when the owner is back
-                await self._state.discard_changes(file)
+                await self._state.discard_changes(file, error)
         await self._locks.release(number)
         if not file.n_open:  # the file was not reopened meanwhile
             self._state.drop_file(file)
             if not has_name:
                 await reclaim_orphan(node.access.session, node.ino, TIMEOUT_SECONDS)
         return b""
+
+    def _was_last_writer(self, handle: FuseFileHandle) -> bool:
+        return handle.is_writable and not self._state.find_writers(handle.file)
 
     async def _allocate(self, r: FuseRequest) -> bytes:
         """Handle FALLOCATE by zeroing a range or growing the file; no space is reserved."""

@@ -131,9 +131,10 @@ class LockHandlers:
         if kind == UNLOCK:
             try:
                 await self._store(node)
-            except (OSError, BlockStoreError):
+            except (OSError, BlockStoreError) as error:
                 if node.file is not None:
-                    await self._state.discard_changes(node.file)
+                    node.file.reported_error = error
+                    await self._state.discard_changes(node.file, error)
                 await self._end(holder, start, end)
                 raise
             await self._change(holder, start, end, None)

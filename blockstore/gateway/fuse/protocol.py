@@ -98,6 +98,7 @@ block size, flags.
 ENTRY_OUT = Struct("=QQQQII")  # node, generation, entry and attribute timeouts, their nanoseconds
 ATTRIBUTES_OUT = Struct("=QII")  # cache timeout, its nanoseconds, padding
 OPEN_OUT = Struct("=QII")  # handle, flags, padding
+WRITE_CACHE: Final = 1  # a write flag: the kernel writes back pages of a memory mapping
 WRITE_OUT = Struct("=II")  # bytes, padding
 STATFS_OUT = Struct(
     "=QQQQQIIII24x"

@@ -1,20 +1,20 @@
 """Writes that may not fit into the tree's quota.
 
-A write that fits the mount's estimate is buffered as usual. Any other write first stores what the mount has
-buffered, and asks for the exact usage. If it still does not fit, it fails, unless it overwrites existing
-bytes. Only the owner knows whether such a write needs space, so it is stored before it is acknowledged.
+Many programs ignore errors of `close`, so `write` itself must fail. A write is buffered only if it leaves a
+margin in the mount's estimate. Any other write first stores what the mount has buffered, and asks for the
+exact usage. If it extends the file beyond the quota, it fails. If little room is left, it is stored before it
+is acknowledged, because only the owner knows what it costs and what other clients have written.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
 
-from blockstore.errors import BlockStoreError, NoSpace
+from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS
-from blockstore.gateway.fuse.state import MountState
+from blockstore.gateway.fuse.state import FuseFileHandle, MountState
 from blockstore.models.tree import SPAN_BYTES
 from blockstore.models.tree_rules import refuse
 
@@ -24,15 +24,32 @@ def estimate_growth(size: int, start: int, n_bytes: int) -> int:
     return n_bytes + min(max(0, start - size), start % SPAN_BYTES)
 
 
+def note_write(mounted: MountState, handle: FuseFileHandle) -> None:
+    """Expire the usage at a handle's first write, unless there is no quota or the data may be batched."""
+    if not handle.has_written:
+        handle.has_written, access = True, mounted.access
+        if access.quota.limit is not None and not (access.stored_by_fsync and access.quota.allows_batching):
+            access.quota.expire()
+
+
+def may_buffer(mounted: MountState, n_bytes: int) -> bool:
+    """Return True if a write is likely to fit even if it and all buffered writes fall into holes."""
+    quota = mounted.access.quota
+    if quota.limit is None:
+        return True
+    padding_bytes = SPAN_BYTES + sum(file.padding_bytes_max for file in mounted.files)
+    return quota.allows_buffering(n_bytes + padding_bytes)
+
+
 async def make_room(mounted: MountState, file: OpenFile[FuseNode], start: int, n_bytes: int) -> bool:
     """Return True if a write may be buffered, and False if it needs `write_through`.
 
     Raises:
         OSError: With ENOSPC if the write extends the file beyond the quota.
     """
-    quota, growth = mounted.access.quota, estimate_growth(file.inode.size, start, n_bytes)
+    quota = mounted.access.quota
     await quota.update()
-    if quota.has_room(growth):
+    if may_buffer(mounted, n_bytes):
         return True
     for other in list(mounted.files):
         if other is not file and other.n_dirty_bytes:
@@ -47,17 +64,4 @@ async def make_room(mounted: MountState, file: OpenFile[FuseNode], start: int, n
     await quota.update()
     if not quota.has_room(max(0, min(n_bytes, start + n_bytes - file.inode.size))):
         refuse(errno.ENOSPC, "it")
-    return quota.has_room(growth)
-
-
-async def write_through(file: OpenFile[FuseNode], put: Callable[[], None], *, appends: bool) -> None:
-    """Buffer a write with `put` and store it. If the owner refuses it, the write is dropped."""
-    async with file.changing(by_appending=appends):
-        is_only_change = file.is_clean
-        put()
-    try:
-        await file.flush()
-    except NoSpace:
-        if is_only_change:  # acknowledged writes are kept, so that close() reports them
-            await file.discard_changes()
-        raise
+    return may_buffer(mounted, n_bytes)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -123,6 +124,9 @@ async def serve(
             try:  # a second Ctrl-C does not interrupt the final flush
                 await background.flush_all()
             except (OSError, BlockStoreError) as error:
+                for unstored in mounted.files:
+                    if not unstored.is_clean and not unstored.node.home.startswith(b"g"):
+                        mounted.lost_writes.record(unstored.node, error, is_reported=False)
                 if batches.failure is None:
                     raise Unavailable(f"Some buffered writes could not be stored: {error}") from error
             finally:
@@ -132,6 +136,11 @@ async def serve(
                 await background.end()
             if batches.failure is not None:
                 raise changes_lost(batches.failure.message)
+            if mounted.lost_writes.code:
+                raise changes_lost(
+                    f"The mount could not store data written to {mounted.lost_writes.first_path!r}, "
+                    f"and possibly to other files: {os.strerror(mounted.lost_writes.code)}."
+                )
             if batches.n_skipped:
                 raise changes_lost(
                     f"The mount skipped {batches.n_skipped:,} change(s) that conflicted with another client."

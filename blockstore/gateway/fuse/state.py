@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import errno
-import logging
+import os
 import stat
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -18,13 +18,12 @@ from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
+from blockstore.gateway.fuse.lost_writes import LostWrites, find_errno
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.models.tree import (
     Inode,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
-
-log = logging.getLogger("blockstore.fuse")
 
 Reply = bytes | list[bytes | memoryview]
 HandlerTable = dict[int, Callable[[FuseRequest], Awaitable[Reply]]]
@@ -58,11 +57,18 @@ class DirectoryHandle:
 class FuseFileHandle:
     """An open file description."""
 
-    __slots__ = ("file", "flags", "node", "reader")
+    __slots__ = ("error_code", "file", "flags", "has_written", "node", "reader")
 
     def __init__(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> None:
         self.node, self.file, self.flags = node, file, flags
         self.reader = SequentialReadDetector()
+        self.has_written = False
+        self.error_code = 0
+        """The errno of every close and fsync after pages of a memory mapping were lost."""
+
+    @property
+    def is_writable(self) -> bool:
+        return self.flags & os.O_ACCMODE != os.O_RDONLY
 
 
 class MountState:
@@ -79,6 +85,7 @@ class MountState:
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = FuseNodeTable(self.access)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
+        self.lost_writes = LostWrites()
         self.read_ahead = FileReadAhead()
         self.small_files = SmallFileReadAhead(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
@@ -172,12 +179,32 @@ class MountState:
         self.read_ahead.drop(file)
         self.nodes.drop_if_unused(file.node)
 
-    async def discard_changes(self, file: OpenFile[FuseNode]) -> None:
-        """Discard a file's buffered writes and the kernel's cached pages.
+    def find_writers(self, file: OpenFile[FuseNode]) -> list[FuseFileHandle]:
+        """Return the handles through which a file is open for writing."""
+        return [
+            handle
+            for handle in self.handles.values()
+            if isinstance(handle, FuseFileHandle) and handle.file is file and handle.is_writable
+        ]
 
-        The writer gets an error for these writes, so they must not be stored later.
+    def note_lost_pages(self, file: OpenFile[FuseNode], error: Exception) -> None:
+        """Record that the kernel could not write back pages of a memory mapping.
+
+        The kernel does not try again, and tells only the next close, which may be that of a duplicate.
         """
-        log.warning("buffered_writes_discarded file=%d", file.node.ino)
+        writers = self.find_writers(file)
+        if not writers or not all(handle.error_code for handle in writers):
+            self.lost_writes.record(file.node, error, is_reported=False)
+        for handle in writers:
+            handle.error_code = find_errno(error)
+        self.lost_writes.mark_stale(file.node)
+
+    async def discard_changes(self, file: OpenFile[FuseNode], error: Exception) -> None:
+        """Discard the buffered writes that `error` kept from being stored, and the kernel's cached pages.
+
+        The writer or `blockstore umount` gets an error for these writes, so they must not be stored later.
+        """
+        self.lost_writes.record(file.node, error, is_reported=file.reported_error is not None)
         await file.discard_changes()
         file.node.cached = None
         await self.invalidate_data(file.node.id)

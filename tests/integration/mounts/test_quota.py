@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import mmap
 import os
 import random
+import subprocess
+import sys
 from contextlib import suppress
 from pathlib import Path
 
@@ -77,7 +80,7 @@ def test_full_tree_refuses_writes_and_allows_deleting(store, place, mount, optio
 def test_data_is_not_batched_near_the_quota(store, place, mount) -> None:
     """The quota shrinks after the write. A refused batch would make the mount read-only."""
     tree = store.create_file_tree("shrinking")
-    tree.set_quota(bytes=MiB)
+    tree.set_quota(bytes=512 * MiB)
     mounted = mount(place, tree.name, "--stored-by-fsync", "--alone")
     (mounted.directory / "first").write_bytes(bytes(4 * KiB))
     file = os.open(mounted.directory / "late", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
@@ -120,3 +123,80 @@ def test_refused_write_into_a_hole_is_dropped(store, place, mount) -> None:
             os.pwrite(file.fileno(), CONTENT[: 128 * KiB], 2 * MiB)
         os.pwrite(file.fileno(), b"fits", 3 * MiB)
     assert tree.read("file") == bytes(3 * MiB) + b"fits" + bytes(7 * MiB - 4)
+
+
+@pytest.mark.parametrize("quota", [MiB, 512 * MiB])
+def test_write_fails_right_after_the_room_is_gone(store, place, mount, quota) -> None:
+    """A shell ignores errors of close. Near the quota, every write must fail, and otherwise the first."""
+    tree = store.create_file_tree(f"taken{quota}")
+    tree.set_quota(bytes=quota)
+    mounted = mount(place, tree.name)
+    path = mounted.directory / "file"
+    with (mounted.directory / "open").open("wb", buffering=0) as file:
+        file.write(b"first")
+        if quota == MiB:
+            tree.write("other", bytes(quota - tree.usage().bytes))
+            with pytest.raises(OSError, match="No space"):
+                file.write(b"second")
+    tree.set_quota(bytes=tree.usage().bytes)
+    assert subprocess.run(["bash", "-c", 'echo important > "$0"', path], check=False).returncode
+    assert path.stat().st_size == 0
+    assert mounted.end() == 0
+    assert tree.read("open") == b"first"
+
+
+def test_small_write_into_a_hole_is_stored_or_fails(store, place, mount) -> None:
+    tree = store.create_file_tree("hole")
+    tree.set_quota(bytes=2 * KiB)
+    path = mount(place, tree.name).directory / "file"
+    path.touch()
+    os.truncate(path, 100 * MiB)
+    with path.open("r+b", buffering=0) as file:  # close must not fail
+        expected = bytes(5)
+        with suppress(OSError):
+            file.write(b"hello")
+            expected = b"hello"
+        assert os.pread(file.fileno(), 5, 0) == expected
+    assert tree.read("file")[:5] == expected
+
+
+@pytest.mark.parametrize("is_closed_first", [False, True])
+def test_refused_mapping_fails_close_and_umount(store, place, mount, is_closed_first) -> None:
+    tree = store.create_file_tree(f"mapped{int(is_closed_first)}")
+    tree.set_quota(bytes=MiB)
+    mounted = mount(place, tree.name, *["--alone"] * is_closed_first, stderr=subprocess.PIPE)
+    path = mounted.directory / "folder" / "file"
+    path.parent.mkdir()
+    path.touch()
+    os.truncate(path, 4 * MiB)
+    file = os.open(path, os.O_RDWR)
+    with mmap.mmap(file, 0) as mapping:  # it ignores the error of closing its duplicate descriptor
+        if is_closed_first:
+            os.close(file)
+        mapping[:] = CONTENT[: 4 * MiB]
+    if not is_closed_first:
+        with pytest.raises(OSError, match="No space"):
+            os.close(file)
+    assert path.read_bytes() == tree.read("folder/file") != CONTENT[: 4 * MiB]
+
+    command = [sys.executable, "-m", "blockstore_cli.main", "umount", mounted.directory]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert result.returncode
+    assert "not stored" in result.stderr
+    assert "write_lost path='/folder/file'" in mounted.process.communicate(timeout=60)[1]
+    assert mounted.process.returncode
+
+
+@pytest.mark.parametrize("options", [(), ("--alone",)])
+def test_data_refused_at_close_disappears(store, place, mount, options) -> None:
+    tree = store.create_file_tree(f"refused{len(options)}")
+    tree.set_quota(bytes=GiB)
+    mounted = mount(place, tree.name, *options)
+    path = mounted.directory / "file"
+    path.write_bytes(b"old")
+    with suppress(OSError), path.open("r+b", buffering=0) as file:
+        file.write(CONTENT[: 8 * KiB])
+        tree.set_quota(bytes=KiB)
+    stored = tree.read("file")  # the new data only if the periodic write-back came first
+    wait_for(lambda: (path.stat().st_size, path.read_bytes()), lambda seen: seen == (len(stored), stored))
+    assert mounted.end() == 0  # close has reported the loss

@@ -17,6 +17,9 @@ class DirtyRanges:
     def __bool__(self) -> bool:
         return bool(self._starts)
 
+    def __len__(self) -> int:
+        return len(self._starts)
+
     def __iter__(self) -> Iterator[tuple[int, bytearray]]:
         return zip(self._starts, self._parts, strict=True)
 

@@ -32,7 +32,7 @@ from blockstore.api.trees.content.writing import (
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
-from blockstore.errors import PreconditionFailed, Unavailable
+from blockstore.errors import NoSpace, PreconditionFailed, Unavailable
 from blockstore.gateway.fuse.cache.dirty_ranges import DirtyRanges
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, Guard, InodeHandle, TreeAccess
@@ -80,6 +80,8 @@ class OpenFile(Generic[NodeT]):
 
         Creates the file with its first MiB, and returns the inode and its version.
         """
+        self.reported_error: Exception | None = None
+        """The error that a writer's close or fsync got, unless the file was written or stored since."""
         self.guards: list[Guard] = []
         """Conditions that make every flush depend on the locks that local processes hold on the file."""
 
@@ -100,6 +102,11 @@ class OpenFile(Generic[NodeT]):
     @property
     def n_dirty_bytes(self) -> int:
         return self._dirty.n_bytes
+
+    @property
+    def padding_bytes_max(self) -> int:
+        """An upper bound for the zeros that are stored around buffered writes into holes."""
+        return min(len(self._dirty) * SPAN_BYTES, self.inode.size)
 
     @property
     def _base_bytes(self) -> int:
@@ -217,6 +224,7 @@ class OpenFile(Generic[NodeT]):
     def _note_written(self, size: int, now: int) -> None:
         """Update the local size, times and mode after a write, and mark the file dirty."""
         self._attributes.pop("mtime", None)
+        self.reported_error = None
         self.inode = self.inode._replace(size=size, mtime=now, ctime=now, mode=without_suid(self.inode.mode))
         self.dirty_since = min(self.dirty_since, self._access.now())
 
@@ -236,30 +244,49 @@ class OpenFile(Generic[NodeT]):
         if self.is_clean and not self.busy.locked():
             return
         async with self.busy:
+            await self._store_changes()
+
+    async def write_through(self, put: Callable[[], None]) -> None:
+        """Buffer a write with `put` and store it. If there is no space, only that write is dropped."""
+        async with self.busy:
+            await self._store_changes()
+            put()
+            try:
+                await self._store_changes()
+            except NoSpace:
+                self._forget_changes()
+                await self.reload()  # a part may have been stored
+                raise
+
+    async def _store_changes(self) -> None:
+        if self.is_clean:
+            return
+        if self.deferred_create is not None:
+            await self._begin(self.deferred_create)
             if self.is_clean:
                 return
-            if self.deferred_create is not None:
-                await self._begin(self.deferred_create)
-                if self.is_clean:
-                    return
-            await self._access.tree._may_have_blocks(timeout=TIMEOUT_SECONDS)
-            if self._appended is not None and self._appended.tried is not None:
-                await self.reload()
-                if self.is_clean:
-                    return
-            if not self._dirty and self._size is None:
-                await self._retry(self._store_attributes)
-            elif self._is_small:
-                await self._retry(self._store_small)
-            else:
-                await self._store_large()
-            self.dirty_since = float("inf")
+        await self._access.tree._may_have_blocks(timeout=TIMEOUT_SECONDS)
+        if self._appended is not None and self._appended.tried is not None:
+            await self.reload()
+            if self.is_clean:
+                return
+        if not self._dirty and self._size is None:
+            await self._retry(self._store_attributes)
+        elif self._is_small:
+            await self._retry(self._store_small)
+        else:
+            await self._store_large()
+        self.dirty_since = float("inf")
 
     async def discard_changes(self) -> None:
         """Discard buffered changes that cannot be stored. The writer must get an error for them."""
         async with self.busy:
-            self._mark_stored(self._stored, self._version, None)
-            self.dirty_since = float("inf")
+            self._forget_changes()
+
+    def _forget_changes(self) -> None:
+        self._mark_stored(self._stored, self._version, None)
+        self._writer.forget()
+        self.dirty_since = float("inf")
 
     @property
     def _is_small(self) -> bool:
@@ -370,7 +397,7 @@ class OpenFile(Generic[NodeT]):
     def _mark_stored(self, new: Inode, sequence: int, first: bytes | None) -> None:
         """Adopt `new` as the stored state and clear all buffered changes."""
         self.inode = self._stored = new
-        self._version, self._first_span = sequence, first
+        self._version, self._first_span, self.reported_error = sequence, first, None
         self._dirty, self._attributes = DirtyRanges(), {}
         self._truncated_to = self._size = self._appended = None
 

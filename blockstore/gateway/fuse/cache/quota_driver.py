@@ -3,7 +3,7 @@
 The owner enforces the quota when it stores a change, which is after the mount has acknowledged the write. The
 estimate lets the mount fail the `write` instead. It is the owner's last answer, minus everything that this
 mount has accepted and not stored by then or has accepted since. It misses what other clients wrote since that
-answer, so it is advisory: the owner's refusal then reaches the writer at `close` or `fsync`.
+answer, so writes are buffered only while it leaves a margin.
 """
 
 from __future__ import annotations
@@ -13,13 +13,15 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from blockstore.errors import BlockStoreError
-from blockstore.ids import GiB
+from blockstore.ids import GiB, MiB
 
 USAGE_SECONDS = 1.0
 """How long the owner's answer is used. An idle mount does not ask again."""
 USAGE_TIMEOUT_SECONDS = 3.0
 RETRY_SECONDS = 30.0
-"""How long the old estimate is kept after a failed request, so that an outage rarely delays a write."""
+"""How long the old estimate is kept after a failed request."""
+BUFFER_HEADROOM_BYTES = 64 * MiB
+"""With less room, every write is stored before it returns. Another mount may have buffered this much."""
 BATCH_HEADROOM_BYTES = GiB
 """With less room, data is not batched, because a refused batch makes the mount refuse all changes."""
 
@@ -36,6 +38,7 @@ class QuotaEstimate:
         self._source: UsageSource | None = None
         self._count_unstored: Callable[[], int] = int
         self._n_charged = 0
+        self._has_failed = False  # whether the last request failed
         self._fetching = trio.Lock()
 
     def follow(self, source: UsageSource, count_unstored: Callable[[], int]) -> None:
@@ -55,6 +58,10 @@ class QuotaEstimate:
     def has_room(self, n_bytes: int) -> bool:
         """Return True if the tree can grow by `n_bytes`."""
         return self.limit is None or not n_bytes or self.used + n_bytes <= self.limit
+
+    def allows_buffering(self, n_bytes: int) -> bool:
+        """Return True if the owner is unlikely to refuse `n_bytes` more when they are flushed."""
+        return self.limit is None or (not self._has_failed and self.has_room(n_bytes + BUFFER_HEADROOM_BYTES))
 
     def charge(self, n_bytes: int) -> None:
         """Count an accepted write."""
@@ -76,10 +83,10 @@ class QuotaEstimate:
             try:
                 used, self.limit = await self._source(USAGE_TIMEOUT_SECONDS)
             except BlockStoreError:
-                self._valid_until = self._now() + RETRY_SECONDS
+                self._valid_until, self._has_failed = self._now() + RETRY_SECONDS, True
                 return
             self.used = used + n_unstored + self._n_charged - n_charged
-            self._valid_until = self._now() + USAGE_SECONDS
+            self._valid_until, self._has_failed = self._now() + USAGE_SECONDS, False
 
     def limit_space(self, total: int, free: int) -> tuple[int, int]:
         """Return the total and free bytes for `df`, given those of the store.
