@@ -18,7 +18,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
 from blockstore.gateway.fuse.files import FileHandlers
-from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules

@@ -18,7 +18,7 @@ from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
-from blockstore.gateway.fuse.lost_writes import LostWrites, find_errno
+from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.models.tree import (
     Inode,
