@@ -28,6 +28,7 @@ from blockstore.control.assignment import choose_owner, owner_load
 from blockstore.control.capacities import DiskSpace, changed_disks
 from blockstore.control.deleted_parents import drop_volume, is_deleted_parent, retain_deleted_parent
 from blockstore.control.disk_classes import accept_class
+from blockstore.control.state.class_guard import check_move_protects_clones
 from blockstore.control.state.group_table import (
     build_table,
     check_understands_policies,
@@ -217,6 +218,7 @@ def change_policy(
     text = _put_policy(draft, views, policy, target, assumptions, prefer_zones, disk_class)
     if (text, target) == (volume.policy, volume.target):
         return None
+    check_move_protects_clones(views, volume, text)
     draft.put(volume_key(volume.volume), replace(volume, policy=text, target=target, epoch=volume.epoch + 1))
     return draft.finish(request)
 

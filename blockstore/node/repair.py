@@ -59,6 +59,8 @@ READ_BYTES = MiB
 """The size of one read from a source. A repair holds k of them in memory."""
 READ_SECONDS = 5.0
 """The timeout for one read. It is generous because no client waits and a busy disk has not failed."""
+RESUME_SECONDS = 30.0
+"""How long the partial result of a failed repair is kept for a retry. Owners cannot see or delete it."""
 
 
 class FragmentRepairer:
@@ -77,6 +79,8 @@ class FragmentRepairer:
         self._throttle = pace
         self._in_progress: dict[tuple[DiskId, ChunkId], tuple[FragmentSpec, list[IncomingCall]]] = {}
         self._scopes: dict[tuple[DiskId, ChunkId], trio.CancelScope] = {}
+        self._failed: dict[tuple[DiskId, ChunkId], RepairFragment] = {}
+        """The last request of each failed repair whose partial result waits for a retry."""
         self._nursery: trio.Nursery | None = None
         self._throttle_lock = trio.Lock()
         """Serializes pieces of work while repairs are throttled."""
@@ -135,6 +139,7 @@ class FragmentRepairer:
             call.fail(Busy(f"other repairs are in progress on disk {message.disk}"))
         else:
             self._in_progress[key] = (message.create, [call])
+            self._failed.pop(key, None)
             self._nursery.start_soon(self._serve, message)
         return True
 
@@ -156,6 +161,20 @@ class FragmentRepairer:
                 call.respond(Ok())
             else:
                 call.fail(error)
+        if error is not None and not scope.cancelled_caught:
+            await self._discard_unless_resumed(message)
+
+    async def _discard_unless_resumed(self, message: RepairFragment) -> None:
+        """Free the space of a failed repair unless another attempt starts within `RESUME_SECONDS`."""
+        key, disk = (message.disk, message.chunk), self._disks.get(message.disk)
+        if disk is None or not disk.rebuilds.is_unfinished(message.chunk):
+            return
+        self._failed[key] = message
+        await self._caller.sleep(RESUME_SECONDS)
+        if self._failed.get(key) is message:
+            del self._failed[key]
+            if self._disks.get(message.disk) is disk:
+                disk.rebuilds.forget(message.chunk)
 
     async def _repair(self, message: RepairFragment) -> None:
         """Rebuild a fragment piece by piece, throttled unless the repair is urgent."""

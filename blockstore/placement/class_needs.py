@@ -32,3 +32,8 @@ def describe_domains(policy: Policy, n_domains: int, *, has_classes: bool) -> st
     if not has_classes and not policy.disk_class:
         return counted
     return f"{counted}{'' if policy.domain == 'disk' else ' with disks'} {describe_class(policy.disk_class)}"
+
+
+def add_disk_command(disk_class: str) -> str:
+    """Return the command that adds a disk to a stored class."""
+    return "blockstore node add-disk" + (f" --class {disk_class}" if disk_class else "")

@@ -291,7 +291,8 @@ class VolumeMethods(StoreBase):
 
         Existing data, including snapshots, is rewritten in the background. The `bytes_of_former_policy` entry
         in the volume's `facts()` shows how much remains. Data that is shared with clones is not rewritten.
-        A policy such as `ec(4,2,class=hdd)` moves the data to the disks of that class.
+        A policy such as `ec(4,2,class=hdd)` moves the data to the disks of that class. Shared data moves
+        too if it already has the policy's number of copies or shards.
 
         Args:
             name: The name of the volume.

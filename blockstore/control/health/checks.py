@@ -14,6 +14,7 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
+from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
 from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
 from blockstore.control.health.disk_checks import (
@@ -447,6 +448,8 @@ def _under_protected(views: Views, observed: ClusterObservation, safety: DataSaf
         record = views.volume(volume)
         shortage = "" if record is None else shortages.get(record.policy, "")
         progress, advice = _describe_repair(repairs.get(volume), shortage)
+        if advice != "None." and (disk_class := find_lacking_class(views, observed.live, volume)):
+            advice = advise_on_class(disk_class)
         tolerance = safety.tolerance_of_volume(volume)
         if tolerance is not None and tolerance.is_lost and volume not in repairs:
             continue  # Nothing can be repaired, and `data-lost` reports the chunks.
@@ -671,7 +674,7 @@ def _check_writable(views: Views, safety: DataSafety) -> Iterable[Fact]:
                 ("All writes fail" if is_total else "Writes of objects over 128 KiB fail")
                 + f" in volumes with this policy{journals}. Existing data can still be read.",
                 "Writes resume as soon as enough nodes or disks are back.",
-                "Bring the missing nodes or disks back, or add a node with `blockstore cluster join`.",
+                advise_on_class(policy.disk_class) if policy.disk_class else ADD_CAPACITY_ADVICE,
                 subject=text,
             )
 

@@ -18,6 +18,7 @@ from blockstore.control.health.checks import (
     suspect_disks,
     volume_name,
 )
+from blockstore.control.health.class_advice import find_lacking_class
 from blockstore.control.health.disk_checks import is_near_reserve, missing_disks
 from blockstore.control.health.links import majority_survives
 from blockstore.control.health.machine_margins import assess_machines, has_machine_groups
@@ -26,6 +27,7 @@ from blockstore.control.health.safety import DataSafety
 from blockstore.control.health.shared_machine_checks import find_dead_machines
 from blockstore.control.state.views import Views
 from blockstore.ids import VolumeId
+from blockstore.placement.class_needs import add_disk_command
 
 NAMES_MAX = 3
 SEVERITIES = {"info": 0, "warning": 1, "danger": 2}
@@ -116,7 +118,7 @@ def build_summary(
             return _paragraph(stopped, observed.address_advice, "Otherwise, start the nodes that are down.")
         down = [node for node in outage.silent if node not in observed.waiting]
         return _paragraph(stopped, f"Start {_format_ids('node', down)}." if down else "")
-    remedy = _remedy(observed, outage, outlook)
+    remedy = _remedy(views, observed, outage, outlook)
     beside = [fact for fact in facts if fact.code in _NON_DATA_CHECKS]
     has_problems = any(SEVERITIES[fact.severity] for fact in facts if fact.code not in _NON_DATA_CHECKS)
     is_repairing = any(repair.n_bytes and repair.stuck < repair.fragments for repair in repairs_of(observed))
@@ -240,7 +242,7 @@ def _find_outage(views: Views, observed: ClusterObservation) -> _Outage:
     )
 
 
-def _remedy(observed: ClusterObservation, out: _Outage, outlook: FailureMargins) -> str:
+def _remedy(views: Views, observed: ClusterObservation, out: _Outage, outlook: FailureMargins) -> str:
     """Return the most useful action for the outage, or "" if the cluster recovers by itself."""
     if out.silent:
         is_spared = outlook.is_fully_redundant and not out.unused and not out.disks
@@ -251,11 +253,12 @@ def _remedy(observed: ClusterObservation, out: _Outage, outlook: FailureMargins)
         return f"Check {_format_ids('disk', out.disks)}."
     if out.unused:
         return f"Start or remove {_format_ids('node', out.unused)}."
-    return (
-        "Add a node so that repair can finish."
-        if any(repair.stuck for repair in repairs_of(observed))
-        else ""
-    )
+    stuck = next((repair for repair in repairs_of(observed) if repair.stuck), None)
+    if stuck is None:
+        return ""
+    if disk_class := find_lacking_class(views, observed.live, stuck.volume):
+        return f"Run `{add_disk_command(disk_class)}` so that repair can finish."
+    return "Add a node so that repair can finish."
 
 
 def _describe_repair_time(observed: ClusterObservation) -> str:

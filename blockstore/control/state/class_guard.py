@@ -1,4 +1,4 @@
-"""The rule that a drain or removal leaves usable disks in every class that is needed.
+"""Guards for disk classes. A drain or removal leaves usable disks in every class that is needed.
 
 Data never moves to another class by itself, so the drain of the last disks of a class could not end, and
 the volumes of that class could not be written. A class that no volume uses may disappear. The disks without a
@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from blockstore.codec.files.control_record import DiskRecord
+from blockstore.codec.files.control_record import DELETED, DiskRecord, VolumeRecord
 from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest
 from blockstore.ids import DiskId
 from blockstore.placement.policy import Policy, describe_class
+
+_DOMAINS_BY_WIDTH = ("disk", "node", "machine", "zone")
 
 
 def has_classes(views: Views) -> bool:
@@ -45,3 +47,25 @@ def check_classes_remain(views: Views, leaving: Collection[DiskId], subject: str
         raise InvalidRequest(
             f"Without {subject}, no usable disk {describe_class(disk_class)} would remain. {reason}"
         )
+
+
+def check_move_protects_clones(views: Views, source: VolumeRecord, policy_text: str) -> None:
+    """Raise InvalidRequest if a move to another class would narrow the failure domain of a clone's data.
+
+    Shared chunks move with their source, and are placed according to the source's policy.
+    """
+    policy = Policy.parse(policy_text)
+    if policy.disk_class == Policy.parse(source.policy).disk_class:
+        return
+    for clone in views.clones():
+        record = views.volume(clone.volume)
+        if record is None or record.kind == DELETED:
+            continue
+        own = Policy.parse(record.policy)
+        is_narrower = _DOMAINS_BY_WIDTH.index(policy.domain) < _DOMAINS_BY_WIDTH.index(own.domain)
+        if own.m and is_narrower and any(base.volume == source.volume for base in clone.bases):
+            raise InvalidRequest(
+                f"The clone {record.name!r} shares data with {source.name!r} and needs it spread over "
+                f"{own.domain}s, which {policy_text} does not ensure. Flatten the clone first, or choose a "
+                f"policy with domain={own.domain}."
+            )

@@ -20,6 +20,7 @@ from blockstore.codec.messages import Compare
 from blockstore.control.state.views import Views, policy_key
 from blockstore.errors import InvalidRequest
 from blockstore.ids import RequestId
+from blockstore.placement.class_needs import class_name
 from blockstore.placement.groups import groups
 from blockstore.placement.policy import Domain, Policy, describe_class, names_domain
 from blockstore.placement.topology import DiskState, Topology, TopologyDisk
@@ -137,6 +138,12 @@ def choose_policy(views: Views, text: str, *, prefer_zones: bool = False) -> str
 
 def _check_classes_fit(topology: Topology, policy: Policy, text: str) -> None:
     """Raise InvalidRequest unless data and journal have enough failure domains in their classes."""
+    if policy.disk_class and policy.disk_class not in topology.classes():
+        existing = ", ".join(map(class_name, topology.classes()))
+        raise InvalidRequest(
+            f"Storage policy {text} needs disks {describe_class(policy.disk_class)}, but no disk has that "
+            f"class. The existing classes are: {existing}. {_ADD_DISKS}"
+        )
     for part, purpose in ((policy, ""), (policy.journal_policy(), " for the journal and the index")):
         available = n_domains(topology.of_class(part.disk_class), part.domain)
         if available < part.n:

@@ -160,6 +160,10 @@ class FragmentRebuilder:
         """Return True if a rebuild has begun for this very fragment object."""
         return self._begun.get(fragment.chunk) is fragment
 
+    def is_unfinished(self, chunk: ChunkId) -> bool:
+        """Return True if a partial rebuild of the chunk occupies a slot."""
+        return chunk in self._begun
+
     def forget(self, chunk: ChunkId) -> None:
         """Abandon any rebuild of the chunk and release its slot."""
         self._waiting.discard(chunk)

@@ -77,6 +77,12 @@ def fetch_clone_status(
     }
 
 
+def format_clone_names(names: Sequence[str]) -> str:
+    """Join the first few names, and count the others."""
+    n_more = len(names) - CLONES_SHOWN_MAX
+    return ", ".join(names[:CLONES_SHOWN_MAX]) + (f" and {n_more} more" if n_more > 0 else "")
+
+
 def describe_clones(volume: Volume) -> str:
     """Return the text about clones that precedes the deletion prompt, or "" if the volume has none."""
     try:
@@ -87,8 +93,7 @@ def describe_clones(volume: Volume) -> str:
         return f"Could not check for clones that share this volume's data: {error} "
     if not sharing.clones:
         return ""
-    n_more = len(sharing.clones) - CLONES_SHOWN_MAX
-    names = ", ".join(sharing.clones[:CLONES_SHOWN_MAX]) + (f" and {n_more} more" if n_more > 0 else "")
+    names = format_clone_names(sharing.clones)
     return (
         f"These clones share data with this volume: {names}. Up to {format_size(sharing.shared_bytes)} will "
         "be retained for them, and nothing will be copied. Flattening them would copy up to "

@@ -191,7 +191,8 @@ def _build_set_policy(kind: VolumeKindSpec) -> click.Command:
         help=(
             f"Change the storage policy of a {kind.label}.\n\nPOLICY is replicated(N) or ec(K,M). "
             "Existing data is rewritten, including snapshots. Data that a clone shares with its source keeps "
-            "its policy and disk space until the clone is flattened or deleted. If you interrupt the "
+            "its redundancy and disk space until the clone is flattened or deleted. It follows the source to "
+            "another disk class if the number of copies or shards stays the same. If you interrupt the "
             "command, the conversion continues in the background."
         ),
         epilog=example(f"blockstore {kind.noun} set-policy {kind.example_name} 'ec(4,2)'"),

@@ -7,19 +7,21 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
 
 import blockstore
+from blockstore.api.admin.class_move import check_move_fits, list_stall_causes
 from blockstore.api.admin.stored_policy import find_class_name
 from blockstore.errors import InvalidRequest, NoSpace, Unavailable
 from blockstore_cli.output import ProgressLine, print_notice, print_result
+from blockstore_cli.volumes.clones import format_clone_names
 
 POLL_SECONDS = 0.5
 SPACE_CHECK_POLLS = 20
-"""After this many polls without progress, the command checks whether the target class is full."""
+"""After this many polls without progress, the command looks for the cause."""
 STALL_NOTICE_POLLS = 120
 """After this many polls without progress, the command says so, whatever the cause."""
 
@@ -45,7 +47,8 @@ def convert(
     """Change the volume's policy and, with `wait`, show progress until all data is converted.
 
     Raises:
-        NoSpace: The conversion has stalled and the target class is full. The new policy stays in effect.
+        NoSpace: The volume cannot fit into the target class, and nothing was changed. Or the conversion has
+            stalled because that class is full, and the new policy stays in effect.
     """
     if not policy and not durability:
         raise InvalidRequest(
@@ -53,14 +56,23 @@ def convert(
             "--durability '9 nines'."
         )
     list_views = {"bucket": store.buckets, "fs": store.file_trees, "block": store.block_devices}[noun]
-    previous = next((view for view in list_views() if view.name == name), None)
+    views = list_views()
+    previous = next((view for view in views if view.name == name), None)
+    class_note = ""
+    if previous and policy and find_class_name(policy) != find_class_name(previous.policy):
+        check_move_fits(store.status(), previous, fetch_stats(), policy)
+        class_note = _describe_shared_move(noun, previous, views, find_class_name(policy))
     view = store.change_policy(name, policy or None, durability=durability)
     report = {"name": name, "policy": view.policy}
     if not wait:
         print_result(
             report,
             f"{name} now uses storage policy {view.policy}. Existing data is being converted in the "
-            "background, except data that a clone shares with its source.",
+            + (
+                f"background. {class_note}"
+                if class_note
+                else "background, except data that a clone shares with its source."
+            ),
         )
         return
     while int((stats := fetch_stats())["epoch"]) < view.epoch:
@@ -68,6 +80,7 @@ def convert(
     n_bytes = remaining = int(stats["bytes_of_former_policy"])
     progress = ProgressLine("converted", 1, n_bytes)
     n_stalled_polls = 0
+    reported: set[str] = set()
     try:
         while remaining:
             time.sleep(POLL_SECONDS)
@@ -76,8 +89,8 @@ def convert(
             progress.advance(0, max(n_bytes - remaining - progress.bytes, 0))
             n_stalled_polls = 0 if remaining < before else n_stalled_polls + 1
             if n_stalled_polls and n_stalled_polls % SPACE_CHECK_POLLS == 0:
-                _check_space(store, noun, view, previous)
-            if n_stalled_polls == STALL_NOTICE_POLLS:
+                _explain_stall(store, noun, view, previous, reported)
+            if n_stalled_polls == STALL_NOTICE_POLLS and not reported:
                 print_notice(
                     f"The conversion of {name} is making no progress. Check `blockstore cluster status` and "
                     "`blockstore df`. If you interrupt this command, the conversion continues."
@@ -87,19 +100,37 @@ def convert(
         raise
     finally:
         progress.end()
-    print_result(report, _describe_result(name, view.policy, stats))
+    print_result(report, _describe_result(name, view.policy, stats, class_note))
+
+
+def _explain_stall(
+    store: blockstore.Store,
+    noun: str,
+    view: blockstore.VolumeView,
+    previous: blockstore.VolumeView | None,
+    reported: set[str],
+) -> None:
+    """Print the causes of a stall that are not in `reported` and add them, or raise NoSpace."""
+    try:
+        status = store.status()
+    except Unavailable:  # The next check tries again.
+        return
+    _check_space(status, noun, view, previous)
+    for cause in list_stall_causes(status, view):
+        if cause not in reported:
+            reported.add(cause)
+            print_notice(
+                f"The conversion of {view.name} is making no progress. {cause} If you interrupt this "
+                "command, the conversion continues."
+            )
 
 
 def _check_space(
-    store: blockstore.Store, noun: str, view: blockstore.VolumeView, previous: blockstore.VolumeView | None
+    status: blockstore.Status, noun: str, view: blockstore.VolumeView, previous: blockstore.VolumeView | None
 ) -> None:
     """Raise NoSpace, with the way forward and the way back, if the class of the new policy is full."""
     disk_class = find_class_name(view.policy)
-    try:
-        classes = store.status().classes
-    except Unavailable:  # The next check tries again.
-        return
-    if not any(entry.is_full for entry in classes if entry.name == disk_class):
+    if not any(entry.is_full for entry in status.classes if entry.name == disk_class):
         return
     is_known = previous is not None and previous.policy != view.policy
     former = shlex.quote(previous.policy) if previous and is_known else "FORMER_POLICY"
@@ -113,13 +144,30 @@ def _check_space(
     raise error
 
 
-def _describe_result(name: str, policy: str, stats: dict[str, Any]) -> str:
+def _describe_shared_move(
+    noun: str, source: blockstore.VolumeView, views: Sequence[blockstore.VolumeView], disk_class: str
+) -> str:
+    """Say what a move to another class means for the volume's clones, or return "" if it has none."""
+    clones = sorted(view.name for view in views if source.volume in view.bases)
+    if not clones:
+        return ""
+    return (
+        f"Data that it shares with its clones ({format_clone_names(clones)}) keeps its number of copies or "
+        f"shards. If the new policy has the same number, that data moves to class {disk_class} too, and the "
+        "clones read it there. Otherwise it stays where it is. To give a clone its own copy in its own "
+        f"class, run `blockstore {noun} flatten CLONE`."
+    )
+
+
+def _describe_result(name: str, policy: str, stats: dict[str, Any], class_note: str) -> str:
     """Describe a finished conversion, which skips the chunks that clones share with their source."""
     exceptions: list[str] = []
-    if stats.get("kept_for_clones_chunks"):
+    if class_note:
+        exceptions.append(class_note)
+    elif stats.get("kept_for_clones_chunks"):
         exceptions.append(
-            "Data that it shares with its clones keeps its current policy and disk space until those clones "
-            "are flattened or deleted."
+            "Data that it shares with its clones keeps its current redundancy and disk space until those "
+            "clones are flattened or deleted."
         )
     if stats.get("foreign_chunks"):
         exceptions.append(

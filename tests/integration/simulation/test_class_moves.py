@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from blockstore.errors import NoSpace
+from blockstore.errors import InvalidRequest, NoSpace
 from blockstore.ids import KiB
+from blockstore.node import repair
 from tests.integration.simulation.test_rebalancing import limit_disk
 from tests.support.simulation.scenario import SETTLED_SECONDS, VALUES, SimScenario, run
 
@@ -113,5 +114,40 @@ def test_full_class_refuses_its_own_volumes_only() -> None:
         with pytest.raises(NoSpace, match="class=hdd"):
             await cold.put("small", b"x", timeout=20.0)
         await case.bucket.put("large", bytes(60 * KiB), timeout=20.0)
+
+    run_with_classes(script)
+
+
+def test_move_must_not_narrow_the_failure_domain_of_a_clone() -> None:
+    async def script(case: SimScenario) -> None:
+        await case.bucket.snapshot("s")
+        await case.bucket.clone("s", "y")
+        with pytest.raises(InvalidRequest, match="clone 'y'"):
+            await case.store.change_policy("x", "replicated(3,domain=disk,class=hdd)")
+
+    run_with_classes(script)
+
+
+def test_partial_copies_of_an_abandoned_move_are_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    append = repair.FragmentRepairer._append
+
+    async def append_until_full(self, disk, fragment, data) -> None:
+        await append(self, disk, fragment, data[: 4 * KiB])
+        raise NoSpace("the disk")
+
+    async def script(case: SimScenario) -> None:
+        def count_partial_copies() -> int:
+            disks = [disk for number in HDD for disk in case.cluster.node(number).node.disks.values()]
+            return sum(len(disk.rebuilds._begun) for disk in disks)
+
+        monkeypatch.setattr(repair.FragmentRepairer, "_append", append_until_full)
+        await case.store.change_policy("x", "replicated(3,class=hdd)")
+        await trio.sleep(8)
+        await case.store.change_policy("x", "replicated(3)")
+        await trio.sleep(3)
+        assert count_partial_copies()
+        await trio.sleep(repair.RESUME_SECONDS)
+        assert not count_partial_copies()
+        assert await case.has_all_values()
 
     run_with_classes(script)

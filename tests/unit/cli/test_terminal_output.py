@@ -85,7 +85,7 @@ def test_waiting_commands_show_progress(
 
     clone, view = (
         VolumeView(1, "v", "bucket", "x", 4, 2, clone_of="p@s"),
-        VolumeView(1, "v", "bucket", "x", 4, 2),
+        VolumeView(1, "v", "bucket", "replicated(3)", 4, 2),
     )
     plan = NodePlan("drain", 3, 0, 5 * GiB, 60, 4, "", "drain-3")
     over = [DiskScrub(1, 4 * GiB, 0, 0, 9, 0), DiskScrub(2, 6 * GiB, 0, 0, 9, 0)]
@@ -110,7 +110,7 @@ def test_waiting_commands_show_progress(
             [f"disks scrubbed: {n} of 2, {done}.0 GiB of 10.0 GiB" for n, done in ((0, 3), (1, 9), (2, 10))],
         ),
         (
-            "bucket set-policy v x",
+            "bucket set-policy v replicated(3)",
             ScriptedStore(
                 bucket=ResultSequence(volume("bytes_of_former_policy", 8 * GiB, 6 * GiB, 0)),
                 change_policy=ResultSequence(view),

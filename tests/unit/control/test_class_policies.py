@@ -90,7 +90,7 @@ def test_relabeled_disk_gets_no_chunks_from_an_outdated_table() -> None:
         (4, 2, COLD, "of class hdd"),
         (2, 4, COLD, "journal"),
         (2, 4, "replicated(3)", "without a class"),
-        (3, 3, "replicated(3,class=hhd)", "of class hhd"),
+        (3, 3, "replicated(3,class=hhd)", "of class hhd.*: default, hdd"),
         (0, 3, "", "without a class"),
     ],
 )

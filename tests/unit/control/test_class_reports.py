@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from blockstore.api.admin.node_plan import plan_node
 from blockstore.api.admin.usable_space import find_usable_space
 from blockstore.codec.files.control_record import Transaction, encode_record
-from blockstore.codec.messages import ClassStatus, NodeStatus, Status, VolumeView
+from blockstore.codec.messages import ClassStatus, NodeStatus, RepairFacts, Status, VolumeView
 from blockstore.control import commands
 from blockstore.control.decommission import change_node
 from blockstore.control.disk_removal import check_drain_fits
@@ -186,3 +186,18 @@ def test_usable_space_is_that_of_the_class() -> None:
     assert find_usable_space(status, "ec(4,2,class=hdd)") == (4 * GiB, GiB)
     assert find_usable_space(status, "replicated(3)") == (GiB, GiB)
     assert find_usable_space(replace(status, classes=()), "replicated(3)") == (3 * GiB, 1536 * MiB)
+
+
+@pytest.mark.parametrize(("down", "names_class"), [((), True), ((6,), True), ((3,), False)])
+def test_blocked_repair_advises_the_class_that_lacks_disks(down: tuple[int, ...], names_class: bool) -> None:
+    cluster = make_cluster()
+    observed, [volume] = observe(cluster, down=down), cluster.views.volumes()
+    observed.reports[1] = replace_report(
+        observed.reports[1],
+        under_protected=((volume.volume, 1, 1),),
+        repairs=(RepairFacts(volume.volume, 1, MiB, 1, 0),),
+    )
+    health = assess_health(cluster.views, observed, parity_of)
+    [advice] = [fact.advice for fact in health.facts if fact.code == "under-protected"]
+    assert ("add-disk --class hdd" in advice) == names_class
+    assert down or "add-disk --class hdd" in health.sentence
