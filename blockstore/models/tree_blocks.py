@@ -18,6 +18,9 @@ Invariants:
 A span is rewritten in full if one write changes a quarter of it, or if most of its blocks would have keys.
 The same transaction deletes its blocks. Zero blocks have no value, so a hole may consist of any number of
 them.
+
+Both an overlay and a full rewrite, which fills the span's holes, can increase a tree's usage. Near its quota,
+a span is therefore rewritten *in place*: it stores each byte once, and its holes remain.
 """
 
 from __future__ import annotations
@@ -116,6 +119,13 @@ def group_by_span(runs: Iterable[tuple[int, bytes | bytearray]]) -> dict[int, li
     return dict(sorted(by_span.items()))
 
 
+class SpanLayout(NamedTuple):
+    """The stored lengths of a span's base and of its blocks, by block number."""
+
+    base_bytes: int
+    block_bytes: Mapping[int, int]
+
+
 class SpanPlan(NamedTuple):
     """The plan for writing to one span."""
 
@@ -125,6 +135,12 @@ class SpanPlan(NamedTuple):
     length: int  # The span's length after the write.
     blocks: Sequence[int]  # The blocks to store. Empty if the span is rewritten in full.
     ranges_to_read: Sequence[SpanSlice]  # The existing ranges that must be read first.
+    layout: SpanLayout | None = None  # The layout after the write, if the span is rewritten in place.
+
+    @property
+    def has_blocks(self) -> bool:
+        """Whether the plan stores any block overlay."""
+        return bool(self.blocks or (self.layout is not None and self.layout.block_bytes))
 
     @property
     def n_keys(self) -> int:
@@ -229,7 +245,7 @@ def write(
     new = inode._replace(
         size=max(inode.size, end), mtime=now, ctime=now, writes=inode.writes + 1,
         mode=without_suid(inode.mode),
-        has_blocks=inode.has_blocks or any(plan.blocks for plan in plans),
+        has_blocks=inode.has_blocks or any(plan.has_blocks for plan in plans),
     )  # fmt: skip
     change, heads = TreeTransaction(), dict[int, SpanHead]()
     blocks: dict[tuple[int, int], bytes] = {}
@@ -239,7 +255,11 @@ def write(
             continue
         [base] = [previous[piece] for piece in plan.ranges_to_read] or [b""]
         content = _apply_writes(base, 0, plan.parts, SPAN_BYTES)
-        heads[plan.span] = put_span(change, new, plan.span, plan.head, content)
+        if plan.layout is None:
+            heads[plan.span] = put_span(change, new, plan.span, plan.head, content)
+        else:
+            heads[plan.span] = put_in_place(change, new, plan.span, plan.head, content, plan.layout)
+            content = content[: plan.layout.base_bytes]
         if not plan.span:
             change.put(key, new, b"" if _is_zeros(content) else content, sequence)
     if key not in change.mutations:
@@ -272,6 +292,43 @@ def put_span(change: TreeTransaction, inode: Inode, span: int, head: SpanHead, c
     change.mutations[key] = KeyMutation(key, b"", expected=head.sequence)
     change.values[key] = content
     return SpanHead(ANY)
+
+
+def find_layout(old: SpanLayout, parts: Sequence[SpanWrite], *, may_have_blocks: bool) -> SpanLayout:
+    """Return a layout for the stored bytes and `parts`. It is larger only if they put data into a hole."""
+    lengths = dict(old.block_bytes)
+    for at, data in parts:
+        for n in _touched([(at, data)]):
+            start = n * BLOCK_BYTES
+            end = min(at + len(data), start + BLOCK_BYTES)
+            if not _is_zeros(data[max(start - at, 0) : end - at]):
+                lengths[n] = max(lengths.get(n, 0), end - start)
+    base_bytes, block_bytes = old.base_bytes, dict[int, int]()
+    for n, length in sorted(lengths.items()):
+        if length and may_have_blocks and n * BLOCK_BYTES > base_bytes:
+            block_bytes[n] = length
+        elif length:
+            base_bytes = max(base_bytes, n * BLOCK_BYTES + length)
+    return SpanLayout(base_bytes, block_bytes)
+
+
+def put_in_place(
+    change: TreeTransaction, inode: Inode, span: int, head: SpanHead, content: bytes, layout: SpanLayout
+) -> SpanHead:
+    """Like `put_span`, but store only the bytes in `layout`. The rest of `content` must be zeros."""
+    numbers = [n for n in layout.block_bytes if n * BLOCK_BYTES < len(content)]
+    if not numbers:
+        return put_span(change, inode, span, head, content[: layout.base_bytes])
+    _drop_blocks(change, inode.data, span, head)
+    for n in numbers:
+        key, start = block_key(inode.data, span, n), n * BLOCK_BYTES
+        change.mutations[key] = KeyMutation(key, b"")
+        change.values[key] = content[start : start + layout.block_bytes[n]]
+    key, bits = span_key(inode.data, span), sum(1 << n for n in numbers)
+    change.mutations[key] = KeyMutation(key, encode_bits(bits), expected=head.sequence)
+    if span:
+        change.values[key] = content[: layout.base_bytes]
+    return SpanHead(ANY, bits)
 
 
 def drop_span(change: TreeTransaction, number: int, span: int, head: SpanHead) -> None:

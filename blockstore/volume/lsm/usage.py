@@ -47,6 +47,11 @@ class UsageCounter:
         """Whether a scan has finished and no checkpoint holds its result yet."""
         return self.is_known and not self.is_stored
 
+    @property
+    def upload_bytes(self) -> int:
+        """The share of `n_bytes` that the parts of unfinished uploads hold."""
+        return sum(self._part_bytes.get(upload, 0) for upload in self._uploads)
+
     def on_change(self, key: bytes, old_size: int | None, new_size: int | None) -> None:
         """Count the change of a key, unless the scan has yet to reach it."""
         if self.counted_to is None or key < self.counted_to:

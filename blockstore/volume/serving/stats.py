@@ -44,6 +44,7 @@ def _quota_stats(state: VolumeState) -> dict[str, int]:
         return {}
     stats = {
         "used_bytes": state.map.usage.n_bytes,
+        "upload_bytes": state.map.usage.upload_bytes or None,
         "quota_bytes": state.quota.n_bytes,
         "quota_objects": state.quota.n_objects,
     }

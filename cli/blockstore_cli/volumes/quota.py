@@ -113,10 +113,13 @@ def _limits_of(stats: Mapping[str, Any]) -> list[tuple[str, int, int, str]]:
 
 def describe_quota(stats: Mapping[str, Any]) -> dict[str, str]:
     """Return a label and a text such as `1.0 GiB of 2.0 GiB (50%)` for each limit that is set."""
-    return {
+    rows = {
         label: f"{text} ({100 * used // limit if limit else 100}%)"
         for label, used, limit, text in _limits_of(stats)
     }
+    if "size quota" in rows and (n_bytes := stats.get("upload_bytes")):
+        rows["size quota"] += f", including {format_size(n_bytes)} of unfinished uploads"
+    return rows
 
 
 def quota_to_json(stats: Mapping[str, Any]) -> dict[str, int | None]:

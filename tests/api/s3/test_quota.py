@@ -7,6 +7,7 @@ from botocore.exceptions import ClientError
 
 from blockstore.api.bucket_totals import fetch_totals
 from blockstore.ids import KiB, MiB
+from blockstore_cli.volumes.quota import describe_quota
 from tests.api.s3.test_multipart import BotoMultipartUpload
 from tests.support.s3.harness import raises_s3_error
 
@@ -35,6 +36,16 @@ def test_full_bucket_refuses_copies_and_parts_until_something_is_deleted(s3, buc
     s3.delete_object(Bucket=bucket.name, Key="a")
     upload.complete(upload.put(1, bytes(KiB)))
     assert bucket.get("x") == bytes(KiB)
+
+
+def test_show_names_the_uploads_that_count(s3, bucket):
+    bucket.set_quota(bytes=KiB)
+    upload = BotoMultipartUpload(s3, bucket)
+    part = upload.put(1, bytes(10))
+    assert bucket.facts()["upload_bytes"] == 10
+    assert "10 B of unfinished uploads" in describe_quota(bucket.facts())["size quota"]
+    upload.complete(part)
+    assert "uploads" not in describe_quota(bucket.facts())["size quota"]
 
 
 def test_du_does_not_use_the_counter_during_an_upload(s3, bucket):

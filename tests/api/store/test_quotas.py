@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -126,3 +127,32 @@ def test_invalid_limits_are_refused(store: blockstore.Store) -> None:
             bucket.set_quota(bytes=limit)
     with pytest.raises(InvalidRequest, match="objects"):
         store.create_file_tree("home").set_quota(objects=1)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_stored_bytes_can_be_overwritten_and_cut_above_the_quota(store: blockstore.Store, seed: int) -> None:
+    rng, tree = random.Random(seed), store.create_file_tree("home")
+    size = 3 * MiB
+    expected, runs = bytearray(size), [(0, rng.choice([5_000, MiB + 70_000]))]
+    runs += [(rng.randrange(size - 9_000), rng.randrange(1, 9_000)) for _ in range(12)]
+    with tree.open("/file", "w+b", buffering=0) as file:
+
+        def write(start: int, n_bytes: int) -> None:
+            expected[start : start + n_bytes] = data = rng.randbytes(n_bytes).replace(b"\0", b"1")
+            file.seek(start)
+            file.write(data)
+
+        for run in runs:
+            write(*run)
+        file.truncate(size)
+        tree.set_quota(bytes=1)
+        for start, n_bytes in runs * 2:
+            skipped = rng.randrange(n_bytes)
+            write(start + skipped, min(n_bytes - skipped, 6_000))
+        assert tree.read("/file") == expected
+        with pytest.raises(QuotaExceeded):
+            tree.write("/new", b"1")
+    for start, _ in sorted(runs, reverse=True):
+        tree.truncate("/file", start + 1)
+        assert tree.read("/file") == expected[: start + 1]
+    assert tree.check() == ([], 0)

@@ -200,3 +200,25 @@ def test_data_refused_at_close_disappears(store, place, mount, options) -> None:
     stored = tree.read("file")  # the new data only if the periodic write-back came first
     wait_for(lambda: (path.stat().st_size, path.read_bytes()), lambda seen: seen == (len(stored), stored))
     assert mounted.end() == 0  # close has reported the loss
+
+
+def test_overwrites_leave_room_and_work_above_the_quota(store, place, mount) -> None:
+    tree = store.create_file_tree("database")
+    expected = bytearray(CONTENT[: 2_600 * KiB])
+    tree.write("file", bytes(expected))
+    tree.write("sparse", b"data")
+    tree.truncate("sparse", 500 * KiB)
+    tree.set_quota(bytes=QUOTA)
+    root = mount(place, tree.name).directory
+    for quota in (QUOTA, KiB):
+        tree.set_quota(bytes=quota)
+        with (root / "file").open("r+b", buffering=0) as file:
+            for start in range(quota % 7, len(expected) - 4 * KiB, 200 * KiB):
+                os.pwrite(file.fileno(), b"x" * 4 * KiB, start)
+                expected[start : start + 4 * KiB] = b"x" * 4 * KiB
+        assert tree.usage().bytes < len(expected) + KiB
+    subprocess.run(["fallocate", "--punch-hole", "-o", "5000", "-l", str(MiB), root / "file"], check=True)
+    expected[5_000 : 5_000 + MiB] = bytes(MiB)
+    os.truncate(root / "sparse", 400 * KiB)
+    assert tree.read("file") == expected
+    assert tree.read("sparse") == b"data".ljust(400 * KiB, b"\0")

@@ -12,6 +12,7 @@ import errno
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from blockstore.api.trees.content.in_place import fetch_layout, plan_in_place
 from blockstore.api.trees.content.reading import read_previous
 from blockstore.api.trees.storage import (
     check_size,
@@ -25,6 +26,7 @@ from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, Entry, ListKeys
+from blockstore.errors import QuotaExceeded
 from blockstore.models import tree_blocks
 from blockstore.models.tree import (
     BLOCK_BYTES,
@@ -67,6 +69,7 @@ class OpenFileLocation(NamedTuple):
     path: str
     guards: Sequence[tuple[bytes, int, int, int]] = ()  # Conditions that are added to every commit.
     may_have_blocks: bool = False
+    in_place: bool = False  # Overwrites must not increase the tree's usage, even if that is slower.
 
 
 class FileWriteCache:
@@ -123,7 +126,7 @@ async def write_runs(
     is_done = False
     try:
         while pending:
-            if not await run_unless_conflict(_write_batch(session, place, pending, now, timeout, cache)):
+            if not await run_unless_conflict(_write_some(session, place, pending, now, timeout, cache)):
                 return False
         is_done = True
     finally:
@@ -151,6 +154,25 @@ async def append(
     return size + len(data) if await write_runs(session, place, [(size, data)], now, timeout, cache) else None
 
 
+async def _write_some(
+    session: VolumeSession,
+    place: OpenFileLocation,
+    pending: dict[int, list[SpanWrite]],
+    now: int,
+    timeout: TimeLimit,
+    cache: FileWriteCache,
+) -> None:
+    """Commit one batch. If the quota refuses a batch that starts inside the file, repeat it in place."""
+    try:
+        await _write_batch(session, place, pending, now, timeout, cache)
+    except QuotaExceeded:
+        span, parts = next(iter(pending.items()))
+        start = span * SPAN_BYTES + min(at for at, _ in parts)
+        if place.in_place or cache.home is None or start >= cache.home.inode.size:
+            raise
+        await _write_batch(session, place._replace(in_place=True), pending, now, timeout, cache)
+
+
 async def _write_batch(
     session: VolumeSession,
     place: OpenFileLocation,
@@ -168,6 +190,8 @@ async def _write_batch(
         for span, parts in batch.items()
     ]
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
+    if place.in_place:
+        plans = await plan_in_place(session, home, plans, timeout, may_have_blocks=may_have_blocks)
     previous: dict[SpanSlice, bytes] = {}
     to_read: list[SpanSlice] = []
     for plan in plans:
@@ -255,7 +279,11 @@ async def truncate_file(
 
     Spans are deleted from the end backwards, so the file is consistent after every commit.
     """
-    return await run_unless_conflict(_truncate(session, place, size, now, timeout))
+    try:
+        return await run_unless_conflict(_truncate(session, place, size, now, timeout))
+    except QuotaExceeded:  # Rewriting the last span would have filled its holes.
+        place = place._replace(in_place=True)
+        return await run_unless_conflict(_truncate(session, place, size, now, timeout))
 
 
 async def _truncate(
@@ -317,7 +345,13 @@ async def _truncate_spans(
             if offset
             else {piece: b""}
         )
-        tree_blocks.put_span(change, new, last, last_head, previous[piece])
+        if place.in_place:
+            old = await fetch_layout(session, home, last, last_head, timeout)
+            layout = tree_blocks.find_layout(old, (), may_have_blocks=True)
+            tree_blocks.put_in_place(change, new, last, last_head, previous[piece], layout)
+            previous[piece] = previous[piece][: layout.base_bytes]
+        else:
+            tree_blocks.put_span(change, new, last, last_head, previous[piece])
         if not last:
             change.put(home.key, new, previous[piece], home.sequence)
     if home.key not in change.mutations:

@@ -32,7 +32,7 @@ from blockstore.api.trees.content.writing import (
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
-from blockstore.errors import NoSpace, PreconditionFailed, Unavailable
+from blockstore.errors import NoSpace, PreconditionFailed, QuotaExceeded, Unavailable
 from blockstore.gateway.fuse.cache.dirty_ranges import DirtyRanges
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, Guard, InodeHandle, TreeAccess
@@ -273,7 +273,7 @@ class OpenFile(Generic[NodeT]):
         if not self._dirty and self._size is None:
             await self._retry(self._store_attributes)
         elif self._is_small:
-            await self._retry(self._store_small)
+            await self._store_small_within_quota()
         else:
             await self._store_large()
         self.dirty_since = float("inf")
@@ -349,6 +349,15 @@ class OpenFile(Generic[NodeT]):
             self._dirty.write(size, data)
             self._appended = BufferedAppend(size)
         self.inode = self.inode._replace(size=size + len(data))
+
+    async def _store_small_within_quota(self) -> None:
+        """Rewrite the file. That fills its holes, so if the quota refuses it, store only the changes."""
+        try:
+            await self._retry(self._store_small)
+        except QuotaExceeded:
+            if self._dirty and (self._truncated_to is not None or self.inode.size > self._stored.size):
+                raise  # new content needs the room, and the old content must survive the refusal
+            await self._store_large()
 
     async def _store_small(self) -> bool:
         """Try to rewrite the entire file in one change. Return False on a conflict."""
@@ -438,7 +447,8 @@ class OpenFile(Generic[NodeT]):
     def _location(self) -> OpenFileLocation:
         """Return the file's key, inode number and guards as an `OpenFileLocation`."""
         may_have_blocks = self._stored.has_blocks or bool(self._access.tree.names.may_have_blocks)
-        return OpenFileLocation(self.node.home, self.node.ino, "it", self.guards, may_have_blocks)
+        in_place = self._access.quota.is_near_limit
+        return OpenFileLocation(self.node.home, self.node.ino, "it", self.guards, may_have_blocks, in_place)
 
     async def _cut(self, size: int) -> bool:
         """Try to shrink or extend the stored file to `size`. Return False on a conflict."""

@@ -46,6 +46,11 @@ class QuotaEstimate:
         self._source, self._count_unstored = source, count_unstored
 
     @property
+    def is_near_limit(self) -> bool:
+        """Whether less than a quarter of the quota is left, which overwrites must leave to other writes."""
+        return self.limit is not None and 4 * self.used > 3 * self.limit
+
+    @property
     def is_current(self) -> bool:
         """Whether the estimate may be used without asking the owner."""
         return self._source is None or self._now() < self._valid_until
