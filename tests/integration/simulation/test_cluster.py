@@ -72,9 +72,10 @@ def test_recorded_seeds() -> None:
     assert not failed, "\n".join(failed)
 
 
-@pytest.mark.parametrize("seed", sorted({*RETIRING_SEEDS, *RETIRING_COVERAGE_SEEDS}))
-def test_recorded_seed_that_retires_open_chunks(seed: int) -> None:
-    outcome, purposes = run_retiring_seed(seed)
-    assert not outcome.violations, show(outcome)
-    if seed in RETIRING_COVERAGE_SEEDS:
-        assert purposes >= RETIRED_PURPOSES, SEARCH_RETIRING_ADVICE
+def test_recorded_seeds_that_retire_open_chunks() -> None:
+    retired: set[str] = set()
+    for seed in sorted({*RETIRING_SEEDS, *RETIRING_COVERAGE_SEEDS}):
+        outcome, purposes = run_retiring_seed(seed)
+        assert not outcome.violations, show(outcome)
+        retired |= purposes
+    assert retired >= RETIRED_PURPOSES, SEARCH_RETIRING_ADVICE

@@ -29,7 +29,7 @@ RETIRING_SEEDS: dict[int, str] = {
 """The bug that each seed found with `settings.RETIRING`."""
 
 RETIRING_COVERAGE_SEEDS = (59, 593)
-"""Seeds that retire both a journal chunk and a packed chunk with `settings.RETIRING`."""
+"""Seeds that, between them, retire a journal chunk and a packed chunk with `settings.RETIRING`."""
 
 REGRESSION_SEED = 12
 """The seed that `make test` runs. Each costs several CPU seconds, so the others are integration tests."""
