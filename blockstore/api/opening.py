@@ -41,6 +41,9 @@ IN_PROCESS_BACKOFF_SECONDS_MAX = 0.016
 CONNECT_SECONDS = 5.0
 """The default time to wait for a first response. Starting daemons respond within a second or two."""
 
+PEER_PATIENCE_SECONDS = 10.0
+"""The extra time for each attempt at another site. A link of 1 Mbit/s carries a full listing page in less."""
+
 
 CREDENTIALS_HINT = (
     "Pass a credential file with --credentials FILE (`credentials=` in Python), or set "
@@ -158,8 +161,14 @@ async def wait_for_cluster(cluster: ClusterSession, place: ClusterLocation, time
 
 
 @asynccontextmanager
-async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
-    """Connect to a cluster with trio and yield the store's resources."""
+async def open_connected(
+    place: ClusterLocation, timeout: TimeLimit, *, is_peer: bool = False
+) -> AsyncGenerator[StoreResources]:
+    """Connect to a cluster with trio and yield the store's resources.
+
+    With `is_peer`, the cluster is at another site. Its session waits longer instead of repeating or hedging
+    reads, and uses neither the Unix sockets nor the files of nodes on this machine.
+    """
     import trio
 
     from blockstore.daemon.setup.node_directory import host_id
@@ -170,17 +179,21 @@ async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGen
 
     identity = await trio.to_thread.run_sync(load_identity, place)
     clock = RealClock()
+    machine = "" if is_peer else host_id()
     async with RealNetwork(
         clock,
         FrameWire(),
         ssl_context=identity.ssl_context,
-        host_id=host_id(),
+        host_id=machine,
         hello=identity.hello,
         check_server=identity.check_server,
     ) as network:
-        caller, local_files = TrioCaller(network, clock), RealLocalFiles(host_id())
+        caller, local_files = TrioCaller(network, clock), None if is_peer else RealLocalFiles(machine)
         trust = identity.trust_callback()
-        cluster = ClusterSession(caller, place.seeds, new_rng(), host_id(), local_files, trust=trust)
+        patience = PEER_PATIENCE_SECONDS if is_peer else 0.0
+        cluster = ClusterSession(
+            caller, place.seeds, new_rng(), machine, local_files, trust=trust, patience_seconds=patience
+        )
         await wait_for_cluster(cluster, place, timeout)
         yield StoreResources(cluster, trio.to_thread.run_sync, place.credentials)
 

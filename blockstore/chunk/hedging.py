@@ -43,9 +43,13 @@ class Quantile:
 
 
 class HedgeDelay:
-    """The policy that decides when an outstanding read is also sent to another member."""
+    """The policy that decides when an outstanding read is also sent to another member.
 
-    def __init__(self) -> None:
+    With `patience_seconds`, no read is hedged, and each attempt may take that much longer.
+    """
+
+    def __init__(self, patience_seconds: float = 0.0) -> None:
+        self.patience_seconds = patience_seconds
         self._classes = tuple(Quantile(_HEDGE_SECONDS_UNKNOWN) for _ in range(3))
         self._budget = _BUDGET_MAX
 
@@ -64,7 +68,7 @@ class HedgeDelay:
     @property
     def may_spend(self) -> bool:
         """Whether the budget allows another hedged read."""
-        return self._budget >= 1.0
+        return self._budget >= 1.0 and not self.patience_seconds
 
     def try_spend(self) -> bool:
         """Take one hedge from the budget, or return False if the budget is exhausted."""

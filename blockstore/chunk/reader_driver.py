@@ -91,14 +91,22 @@ class ChunkReader:
     """A reader of values from their chunks, safe for concurrent use by many tasks."""
 
     def __init__(
-        self, caller: Caller, nodes: NodeTable, rng: random.Random, local: ShortCircuitReader | None = None
+        self,
+        caller: Caller,
+        nodes: NodeTable,
+        rng: random.Random,
+        local: ShortCircuitReader | None = None,
+        patience_seconds: float = 0.0,
     ) -> None:
-        """Initialize the reader, with short-circuit local reads if `local` is given."""
+        """Initialize the reader, with short-circuit local reads if `local` is given.
+
+        See `HedgeDelay` for `patience_seconds`.
+        """
         self._caller = caller
         self._nodes = nodes
         self._rng = rng
         self._local = local
-        self._hedge = HedgeDelay()
+        self._hedge = HedgeDelay(patience_seconds)
         self._combiner = ReadCombiner[Address, SingleRead, bytes](caller)
         self._n_single_reads = 0
 
@@ -418,7 +426,8 @@ class ChunkReader:
 
     def _attempt_timeout(self, n_bytes: int) -> float:
         """Return the seconds to wait for a read of this size before querying other members."""
-        return self._hedge.delay(n_bytes) if self._hedge.may_spend else ATTEMPT_SECONDS
+        hedge = self._hedge
+        return hedge.delay(n_bytes) if hedge.may_spend else ATTEMPT_SECONDS + hedge.patience_seconds
 
     def take_one(self, read: SingleRead, outcome: RpcResponse | BlockStoreError) -> bytes | None:
         """Record the latency of a single-member read, and return its verified bytes or None."""
@@ -431,11 +440,12 @@ class ChunkReader:
     ) -> list[bytes | None]:
         """Return the verified bytes of each range in one response, with None for failed ranges."""
         results: list[bytes | None] = [None] * len(reads)
-        if isinstance(outcome, DeadlineExceeded):
+        if isinstance(outcome, DeadlineExceeded) and not self._hedge.patience_seconds:
             self._hedge.try_spend()  # the retry is a hedge, and marks the node if it is late again
             return results
         if isinstance(outcome, BlockStoreError):
-            self._nodes.suspect(reads[0].range.disk, reads[0].sent)
+            since = self._caller.now() if self._hedge.patience_seconds else reads[0].sent
+            self._nodes.suspect(reads[0].range.disk, since)
             log.info("read_failed at=%s why=%s", reads[0].address, outcome)
             return results
         try:
@@ -663,7 +673,7 @@ class _HedgedRead:
                     for member_read in batch.member_reads
                 ]
             )
-            until = min(self._deadline, self._now + ATTEMPT_SECONDS)
+            until = min(self._deadline, self._now + ATTEMPT_SECONDS + self._hedge.patience_seconds)
             self._flight.start(batch, address, ReadFragments(ranges), (), until)
         self._in_flight_bytes[address] = in_flight_bytes
 

@@ -123,14 +123,17 @@ class ClusterSession:
         max_backoff: float = BACKOFF_SECONDS_MAX,
         diagnose: Callable[[], str] = str,
         trust: Callable[[Sequence[str]], None] | None = None,
+        patience_seconds: float = 0.0,
     ) -> None:
         """Create a session without connecting.
 
         `max_backoff` caps the backoff between attempts, and `diagnose` is passed to `AttemptLog`. `trust` is
         called with the cluster's certificate authorities other than the one that signed the client's
-        credential.
+        credential. `patience_seconds` is for a cluster behind a slow link, where a repeated request only adds
+        to the queue: it extends every attempt and disables hedged reads.
         """
         assert seeds
+        self.patience_seconds = patience_seconds
         self.trust = trust
         self._max_backoff, self._diagnose = max_backoff, diagnose
         self.near = None if local_files is None else ShortCircuitReader(local_files, caller)
@@ -172,7 +175,13 @@ class ClusterSession:
     def with_caller(self, caller: Caller, rng: random.Random) -> ClusterSession:
         """Return a new session with the same cluster that uses `caller`."""
         return ClusterSession(
-            caller, self.seeds, rng, max_backoff=self._max_backoff, diagnose=self._diagnose, trust=self.trust
+            caller,
+            self.seeds,
+            rng,
+            max_backoff=self._max_backoff,
+            diagnose=self._diagnose,
+            trust=self.trust,
+            patience_seconds=self.patience_seconds,
         )
 
     def new_backoff(self) -> Backoff:
@@ -268,7 +277,7 @@ class ClusterSession:
             Unavailable: No node responded.
         """
         caller = self.caller
-        until = min(deadline, caller.now() + config.ATTEMPT_SECONDS)
+        until = min(deadline, caller.now() + config.ATTEMPT_SECONDS + self.patience_seconds)
         request = FetchView(volume, self.revision)
         attempts = self.new_attempts()
         stale: View | None = None
@@ -371,7 +380,7 @@ class ClusterSession:
 
     async def _fetch_volume_from(self, name: str, node: Address, deadline: float) -> VolumeView | None:
         """Fetch and cache one node's view, and return the named volume from it, if any."""
-        until = min(deadline, self.caller.now() + config.ATTEMPT_SECONDS)
+        until = min(deadline, self.caller.now() + config.ATTEMPT_SECONDS + self.patience_seconds)
         message = FetchView(name, self.revision)
         response = await self.caller.call(node, message, (), until)
         response.payload.release()
@@ -392,7 +401,7 @@ class ClusterSession:
             address = candidates.pop(0)
             candidates.append(address)
             try:
-                until = min(deadline, caller.now() + wait + config.ATTEMPT_SECONDS)
+                until = min(deadline, caller.now() + wait + config.ATTEMPT_SECONDS + self.patience_seconds)
                 response = await caller.call(address, message, (), until)
             except BlockStoreError as error:
                 attempts.add(address, error)

@@ -283,7 +283,7 @@ class OwnerSession:
 
     def _until(self, seconds: float, deadline: float) -> float:
         """Return the deadline of an attempt that starts now."""
-        until = self._caller.now() + seconds + CALL_SECONDS * self._n_calls
+        until = self._caller.now() + seconds + CALL_SECONDS * self._n_calls + self.cluster.patience_seconds
         return until if until < deadline else deadline
 
     async def _watch(self, deadline: float) -> None:
@@ -390,7 +390,8 @@ class OwnerSession:
         waiting = [index for index in range(len(ops)) if index not in responses][::-1]
         numbers: list[int] = []
         n_in_flight = 0
-        until = min(deadline, self._caller.now() + config.ATTEMPT_SECONDS)
+        attempt_seconds = config.ATTEMPT_SECONDS + self.cluster.patience_seconds
+        until = min(deadline, self._caller.now() + attempt_seconds)
         try:
             while waiting or n_in_flight:
                 if waiting and n_in_flight < LOOKUPS_IN_FLIGHT:
@@ -411,7 +412,7 @@ class OwnerSession:
                     self._follow_redirect(outcome)
                 else:
                     responses[index] = outcome
-                    until = min(deadline, self._caller.now() + config.ATTEMPT_SECONDS)
+                    until = min(deadline, self._caller.now() + attempt_seconds)
         finally:
             flight.abandon()
             for number in numbers:

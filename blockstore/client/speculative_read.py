@@ -27,7 +27,9 @@ class SpeculativeReadSession(OwnerSession):
         self, cluster: ClusterSession, name: str, kind: str = "bucket", volume: VolumeId = BY_NAME
     ) -> None:
         super().__init__(cluster, name, kind, volume)
-        self._reader = ChunkReader(cluster.caller, cluster.nodes, cluster.rng, cluster.near)
+        self._reader = ChunkReader(
+            cluster.caller, cluster.nodes, cluster.rng, cluster.near, cluster.patience_seconds
+        )
         self._locations = LocationCache()
 
     def end(self) -> None:

@@ -31,6 +31,7 @@ LAYERS = (
     "models",
     "daemon.setup", "daemon",
     "client",
+    "mirroring",
     "api.admin", "api.volumes", "api.devices", "api.objects", "api.trees", "api.sync",
     "api.datasets", "api",
     "backup",
