@@ -20,6 +20,7 @@ from blockstore.codec.disk_messages import *
 from blockstore.codec.expiry_messages import *
 from blockstore.codec.fragment_messages import *
 from blockstore.codec.general_messages import *
+from blockstore.codec.mirror_messages import *
 from blockstore.codec.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
@@ -199,6 +200,7 @@ WireMessage = (
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
     | ChangeNode | ChangeZone | ChangeMachine | ChangeDiskClass
     | FetchExpiry | ExpiryStates | ChangeExpiry | RecordExpiryRun
+    | FetchMirrors | Mirrors | ChangePeer | ChangeMirror | RecordMirrorReport | FetchPeerAccess | PeerAccess
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents
     | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup

@@ -30,6 +30,7 @@ from blockstore.control.state.views import (
     delete_logging_key,
     deleted_key,
     expiry_key,
+    mirror_key,
     name_key,
     schedule_key,
     volume_key,
@@ -87,7 +88,8 @@ def drop_volume(draft: TransactionBuilder, views: Views, volume: VolumeRecord) -
 
 
 def _delete_settings(draft: TransactionBuilder, volume: VolumeRecord) -> None:
-    """Delete every setting of a bucket, including those that this replica has not seen yet."""
+    """Delete every setting of a volume, including those that this replica has not seen yet."""
+    draft.delete(mirror_key(volume.volume))
     if volume.kind == "bucket":
         draft.delete(expiry_key(volume.volume))
     for name in SETTING_NAMES if volume.kind == "bucket" else ():

@@ -24,7 +24,9 @@ from blockstore.codec.messages import (
     ChangeDiskClass,
     ChangeExpiry,
     ChangeMachine,
+    ChangeMirror,
     ChangeNode,
+    ChangePeer,
     ChangePolicy,
     ChangeZone,
     ConfirmNodeKey,
@@ -43,6 +45,8 @@ from blockstore.codec.messages import (
     FetchDurability,
     FetchEvents,
     FetchExpiry,
+    FetchMirrors,
+    FetchPeerAccess,
     FetchStatus,
     FetchView,
     FlattenVolume,
@@ -53,6 +57,7 @@ from blockstore.codec.messages import (
     MuteFact,
     NoteBackup,
     RecordExpiryRun,
+    RecordMirrorReport,
     RegisterNodeKey,
     RevokeCredential,
     RotateCredential,
@@ -76,6 +81,7 @@ from blockstore.control.handlers import (
     access,
     audit,
     expiry,
+    mirrors,
     nodes,
     rotation,
     schedules,
@@ -169,6 +175,7 @@ ControlRequest = (
     | FetchExpiry
     | ChangeExpiry
     | RecordExpiryRun
+    | mirrors.MirrorRequest
     | MuteFact
     | UnmuteFact
     | Transact
@@ -326,6 +333,8 @@ class ControlDispatcher:
                 self._start(call, lambda: expiry.change_record(context, call, message))
             case RecordExpiryRun():
                 self._start(call, lambda: expiry.record_run(context, call, message))
+            case FetchMirrors() | FetchPeerAccess() | ChangePeer() | ChangeMirror() | RecordMirrorReport():
+                self._start(call, lambda: mirrors.serve(context, call, message))
             case MuteFact():
                 self._start(call, lambda: status.mute(context, call, message))
             case UnmuteFact():

@@ -23,7 +23,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Compare, ExpiryRun
+from blockstore.codec.messages import Compare, ExpiryRun, MirrorReport
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 
@@ -320,6 +320,30 @@ class ExpiryRecord(_Record, frozen=True, tag=47):
     last_run: ExpiryRun | None = None
 
 
+class PeerRecord(_Record, frozen=True, tag=53):
+    """Key `peer/<name>`: another cluster that volumes are mirrored with. Written from level 5 on."""
+
+    name: str
+    address: str  # tcp://host:port[,host:port…]
+    credential: bytes  # A secret PEM bundle. Empty if the peer does not use TLS.
+    bytes_per_second: int  # The rate limit, or 0 for none.
+    node: NodeId  # The node that runs the copier, or 0 for the current leader.
+
+    def __repr__(self) -> str:
+        return f"PeerRecord({self.name!r}, {self.address!r})"
+
+
+class MirrorRecord(_Record, frozen=True, tag=54):
+    """Key `mirror/<volume id>`: pairs the volume with a volume of a peer. Written from level 5 on."""
+
+    volume: VolumeId
+    peer: str
+    remote: str  # The volume's name at the peer.
+    interval_seconds: float
+    since: float  # Unix time.
+    report: MirrorReport | None = None
+
+
 ControlRecord = (
     ClusterRecord
     | NodeRecord
@@ -345,6 +369,8 @@ ControlRecord = (
     | DeleteLoggingRecord
     | BucketSettingRecord
     | ExpiryRecord
+    | PeerRecord
+    | MirrorRecord
 )
 R = TypeVar("R", bound=ControlRecord)
 

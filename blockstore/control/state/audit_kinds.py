@@ -21,6 +21,8 @@ KINDS: Final = {
     "delete-logging": (CHANGES, "Logging of deletions in {volume!r} was turned {detail}"),
     "bucket-access": (CHANGES, "The {subject} setting of {volume!r} was {detail}"),
     "expiry-confirmed": (CHANGES, "The expiry rules of {volume!r} were confirmed"),
+    "peer": (CHANGES, "Peer {subject!r} was {detail}"),
+    "mirror": (CHANGES, "The mirror of {volume!r} was {detail}"),
     "credential-created": (CHANGES, "Credential {subject!r} was created with the role {detail}"),
     "credential-rotated": (CHANGES, "Credential {subject!r} was rotated with an overlap of {detail}"),
     "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),

@@ -30,10 +30,12 @@ from blockstore.codec.files.control_record import (
     DeleteLoggingRecord,
     DiskRecord,
     ExpiryRecord,
+    MirrorRecord,
     MuteRecord,
     NameRecord,
     NodeKeyRecord,
     NodeRecord,
+    PeerRecord,
     PolicyRecord,
     ScheduleRecord,
     VolumeRecord,
@@ -128,6 +130,14 @@ def bucket_setting_key(volume: VolumeId, name: str) -> str:
 def expiry_key(volume: VolumeId) -> str:
     """Return the key of the confirmation and last pass of a bucket's expiry rules."""
     return f"expiry/{volume:08d}"
+
+
+def peer_key(name: str) -> str:
+    return f"peer/{name}"
+
+
+def mirror_key(volume: VolumeId) -> str:
+    return f"mirror/{volume:08d}"
 
 
 def authority_key(fingerprint: str) -> str:
@@ -293,6 +303,12 @@ class Views:
         """Return the expiry record of a bucket, or None."""
         return self._find(expiry_key(volume), ExpiryRecord)
 
+    def peer(self, name: str) -> PeerRecord | None:
+        return self._find(peer_key(name), PeerRecord)
+
+    def mirror(self, volume: VolumeId) -> MirrorRecord | None:
+        return self._find(mirror_key(volume), MirrorRecord)
+
     def credential(self, name: str) -> CredentialRecord | None:
         return self._find(credential_key(name), CredentialRecord)
 
@@ -428,6 +444,12 @@ class Views:
     def volumes_of(self, owner: NodeId) -> tuple[VolumeRecord, ...]:
         """Return the records of the volumes that a node owns, as the same tuple until one of them changes."""
         return self._volume_index().owned_by(owner)
+
+    def peers(self) -> tuple[PeerRecord, ...]:
+        return self._all("peer/", PeerRecord)
+
+    def mirrors(self) -> tuple[MirrorRecord, ...]:
+        return self._all("mirror/", MirrorRecord)
 
     def credentials(self) -> tuple[CredentialRecord, ...]:
         return self._all("credential/", CredentialRecord)

@@ -28,7 +28,7 @@ ROLES: tuple[Role, ...] = get_args(Role)
 EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
-    FetchExpiry
+    FetchExpiry FetchMirrors
     FetchUsage CheckQuota FetchSetting FetchMarks
     Watch FetchBucketSettings
 """
@@ -42,12 +42,12 @@ WRITERS = "DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
-    ChangeDiskClass
+    ChangeDiskClass ChangePeer ChangeMirror
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
 """
-ADMINS_AND_NODES = "Scrub ListFragments FindFragments"
+ADMINS_AND_NODES = "Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport"
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
     CompareFragments FetchDiskDependents
@@ -59,7 +59,7 @@ RESPONSES = """
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
     UsageResponse SettingValue Marks
     WatchResponse AccessKeyView DiskAdded
-    ExpiryStates
+    ExpiryStates Mirrors PeerAccess
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
     DiskRemoval DiskDependents BucketSettings
 """
