@@ -1,0 +1,91 @@
+"""Which snapshots a cycle copies, from which base, under which name, and which it deletes afterwards.
+
+This module is pure. A sequence names the same state on both sides of a pair, so snapshots are matched by
+sequence and never by name. Every cycle that copies anything ends with one of the copier's own snapshots,
+which is the base of the next cycle.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from random import Random
+
+from blockstore.codec.messages import SnapshotRecord
+
+NAME_CHARACTERS_MAX = 128
+
+_CYCLE_NAME = re.compile(r"mirror-[0-9a-f]{12}")
+_OWN_NAME = re.compile(r"mirror-([0-9a-f]{12}|(last|forced)-[0-9a-f]+)(\+[0-9a-f]+)?")
+_TEMPORARY_NAME = re.compile(r"(copying|checking)-[0-9a-f]{16}|backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")
+
+
+def new_cycle_name(rng: Random) -> str:
+    """Return a name for the snapshot that a cycle takes of its source."""
+    return f"mirror-{rng.getrandbits(48):012x}"
+
+
+def is_cycle_snapshot(snapshot: SnapshotRecord) -> bool:
+    """Return True if a cycle took the snapshot."""
+    return _CYCLE_NAME.fullmatch(snapshot.name) is not None
+
+
+def is_own(snapshot: SnapshotRecord) -> bool:
+    """Return True if mirroring took the snapshot. A name such as `mirror-test` belongs to a user."""
+    return _OWN_NAME.fullmatch(snapshot.name) is not None
+
+
+def is_named(snapshot: SnapshotRecord) -> bool:
+    """Return True if the snapshot is a user's, and therefore travels."""
+    return not (snapshot.scheduled or is_own(snapshot) or _TEMPORARY_NAME.fullmatch(snapshot.name))
+
+
+def choose_targets(
+    source: Sequence[SnapshotRecord], published: int, until: int, last: int
+) -> list[SnapshotRecord]:
+    """Return the source's snapshots to copy, oldest first and one per sequence.
+
+    These are the named ones and the newest of the copier's own. An interrupted transfer is finished first, so
+    that a link that often fails still publishes something.
+
+    Args:
+        source: The source's snapshots, oldest first.
+        published: The sequence that the mirror shows.
+        until: The target of the mirror's latest transfer. No earlier state can be copied anymore.
+        last: The sequence that a demoted source shows, or 0 for a primary.
+    """
+    newest_own = max((snapshot.sequence for snapshot in source if is_own(snapshot)), default=0)
+    targets: dict[int, SnapshotRecord] = {}
+    for snapshot in source:
+        sequence = snapshot.sequence
+        if sequence <= published or sequence < until:
+            continue
+        if is_named(snapshot):
+            if sequence not in targets or not is_named(targets[sequence]):
+                targets[sequence] = snapshot
+        elif sequence == last or (is_own(snapshot) and sequence in (until, newest_own)):
+            targets.setdefault(sequence, snapshot)
+    return list(targets.values())
+
+
+def choose_base(source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord], until: int) -> int:
+    """Return the newest sequence before `until` that both sides retain, or 0 if there is none."""
+    common = {snapshot.sequence for snapshot in source} & {snapshot.sequence for snapshot in mirror}
+    return max((sequence for sequence in common if sequence < until), default=0)
+
+
+def choose_name(target: SnapshotRecord, mirror: Sequence[SnapshotRecord]) -> str:
+    """Return the target's name at the mirror. A snapshot that already has this name is never replaced."""
+    if all(snapshot.name != target.name for snapshot in mirror):
+        return target.name
+    suffix = f"+{target.sequence:x}"
+    return target.name[: NAME_CHARACTERS_MAX - len(suffix)] + suffix
+
+
+def find_obsolete(snapshots: Sequence[SnapshotRecord], published: int) -> list[str]:
+    """Return the names of the copier's own snapshots on one side that precede the published state."""
+    return [
+        snapshot.name
+        for snapshot in snapshots
+        if is_own(snapshot) and snapshot.sequence < published and not snapshot.held
+    ]
