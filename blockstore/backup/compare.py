@@ -41,9 +41,13 @@ def is_unchanged_since(version: VersionRecord, volume: BackupVolume, item: Listi
     if not item.size:
         return True
     is_same_volume = (version.cluster, version.volume) == (volume.cluster, volume.view.volume)
-    identifies_write = bool(entry.meta) and not (version.kind == tree.KIND and entry.key.startswith(b"d"))
     is_older = item.key == entry.key and entry.sequence <= version.sequence
-    return version.exact and is_same_volume and identifies_write and is_older
+    return version.exact and is_same_volume and identifies_write(version.kind, entry) and is_older
+
+
+def identifies_write(kind: str, entry: Entry) -> bool:
+    """Return True if the entry's metadata differs for every write in a volume of this kind."""
+    return bool(entry.meta) and not (kind == tree.KIND and entry.key.startswith(b"d"))
 
 
 def find_differing(

@@ -76,6 +76,17 @@ def read_values(
             yield part
 
 
+def read_locations(
+    reads: Iterable[tuple[ListingItem, int, Sequence[PackLocation]]],
+    repository: Repository,
+    pool: ThreadPoolExecutor,
+) -> list[ValuePart]:
+    """Read parts of values together. Each is given as its item, its offset and consecutive locations."""
+    batch = [_ValueRequest(*read) for read in reads]
+    opened = _open(batch, {}, repository, pool)
+    return [_read(request, opened) for request in batch]
+
+
 class _ValueRequest(NamedTuple):
     """A value, or part of a large value, with the locations to read it from."""
 

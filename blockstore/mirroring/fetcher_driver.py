@@ -116,7 +116,13 @@ class ValueFetcher:
         if self._values is None:
             return [None] * len(ranges)
         values = await self._values.read(ranges)
-        self.local_bytes += sum(len(value) for value in values if value is not None)
+        n_listed_bytes = 0
+        for (entry, start, _), value in zip(ranges, values, strict=True):
+            if value is not None:
+                self.local_bytes += len(value)
+                n_listed_bytes += 0 if start else _traffic_bytes(entry) - entry.size
+        now = self._caller.now()
+        await self._caller.sleep(self._window.charge(n_listed_bytes, now) - now)
         return values
 
     @asynccontextmanager
