@@ -146,6 +146,29 @@ class OpenedReadOnly(PermissionDenied):
     next_step = "To make changes, open the store without `read_only` (`--read-only`)."
 
 
+class ReadOnlyVolume(PermissionDenied):
+    """A write was attempted on a mirror, a demoted volume or one that is being archived. Nothing was changed.
+
+    Fields: the message, the word `read-only`, and the volume's role.
+    """
+
+    system_code = errno.EROFS
+    wire_name = "PermissionDenied"
+    next_step = (
+        "Write to the primary, which `blockstore mirror status` shows, or to a clone. If the volume is being "
+        "archived, `blockstore archive list` shows it."
+    )
+
+    def _format_message(self) -> str:
+        return str(self.fields[0])
+
+
+def read_only_volume(role: str) -> ReadOnlyVolume:
+    """Build the error for a write to a volume with this role."""
+    reason = {"mirror": "is a mirror", "frozen": "is being archived"}.get(role, f"was {role}")
+    return ReadOnlyVolume(f"The volume is read-only, because it {reason}.", "read-only", role)
+
+
 class NoAccess(BlockStoreError, PermissionError):
     """The operating system denied access to a local file or directory.
 
@@ -681,6 +704,8 @@ def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
         return BlockStoreError(f"{name}:", *fields)
     if kind is NoSpace and fields[1:2] == ("quota",):
         kind = QuotaExceeded
+    if kind is PermissionDenied and fields[1:2] == ("read-only",):
+        kind = ReadOnlyVolume
     error = kind(*fields)
     try:
         error._format_message()

@@ -44,5 +44,6 @@ LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
 LEVEL_WITH_LIMITED_OVERHANG: Final = 5
 LEVEL_WITH_SEQUENCE_SKIPS: Final = 5
+LEVEL_WITH_VOLUME_ROLES: Final = 5
 LEVEL_WITH_VOLUME_SETTINGS: Final = 5
 """The feature level from which volumes have settings and buckets have marks."""

@@ -21,6 +21,7 @@ from blockstore.codec.expiry_messages import *
 from blockstore.codec.fragment_messages import *
 from blockstore.codec.general_messages import *
 from blockstore.codec.mirror_messages import *
+from blockstore.codec.role_messages import *
 from blockstore.codec.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
@@ -188,7 +189,7 @@ WireMessage = (
     | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
-    | FetchUsage | UsageResponse | CheckQuota
+    | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

@@ -11,6 +11,7 @@ from typing import Generic
 import msgspec
 
 from blockstore.codec.general_messages import A_co, Ok, Request, WireStruct
+from blockstore.codec.role_messages import RoleState
 from blockstore.errors import InvalidRequest
 from blockstore.ids import ChunkId, DiskId, RequestId, VolumeId
 from blockstore.public import public
@@ -334,6 +335,7 @@ class ListChanges(VolumeRequest[ChangePage], frozen=True, tag=49):
     start: bytes = b""
     end: bytes = b""
     limit: int = 1_000
+    by_sequence: bool = False  # Also list keys whose versions differ only in their sequence. Needs level 5.
 
 
 class KeyVersion(WireStruct, frozen=True):
@@ -580,6 +582,29 @@ class CheckQuota(VolumeRequest[Ok], frozen=True, tag=230):
     size: int
 
 
+class FetchRole(VolumeRequest[RoleState], frozen=True, tag=203):
+    """A request for the volume's role. Needs level 5."""
+
+
+class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
+    """A request for one of the steps in `volume/journal/roles.py`. Needs level 5."""
+
+    step: str
+    number: int = 0  # The transfer's target. For `follow`, the peer's `promoted_at`.
+    lineage: int = 0
+    generation: int = 0
+    name: str = ""  # The snapshot that `publish` or `demote` takes.
+    created: float = 0.0  # The snapshot's Unix time, or 0 for now.
+    was_forced: bool = False
+
+
+class WriteMirrored(ChangeKeys, frozen=True, tag=206):
+    """A write of the transfer to `until`, with the source's sequence for each mutation. Needs level 5."""
+
+    until: int = 0
+    sequences: tuple[int, ...] = ()
+
+
 VolumeOp = (
     Put
     | Delete
@@ -608,5 +633,8 @@ VolumeOp = (
     | FetchMarks
     | FetchUsage
     | CheckQuota
+    | FetchRole
+    | ChangeRole
+    | WriteMirrored
 )
 """The requests that an owner handles."""

@@ -25,6 +25,7 @@ import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import cast
 
 import msgspec
 
@@ -202,6 +203,27 @@ class ChangeRecord(_Record, frozen=True, tag=18):
     bounds: tuple[tuple[bytes, int, int, int], ...] = ()
 
 
+class MirroredChangeRecord(ChangeRecord, frozen=True, tag=58):
+    """A write of the transfer to `until`, with the source's sequences. Written from level 5 on."""
+
+    until: int = 0
+    sequences: tuple[int, ...] = ()
+
+
+class RoleRecord(_Record, frozen=True, tag=59):
+    """A step between roles (`volume/journal/roles.py`), with the fields of `ChangeRole`. Level 5."""
+
+    request: RequestId
+    settled: int
+    step: str
+    number: int = 0
+    lineage: int = 0
+    generation: int = 0
+    name: str = ""
+    created: float = 0.0
+    was_forced: bool = False
+
+
 class JoinRecord(_Record, frozen=True, tag=19):
     """An atomic concatenation of the extents of `sources` into `key`, which also deletes `deletes`.
 
@@ -353,6 +375,12 @@ class AuditedSettingRecord(SettingRecord, frozen=True, tag=51):
     stamp: AuditStamp = _NO_STAMP
 
 
+class AuditedRoleRecord(RoleRecord, frozen=True, tag=60):
+    """A change of role that leaves an audit event if it succeeds. Written from level 5 on."""
+
+    stamp: AuditStamp = _NO_STAMP
+
+
 AuditedRecord = (
     AuditedDeleteRecord
     | AuditedBatchRecord
@@ -361,6 +389,7 @@ AuditedRecord = (
     | AuditedHoldRecord
     | AuditedRestoreRecord
     | AuditedSettingRecord
+    | AuditedRoleRecord
 )
 
 AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
@@ -371,6 +400,7 @@ AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
     SnapshotHoldRecord: AuditedHoldRecord,
     ExactRestoreRecord: AuditedRestoreRecord,
     SettingRecord: AuditedSettingRecord,
+    RoleRecord: AuditedRoleRecord,
 }
 """The audited variant of each record type that has one."""
 
@@ -390,6 +420,8 @@ RequestRecord = (
     | AnchorRecord
     | AnchorFixedRecord
     | SettingRecord
+    | RoleRecord
+    | MirroredChangeRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""
@@ -411,8 +443,18 @@ JournalRecord = (
 )
 
 
+_ROLE_TYPES = (RoleRecord, AuditedRoleRecord)
+
+
+def _sequence_of_step(previous: int, record: RoleRecord) -> int:
+    """Return the sequence of a role's step, which jumps past the target of a transfer that it begins."""
+    return 1 + (max(previous, record.number) if record.step in ("begin", "force") else previous)
+
+
 def next_sequence(previous: int, record: JournalRecord) -> int:
     """Return the sequence of a record that follows the one with sequence `previous`."""
+    if type(record) in _ROLE_TYPES:
+        return _sequence_of_step(previous, cast("RoleRecord", record))
     return max(previous + 1, record.to) if type(record) is SkipRecord else previous + 1
 
 

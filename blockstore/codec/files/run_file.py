@@ -57,6 +57,7 @@ from blockstore.codec.messages import (
     SnapshotRecord,
     WriteResponse,
 )
+from blockstore.codec.role_messages import RoleState
 from blockstore.codec.segments import SEGMENT_CHUNK
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, SessionId, VolumeId
@@ -212,6 +213,7 @@ class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False)
     settings: tuple[tuple[str, bytes], ...] = ()
     marks: StoredMarks | None = None
     usage: StoredUsage | None = None
+    role: RoleState | None = None
 
 
 NO_JOURNAL = ChunkId(VolumeId(0), 0, 0)

@@ -285,6 +285,10 @@ def can_be_clone_base(state: VolumeState, root: CheckpointRoot | None, anchor: A
     """
     if root is None or root.sequence >= anchor.anchor:
         return root is not None
+    if (
+        state.role.role
+    ):  # A checkpoint from the middle of a transfer has a sequence above the transfer's target.
+        return False
     if sum(len(run.chunks) for run in state.map.runs) > BASE_CHECKED_CHUNKS_MAX:
         return False
     return root.sequence >= anchor.at and all(

@@ -33,11 +33,13 @@ from blockstore.codec.files.journal_record import (
     JournalRecord,
     MarkedEpochRecord,
     MarkRecord,
+    MirroredChangeRecord,
     MovedRecord,
     PlacedRecord,
     PutRecord,
     RequestRecord,
     RestoreRecord,
+    RoleRecord,
     SegmentedJoinRecord,
     SettingRecord,
     SkipRecord,
@@ -71,6 +73,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
 from blockstore.codec.quota import Quota, decode_quota
+from blockstore.codec.role_messages import NOTHING_PUBLISHED, RoleState
 from blockstore.codec.segments import SEGMENTS, build_reference, is_segmented, segment_key
 from blockstore.errors import (
     AlreadyExists,
@@ -90,6 +93,7 @@ from blockstore.volume.journal.join import join_versions
 from blockstore.volume.journal.marks import NO_PROMISE, begin_period
 from blockstore.volume.journal.numeric_fields import read_number, with_numbers
 from blockstore.volume.journal.quota import check_quota
+from blockstore.volume.journal.roles import check_transfer, choose_sequence, find_refusal, next_role
 from blockstore.volume.journal.segments import SegmentTracker
 from blockstore.volume.journal.sessions import SessionTable
 from blockstore.volume.lsm.sorted_run import SortedRun
@@ -105,6 +109,9 @@ VIEWS_MAX = 64
 
 SNAPSHOTS_MAX = 3_000
 """All snapshots are listed in one response, which must fit a frame header."""
+
+ROLE_SNAPSHOTS_MAX = SNAPSHOTS_MAX + 16
+"""A volume at the limit can still be demoted and receive transfers."""
 
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
@@ -138,7 +145,8 @@ class VolumeState:
         self.history_to_purge = False  # Whether versions may remain that no snapshot or view needs.
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
-        self.quota: Quota | None = None  # The decoded setting.
+        self.quota: Quota | None = None  # The decoded setting, unless the volume is read-only.
+        self.role = RoleState()
         self.marks: StoredMarks | None = None
 
     # --- reading
@@ -148,8 +156,8 @@ class VolumeState:
         return sorted(self._retained.union(self._views, self._being_cloned))
 
     def retains(self, at: int) -> bool:
-        """Return True if sequence `at` is readable: the current state (0), a snapshot or a view."""
-        return at == 0 or at in self._retained or at in self._views
+        """Return True if sequence `at` is readable: the current state (0), a snapshot, view or transfer."""
+        return at == 0 or at in self._retained or at in self._views or at == self.role.until
 
     # --- views, which keep multi-page listings consistent. They exist only in the owner's memory, so replay
     # does not restore them.
@@ -159,11 +167,12 @@ class VolumeState:
 
         At `VIEWS_MAX` views, the one that expires first is closed.
         """
-        if self.sequence not in self._views and len(self._views) == VIEWS_MAX:
+        at = self.role.published or self.sequence
+        if at not in self._views and len(self._views) == VIEWS_MAX:
             self._end_view(min(self._views, key=self._views.__getitem__))
-        self._views[self.sequence] = until
+        self._views[at] = until
         self._note_snapshots()
-        return self.sequence
+        return at
 
     def extend_view(self, at: int, until: float) -> None:
         """Extend the view at sequence `at`, if it exists."""
@@ -240,21 +249,23 @@ class VolumeState:
     ) -> Result:
         """Apply a request record according to its type and return the result."""
         if isinstance(record, CHANGES):
-            self.changed = sequence
+            if isinstance(record, MirroredChangeRecord):
+                return self._write_mirrored(record, chunk, value_offset)
+            if not self.role.published:
+                self.changed = sequence
+            elif refusal := find_refusal(self.role, record):
+                raise refusal
         if isinstance(record, PutRecord):
             return self._put(record, sequence, chunk, value_offset)
         if isinstance(record, DeleteRecord):
             return self._delete(record, sequence)
         if isinstance(record, SnapshotCreateRecord):
-            if record.name in self.snapshots:
-                raise AlreadyExists(f"snapshot {record.name!r}", "snapshot", record.name)
-            if len(self.snapshots) >= SNAPSHOTS_MAX:
-                raise InvalidRequest(
-                    f"A volume can have at most {SNAPSHOTS_MAX:,} snapshots. Delete some snapshots first."
-                )
-            answer = SnapshotAnswer(
-                record.name, sequence, record.created, keys=self.map.n_live, scheduled=record.scheduled
-            )
+            self._check_new_snapshot(record.name, SNAPSHOTS_MAX)
+            role = self.role
+            if role.published == NOTHING_PUBLISHED:
+                raise PreconditionFailed("A mirror cannot have snapshots until its first copy is complete.")
+            at, keys = (role.published, role.n_keys) if role.published else (sequence, self.map.n_live)
+            answer = SnapshotAnswer(record.name, at, record.created, keys=keys, scheduled=record.scheduled)
             self.snapshots[record.name] = answer
             self._note_snapshots()
             return answer
@@ -279,6 +290,8 @@ class VolumeState:
             return self._join(record, sequence)
         if isinstance(record, SettingRecord):
             return self._change_setting(record)
+        if isinstance(record, RoleRecord):
+            return self._change_role(record, sequence)
         if isinstance(record, AnchorRecord):
             return self._set_anchor(record, sequence)
         if isinstance(record, AnchorFixedRecord):
@@ -521,7 +534,7 @@ class VolumeState:
 
     def _note_quota(self) -> None:
         value = self.settings.get(QUOTA_SETTING)
-        self.quota = None if value is None else decode_quota(value)
+        self.quota = None if value is None or self.role.published else decode_quota(value)
 
     def _check_referable(self, extents: Sequence[Extent]) -> None:
         """Raise `StaleEpoch` if the extents can no longer be referenced."""
@@ -548,6 +561,68 @@ class VolumeState:
         if snapshot is None:
             raise NotFound(f"snapshot {name!r}", "snapshot", name)
         return snapshot
+
+    def _check_new_snapshot(self, name: str, n_snapshots_max: int) -> None:
+        """Raise if the name is in use or the volume has too many snapshots."""
+        if name in self.snapshots:
+            raise AlreadyExists(f"snapshot {name!r}", "snapshot", name)
+        if len(self.snapshots) >= n_snapshots_max:
+            raise InvalidRequest(
+                f"A volume can have at most {SNAPSHOTS_MAX:,} snapshots. Delete some snapshots first."
+            )
+
+    # --- roles
+
+    def role_after(self, record: RoleRecord, sequence: int) -> RoleState:
+        """Return the role that the record would produce, or raise `PreconditionFailed`."""
+        is_empty = not (self.map.n_live or self.snapshots or self.anchors)
+        return next_role(self.role, record, sequence, is_empty=is_empty)
+
+    def _change_role(self, record: RoleRecord, sequence: int) -> Ok:
+        """Apply a step between roles, together with the snapshot that it takes."""
+        previous, role = self.role, self.role_after(record, sequence)
+        is_new = role.published != previous.published
+        if is_new:
+            n_bytes = self.map.usage.n_bytes if self.map.usage.is_known else -1
+            role = msgspec.structs.replace(role, n_keys=self.map.n_live, n_bytes=n_bytes)
+        existing = self.snapshots.get(record.name)
+        is_named = existing is not None and existing.sequence == role.published
+        if not is_named and (record.step == "publish" or (record.step == "demote" and is_new)):
+            self._check_new_snapshot(record.name, ROLE_SNAPSHOTS_MAX)
+            snapshot = SnapshotAnswer(record.name, role.published, record.created, keys=role.n_keys)
+            self.snapshots[record.name] = snapshot
+        if is_new and record.step in ("follow", "publish"):
+            self.changed = role.published
+            self.history_to_purge = True
+        if is_new and record.step == "follow" and self.marks is not None:
+            self.marks = StoredMarks(0, (), self.marks.until)  # They must not cover the source's sequences.
+        self.role = role
+        self._note_snapshots()
+        self._note_quota()
+        return _OK
+
+    def _write_mirrored(self, record: MirroredChangeRecord, chunk: ChunkId, value_offset: int) -> Result:
+        """Apply a write of a transfer atomically. Repeating it has no effect."""
+        for mutation in record.mutations:
+            self.chunks.check_granted(mutation.extents, record.request.session)
+        for mutation in record.mutations:
+            self.chunks.mark_claimed(mutation.extents)
+        check_transfer(self.role, record.until)
+        versions: list[tuple[bytes, StoredVersion]] = []
+        for mutation, source_sequence in zip(record.mutations, record.sequences, strict=True):
+            current = self.map.find(mutation.key)
+            if current is None and mutation.meta is None and not mutation.source:
+                continue
+            sequence = choose_sequence(self.role, source_sequence)
+            version, value_offset = self._outcome(mutation, sequence, chunk, value_offset)
+            # Packing identifies a version by its key and sequence, so a stored one is never rewritten.
+            if current is None or current.sequence != sequence or version.meta is None:
+                versions.append((mutation.key, version))
+        for key, version in versions:
+            self._add_references(key, version)
+        for key, version in versions:
+            self._free_versions(self.map.put(key, version, self.newest_seen))
+        return WriteResponse(record.until)
 
     # --- clones
 
@@ -597,6 +672,8 @@ class VolumeState:
             anchor.at for anchor in self.anchors.values() if anchor.until == ANCHOR_OPEN
         )
         self._retained = frozenset(snapshot.sequence for snapshot in self.snapshots.values())
+        if self.role.published:
+            self._retained |= {self.role.published}
         self.newest_seen = max(self._retained.union(self._views, self._being_cloned), default=0)
 
     def purge_some(self, start: bytes, n_keys: int) -> bytes:
@@ -640,6 +717,7 @@ class VolumeState:
             settings=tuple(sorted(self.settings.items())),
             marks=self.marks,
             usage=self.map.usage.to_stored(),
+            role=self.role if self.role.role else None,
         )
 
     def load_head(self, head: CheckpointManifest, runs: Sequence[SortedRun]) -> None:
@@ -647,7 +725,8 @@ class VolumeState:
         self.map.load(runs, head.n_live, head.usage)
         has_hidden_keys = any(run.has_key_below(FIRST_VISIBLE_KEY) for run in runs)
         self.segments.may_have_garbage = self.segments.may_have_staged = has_hidden_keys
-        self.sequence = self.changed = head.sequence
+        self.role = head.role or RoleState()
+        self.sequence, self.changed = head.sequence, self.role.published or head.sequence
         self.snapshots = {snapshot.name: snapshot for snapshot in head.snapshots}
         self.anchors = {anchor.anchor: anchor for anchor in head.anchors}
         self._note_anchors()

@@ -313,7 +313,15 @@ class VersionedMap:
         return entries, b""
 
     def changes(
-        self, since: int, until: int, start: bytes, end: bytes, limit: int, *, exact: bool = True
+        self,
+        since: int,
+        until: int,
+        start: bytes,
+        end: bytes,
+        limit: int,
+        *,
+        exact: bool = True,
+        by_sequence: bool = False,
     ) -> tuple[list[VersionChange], bytes]:
         """Return up to `limit` keys in [start, end) that may differ between two sequences (0 for now).
 
@@ -321,12 +329,15 @@ class VersionedMap:
         in `page`.
 
         A key is omitted only if `are_identical` holds, as it does after a restore. Without `exact`, the rule
-        of feature levels below 5 applies. Run blocks that hold no recent version are not read.
+        of feature levels below 5 applies. With `by_sequence`, it must also be the same version. Run blocks
+        that hold no recent version are not read.
 
         Raises:
             BlocksMissing: Fetch the blocks and call again.
         """
         is_unchanged = are_identical if exact else have_equal_checksums
+        if by_sequence:
+            is_unchanged = _is_same_version
         changes: list[VersionChange] = []
         if since == until:
             return changes, b""
@@ -619,6 +630,10 @@ def _in_chunks(version: StoredVersion, chunks: Collection[ChunkId]) -> bool:
 def are_identical(old: StoredVersion | None, new: StoredVersion | None) -> bool:
     """Return True if both versions have the same metadata and refer to the same stored bytes."""
     return have_equal_checksums(old, new) and (old is None or new is None or old.extents == new.extents)
+
+
+def _is_same_version(old: StoredVersion | None, new: StoredVersion | None) -> bool:
+    return old is new if old is None or new is None else old.sequence == new.sequence
 
 
 def have_equal_checksums(old: StoredVersion | None, new: StoredVersion | None) -> bool:

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import trio
 
-from blockstore.codec.messages import UsageResponse
+from blockstore.codec.messages import QUOTA_SETTING, UsageResponse
 from blockstore.codec.quota import decode_quota
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest
 from blockstore.volume.journal.block_fetcher import with_blocks
@@ -40,8 +40,12 @@ class UsageService:
     def report(self) -> UsageResponse:
         """Return the usage and the quota, or raise `Busy` while the keys are being counted."""
         self._require_count()
-        keys, quota = self._state.map, self._state.quota
+        keys, role = self._state.map, self._state.role
+        setting = self._state.settings.get(QUOTA_SETTING)  # A read-only volume has a quota but ignores it.
+        quota = None if setting is None else decode_quota(setting)
         limits = (None, None) if quota is None else (quota.n_bytes, quota.n_objects)
+        if role.published and role.n_bytes >= 0:
+            return UsageResponse(role.n_bytes, role.n_keys, *limits)
         return UsageResponse(keys.usage.n_bytes, keys.n_live, *limits)
 
     def admit_quota(self, value: bytes) -> None:

@@ -16,13 +16,24 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
 from blockstore.bounded_cache import BoundedDict
-from blockstore.codec.messages import SnapshotDelete, SnapshotHold, SnapshotRecord, VolumeCall
+from blockstore.codec.messages import (
+    ChangeRole,
+    SnapshotDelete,
+    SnapshotHold,
+    SnapshotRecord,
+    VolumeCall,
+    WriteMirrored,
+)
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 
 WRITERS = ("admin", "node", "write")
 EDITORS = (*WRITERS, "edit")
+
+OPERATORS = ("admin", "node")
+_STEP_ROLES = {"enable": (*OPERATORS, "mirror"), "freeze": WRITERS, "thaw": WRITERS}
+"""The credential roles for the changes of a volume's role that are not limited to `OPERATORS`."""
 
 UNDO_SECONDS_MAX = 60.0
 """An operation takes 30 s at most unless its caller allows more."""
@@ -58,6 +69,10 @@ class VolumeAuthorizer:
         op_name = type(op).__name__
         if isinstance(op, SnapshotHold) and not op.held:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
+        elif isinstance(op, ChangeRole):
+            check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
+        elif isinstance(op, WriteMirrored):
+            check_role(peer, op_name, OPERATORS)
         elif isinstance(op, SnapshotDelete):
             is_undo = op.is_undo and self._may_undo(peer, message.request, op.name, snapshots, now)
             check_role(peer, op_name, EDITORS if is_undo or _TEMPORARY_NAME.fullmatch(op.name) else WRITERS)

@@ -44,7 +44,9 @@ def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> Cha
     check_retained(op.until, state)
     exact = level >= LEVEL_WITH_EXACT_DIFFS
     start = max(op.start, FIRST_VISIBLE_KEY)
-    changes, rest = state.map.changes(op.since, op.until, start, op.end, op.limit, exact=exact)
+    changes, rest = state.map.changes(
+        op.since, op.until, start, op.end, op.limit, exact=exact, by_sequence=op.by_sequence
+    )
     return ChangePage(tuple(_key_change(*change) for change in changes), rest, exact)
 
 
@@ -74,6 +76,8 @@ def key_history(op: KeyHistory, state: VolumeState) -> KeyVersions:
     versions: list[KeyVersion] = []
     n_bytes, until = 0, 0
     for version in state.map.versions(op.key):
+        if 0 < state.role.published < version.sequence:
+            continue
         first = bisect_left(sequences, version.sequence)
         end = bisect_left(sequences, until) if until else len(sequences)
         seen_by, is_head = snapshots[first:end], until == 0

@@ -133,7 +133,7 @@ class LookupHandler:
         This may run outside the loop and be interrupted anywhere. The caller must discard the result if the
         loop ran meanwhile.
         """
-        version = self._state.map.find_cached(key)
+        version = None if self._state.role.published else self._state.map.find_cached(key)
         if version is None or len(version.extents) != 1:
             return None
         return _verified(self._cache.find_concurrently(version.extents[0]), version)
@@ -141,7 +141,7 @@ class LookupHandler:
     def read_value_now(self, key: bytes) -> bytes | None:
         """Return the key's current, verified value if it is small and needs no waiting, otherwise None."""
         try:
-            version = self._state.map.find(key)
+            version = self._state.map.find(key, self._state.role.published)
         except BlocksMissing:
             return None
         if version is None or len(version.extents) != 1:

@@ -5,11 +5,17 @@ The module performs no I/O. Lengths, ranges and names are untrusted until they h
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from typing import assert_never
 
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EXACT_DIFFS, LEVEL_WITH_SEQUENCE_SKIPS
+from blockstore.codec.feature_level import (
+    LEVEL,
+    LEVEL_WITH_EXACT_DIFFS,
+    LEVEL_WITH_SEQUENCE_SKIPS,
+    LEVEL_WITH_VOLUME_ROLES,
+)
 from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
@@ -17,8 +23,10 @@ from blockstore.codec.files.journal_record import (
     ExactRestoreRecord,
     JoinRecord,
     JournalRecord,
+    MirroredChangeRecord,
     PutRecord,
     RestoreRecord,
+    RoleRecord,
     SegmentedJoinRecord,
     SettingRecord,
     SkipRecord,
@@ -31,6 +39,7 @@ from blockstore.codec.messages import (
     HIDDEN,
     SEQUENCE_SKIP_MAX,
     ChangeKeys,
+    ChangeRole,
     ChangeSetting,
     Delete,
     Extent,
@@ -47,8 +56,10 @@ from blockstore.codec.messages import (
     SnapshotHold,
     VolumeCall,
     WriteMany,
+    WriteMirrored,
     condition_keys,
 )
+from blockstore.codec.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, SEGMENTS, STAGED
 from blockstore.config import (
     BATCH_BYTES_MAX,
@@ -59,6 +70,7 @@ from blockstore.config import (
 )
 from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.interfaces import ExpectedRefusal
+from blockstore.volume.journal.roles import STEPS
 from blockstore.volume.journal.state import VolumeState, keys_of
 
 KEY_BYTES_MAX = 1_024
@@ -82,6 +94,7 @@ Write = (
     | Restore
     | SkipSequences
     | ChangeSetting
+    | ChangeRole
 )
 
 
@@ -107,6 +120,18 @@ def to_record(
         case WriteMany():
             _check_batch(op, call, payload)
             return BatchRecord(request, settled, op.changes, op.conditions), payload
+        case WriteMirrored():
+            _check_level(level, LEVEL_WITH_VOLUME_ROLES)
+            _check_change(op, call, payload)
+            _check_mirrored(op)
+            return MirroredChangeRecord(
+                request, settled, op.mutations, (), (), op.until, op.sequences
+            ), payload
+        case ChangeRole():
+            _check_level(level, LEVEL_WITH_VOLUME_ROLES)
+            _check_role_step(op)
+            step = op.step, op.number, op.lineage, op.generation
+            return RoleRecord(request, settled, *step, op.name, op.created or wall, op.was_forced), None
         case ChangeKeys():
             _check_change(op, call, payload)
             return ChangeRecord(request, settled, op.mutations, op.conditions, op.bounds), payload
@@ -146,7 +171,7 @@ def depends_on_level(op: object) -> bool:
     """Return True if `to_record` needs the cluster's feature level for this request."""
     if isinstance(op, Put):
         return op.key.startswith(STAGED)
-    return isinstance(op, (Restore, SkipSequences, JoinKeys))
+    return isinstance(op, (Restore, SkipSequences, JoinKeys, ChangeRole, WriteMirrored))
 
 
 def _check_level(level: int, required: int) -> None:
@@ -254,6 +279,31 @@ def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None
             raise InvalidRequest("Invalid request from the client: a deletion cannot change numeric fields.")
         values.append(KeyWrite(mutation.key, meta, size, crc, ANY, extents))
     _check_values(values, call, payload)
+
+
+def _check_mirrored(op: WriteMirrored) -> None:
+    """Validate what a `WriteMirrored` request adds to `ChangeKeys`, and what it must omit."""
+    is_plain = all(change.expected == ANY and not change.key.startswith(HIDDEN) for change in op.mutations)
+    if len(op.sequences) != len(op.mutations) or op.conditions or op.bounds or not is_plain:
+        raise InvalidRequest(
+            "Invalid request from the client: a mirrored write needs one sequence number per key, and cannot "
+            "have conditions or internal keys."
+        )
+
+
+def _check_role_step(op: ChangeRole) -> None:
+    """Validate the step, numbers and snapshot name of a `ChangeRole` request."""
+    if op.step not in STEPS:
+        raise InvalidRequest(f"Unknown change of role {op.step[:40]!r}. Use one of: {', '.join(STEPS)}.")
+    if not 0 <= op.number <= MIRRORED_SEQUENCE_MAX:
+        raise InvalidRequest(
+            f"A mirrored volume's sequence number must be between 0 and {MIRRORED_SEQUENCE_MAX:,}, not "
+            f"{op.number:,}. Copy the data into a new volume."
+        )
+    if (op.step in ("enable", "follow") and op.lineage <= 0) or not math.isfinite(op.created):
+        raise InvalidRequest("Invalid request from the client: the lineage or the time is not valid.")
+    if op.name or op.step in ("publish", "demote"):
+        _check_snapshot_name(op.name)
 
 
 def _check_join(op: JoinKeys, payload: memoryview) -> None:

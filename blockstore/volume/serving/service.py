@@ -17,13 +17,14 @@ from functools import partial
 from typing import assert_never
 
 import trio
+from msgspec.structs import replace
 
 from blockstore.backoff import backoff_delay
 from blockstore.chunk.client import DataWriter
 from blockstore.chunk.writer_driver import RequestGrant
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.files.journal_record import MarkRecord, adds_data
+from blockstore.codec.files.journal_record import MarkRecord, RoleRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     QUOTA_SETTING,
@@ -32,6 +33,7 @@ from blockstore.codec.messages import (
     CheckQuota,
     ExplainChunks,
     FetchMarks,
+    FetchRole,
     FetchSetting,
     FetchUsage,
     Grant,
@@ -52,6 +54,7 @@ from blockstore.codec.messages import (
     VolumeInfo,
     VolumeStatsResponse,
     Watch,
+    WriteMirrored,
 )
 from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import topology_of
@@ -96,6 +99,7 @@ from blockstore.volume.serving.listing import list_keys
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory_driver import OwnerMemory
 from blockstore.volume.serving.promises import PromiseTimer
+from blockstore.volume.serving.published import at_published
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
 from blockstore.volume.serving.requests import Write, depends_on_level, is_multipart_record, to_record
 from blockstore.volume.serving.settings import check_setting_change
@@ -114,7 +118,7 @@ POSITION_FREE_OPS = (Lookup, LookupMany)
 All others wait while the control plane does not know the journal chunk, because the next owner may reuse the
 same sequences.
 """
-PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks)
+PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole)
 """Requests that create no work and fill no cache, so that they neither wake a volume nor keep it awake."""
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 LEVEL_WITH_MUTATIONS = 2
@@ -134,6 +138,7 @@ ReadOp = (
     | FetchMarks
     | FetchUsage
     | CheckQuota
+    | FetchRole
 )
 
 
@@ -393,7 +398,8 @@ class VolumeService:
             self.used_at = now
             if self.activity.phase is not Phase.AWAKE:
                 self.activity.wake()
-        is_held = isinstance(message.op, CHANGES) and self._read_leases.must_wait(now)
+        is_change = isinstance(message.op, CHANGES) and not isinstance(message.op, WriteMirrored)
+        is_held = is_change and self._read_leases.must_wait(now)
         if is_held:
             self._change_waits.set()
         return is_held or (
@@ -483,6 +489,8 @@ class VolumeService:
 
     def _serve_read(self, call: IncomingCall, op: ReadOp) -> None:
         """Dispatch a read operation to its handler."""
+        if published := self.state.role.published:
+            op = at_published(op, published)
         match op:
             case Lookup():
                 self.lookups.lookup(call, op)
@@ -504,6 +512,8 @@ class VolumeService:
                 call.respond(SettingValue(self.state.settings.get(op.name)))
             case FetchMarks():
                 call.respond(list_marks(self.state.marks, self.state.changed))
+            case FetchRole():
+                call.respond(replace(self.state.role, changed=self.state.changed))
             case FetchUsage():
                 call.respond(self._usage.report())
             case CheckQuota():
@@ -526,7 +536,7 @@ class VolumeService:
     def _write(self, call: IncomingCall, message: VolumeCall) -> None:
         """Check a write for duplicates, feature level and space, then submit it to the journal."""
         stamp = None
-        if isinstance(message.op, AUDITABLE_OPS):
+        if isinstance(message.op, AUDITABLE_OPS) and not isinstance(message.op, WriteMirrored):
             respond = self._auditor.after_publishing(partial(send_result, call))
             if self.core.handle_duplicate(message.request, self._services.clock.now(), respond):
                 return
@@ -552,6 +562,8 @@ class VolumeService:
             raise InvalidRequest(
                 "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
             )
+        if isinstance(record, RoleRecord):  # A step that is refused must not move the journal's sequence.
+            self.state.role_after(record, self.state.sequence + 1)
         if adds_data(record) and self.journal.is_full:
             raise self._context.no_space()
         self.maintenance.check_journal_space()
@@ -582,7 +594,7 @@ class VolumeService:
         totals = state_stats(self.state)
         n_merged, n_to_merge = self.checkpointer.merging
         return {
-            "keys": self.state.map.n_live,
+            "keys": self.state.role.n_keys if self.state.role.published else self.state.map.n_live,
             "sequence": self.state.sequence,
             "epoch": self.record.epoch,
             "owner": self._services.me,

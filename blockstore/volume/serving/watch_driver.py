@@ -7,16 +7,17 @@ An idle watcher costs one message every `WATCH_SECONDS_MAX`.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import trio
 
-from blockstore.codec.files.journal_record import JournalRecord
+from blockstore.codec.files.journal_record import JournalRecord, RoleRecord
 from blockstore.codec.messages import FIRST_VISIBLE_KEY, VolumeCall, Watch, WatchResponse
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import SessionId
 from blockstore.runtime.interfaces import Clock, IncomingCall
 from blockstore.volume.journal.owner import OwnerCore
-from blockstore.volume.journal.state import CHANGES, keys_of
+from blockstore.volume.journal.state import CHANGES, VolumeState, keys_of
 from blockstore.volume.serving.watch import KeyChangeLog
 
 WATCH_SECONDS_MAX = 0.4
@@ -42,7 +43,7 @@ class WatchDriver:
             raise InvalidRequest(f"The watch timeout must be between 0 and {WATCH_SECONDS_MAX} s.")
         if self._change_log is None:
             self._change_log = KeyChangeLog(core.state.changed)
-            core.on_applied = self._note
+            core.on_applied = partial(self._note, core.state)
         changes = self._change_log.since(op.since)
         assert isinstance(call.message, VolumeCall)
         seconds, watcher = op.seconds, call.message.request.session
@@ -54,9 +55,15 @@ class WatchDriver:
         self._waiting.append((self._clock.now() + seconds, call, op.since, watcher))
         self._wakeup.set()
 
-    def _note(self, sequence: int, record: JournalRecord) -> None:
+    def _note(self, state: VolumeState, sequence: int, record: JournalRecord) -> None:
         """Log the visible keys that a record changed and wake the waiting watches."""
-        if isinstance(record, CHANGES) and self._change_log is not None:
+        if self._change_log is None:
+            return
+        if isinstance(record, RoleRecord):
+            if state.changed > self._change_log.sequence or record.step == "follow":
+                self._change_log = KeyChangeLog(state.changed)  # Publishing may have changed any key.
+                self._wakeup.set()
+        elif isinstance(record, CHANGES) and state.changed == sequence:
             visible_keys = [key for key in keys_of(record) if key >= FIRST_VISIBLE_KEY]
             if not visible_keys:
                 return

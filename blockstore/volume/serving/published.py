@@ -1,0 +1,26 @@
+"""Reads of a read-only volume, which see its published snapshot instead of the latest state.
+
+Hidden keys are exempt. Snapshots do not retain segments, and a copier must find the keys that it has staged.
+The module performs no I/O.
+"""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from blockstore.codec.messages import HIDDEN, ListChanges, Lookup, LookupMany
+
+Op = TypeVar("Op")
+
+
+def at_published(op: Op, published: int) -> Op:
+    """Return the request with `published` in place of the latest state. `listing.py` handles listings."""
+    if isinstance(op, Lookup) and not op.at and not op.key.startswith(HIDDEN):
+        return replace(op, at=published)
+    if isinstance(op, LookupMany) and not op.at and not all(key.startswith(HIDDEN) for key in op.keys):
+        return replace(op, at=published)
+    if isinstance(op, ListChanges):
+        return replace(op, since=op.since or published, until=op.until or published)
+    return op
