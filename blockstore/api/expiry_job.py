@@ -22,6 +22,7 @@ from blockstore.api.store import Store
 from blockstore.backup.store_backup import lower_priority
 from blockstore.client.expiry_control import fetch_cluster_time, fetch_expiry_state, record_run, remove_record
 from blockstore.client.session import VolumeSession
+from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryRun, ExpiryState
 from blockstore.config import OPERATION_SECONDS
@@ -62,6 +63,8 @@ async def _apply_rules(session: VolumeSession, state: ExpiryState, now: float) -
     data = await fetch_setting(session, EXPIRY_SETTING, timeout)
     if not is_confirmed(data, state):
         await record_run(session, ExpiryRun(now, outcome="unconfirmed"), timeout, revision=state.revision)
+    elif (await fetch_role(session, timeout)).is_read_only:  # A mirror receives its primary's deletions.
+        await record_run(session, ExpiryRun(now), timeout, revision=state.revision)
     elif data is not None:
         result = await run_pass(session, now, timeout)
         if not result.stopped:

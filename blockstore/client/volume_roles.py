@@ -53,7 +53,7 @@ async def begin_forced_promotion(session: OwnerSession, timeout: TimeLimit) -> R
     """Stop following the peer, and begin or resume a transfer whose target lies beyond the sequence gap.
 
     The caller reverts the unpublished keys with `write_mirrored`, publishes the returned `until`, and calls
-    `promote`.
+    `promote`. If `published` already equals `until`, only that last step remains.
     """
     role = await fetch_role(session, timeout)
     return await _change_role(session, ChangeRole("force", role.forced_until), timeout)
@@ -94,7 +94,7 @@ async def publish(
 
 
 async def demote(session: OwnerSession, generation: int, name: str, timeout: TimeLimit) -> RoleState:
-    """Stop writes to the primary of `generation` and take the snapshot `name`, unless it is already demoted."""
+    """Stop writes to the primary of `generation` and take the snapshot `name`. It may be repeated."""
     return await _change_role(session, ChangeRole("demote", generation=generation, name=name), timeout)
 
 

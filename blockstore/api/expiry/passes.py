@@ -20,6 +20,7 @@ from blockstore.client.expiry_control import fetch_cluster_time, fetch_expiry_st
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_marks, fetch_setting
 from blockstore.codec.messages import (
     ABSENT,
@@ -30,7 +31,7 @@ from blockstore.codec.messages import (
     SnapshotRecord,
     WriteMany,
 )
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.errors import NotFound, PreconditionFailed, read_only_volume
 from blockstore.models.bucket import info_of
 from blockstore.models.expiry_due import DueSelector
 from blockstore.models.expiry_results import Expired
@@ -71,7 +72,11 @@ async def run_pass(
 
     Raises:
         PreconditionFailed: The rules are not confirmed. Nothing was deleted.
+        ReadOnlyVolume: The bucket is a mirror, demoted or being archived. Nothing was deleted.
     """
+    role = await fetch_role(session, timeout)
+    if role.is_read_only:
+        raise read_only_volume(role.role)
     data = await fetch_setting(session, EXPIRY_SETTING, timeout)
     if not is_confirmed(data, await fetch_expiry_state(session, timeout)):
         error = PreconditionFailed(f"The expiry rules of bucket {session.name!r} are not confirmed.")

@@ -23,6 +23,7 @@ KINDS: Final = {
     "expiry-confirmed": (CHANGES, "The expiry rules of {volume!r} were confirmed"),
     "peer": (CHANGES, "Peer {subject!r} was {detail}"),
     "mirror": (CHANGES, "The mirror of {volume!r} was {detail}"),
+    "volume-role": (CHANGES, "Volume {volume!r} {detail}"),
     "credential-created": (CHANGES, "Credential {subject!r} was created with the role {detail}"),
     "credential-rotated": (CHANGES, "Credential {subject!r} was rotated with an overlap of {detail}"),
     "credential-revoked": (CHANGES, "Credential {subject!r} was revoked"),

@@ -51,12 +51,12 @@ def next_role(state: RoleState, record: RoleRecord, sequence: int, *, is_empty: 
 
 def _enable(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require(state.role != FROZEN, "The volume cannot be mirrored while it is being archived.")
-    return state if state.lineage else RoleState(PRIMARY, record.lineage, generation=1)
+    return state if state.lineage else replace(state, role=PRIMARY, lineage=record.lineage, generation=1)
 
 
 def _disable(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require_role(state, "stop being mirrored", NO_ROLE, PRIMARY)
-    return RoleState()
+    return RoleState(promoted_at=state.promoted_at)
 
 
 def _follow(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
@@ -135,6 +135,11 @@ STEPS: Final[dict[str, Callable[[RoleState, RoleRecord, int], RoleState]]] = {
     "freeze": _freeze,
     "thaw": _thaw,
 }
+
+
+def may_be_mirrored(state: RoleState, sequence: int) -> bool:
+    """Return True if a transfer may have written the state at `sequence`, after the journal had passed it."""
+    return sequence <= max(state.until, state.promoted_at)
 
 
 def check_transfer(state: RoleState, until: int) -> None:

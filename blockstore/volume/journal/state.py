@@ -205,13 +205,15 @@ class VolumeState:
             stored_result = self.sessions.find(record.request)
             if stored_result is not None:
                 return stored_result
+            role = self.role
             try:
                 result = self._apply_request(record, sequence, chunk, value_offset)
             except BlockStoreError as error:
                 result = Failed(*to_wire(error))
             if type(record) in _AUDITED and not isinstance(result, Failed):
                 audited = cast("AuditedRecord", record)
-                self.audit_outbox.append(build_entry(audited, chunk.epoch, sequence, self.snapshots))
+                if not isinstance(record, RoleRecord) or self.role != role:
+                    self.audit_outbox.append(build_entry(audited, chunk.epoch, sequence, self.snapshots))
             self.sessions.remember(record.request, record.settled, sequence, result)
             return result
         if isinstance(record, ChunkSealedRecord):
@@ -438,7 +440,8 @@ class VolumeState:
         key = segment_key(reference)
         if not version.size or self.map.find(key) is not None:
             raise InvalidRequest("Invalid request from the client: the segment is empty or already exists.")
-        segment = msgspec.structs.replace(version, meta=b"")
+        # A clone reads segments as of its snapshot, whose sequence on a mirror is behind the journal's.
+        segment = msgspec.structs.replace(version, meta=b"", sequence=self.role.until or version.sequence)
         self._add_references(key, segment)
         self.map.put(key, segment, 0)
         return msgspec.structs.replace(version, extents=(reference,))
@@ -717,7 +720,7 @@ class VolumeState:
             settings=tuple(sorted(self.settings.items())),
             marks=self.marks,
             usage=self.map.usage.to_stored(),
-            role=self.role if self.role.role else None,
+            role=None if self.role == RoleState() else self.role,
         )
 
     def load_head(self, head: CheckpointManifest, runs: Sequence[SortedRun]) -> None:

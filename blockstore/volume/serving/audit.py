@@ -27,6 +27,7 @@ from blockstore.codec.files.journal_record import (
     AuditedDeleteRecord,
     AuditedHoldRecord,
     AuditedRecord,
+    AuditedRoleRecord,
     AuditedSettingRecord,
     AuditedSnapshotDeleteRecord,
     AuditStamp,
@@ -36,6 +37,7 @@ from blockstore.codec.messages import (
     HIDDEN,
     QUOTA_SETTING,
     ChangeKeys,
+    ChangeRole,
     ChangeSetting,
     Delete,
     KeyMutation,
@@ -47,12 +49,22 @@ from blockstore.codec.messages import (
     VolumeCall,
     WriteMany,
 )
+from blockstore.codec.role_messages import CYCLE_SNAPSHOT
 from blockstore.ids import NodeId
 from blockstore.volume.journal.audit_outbox import OutboxEntry
 from blockstore.volume.journal.sessions import SessionTable
 from blockstore.volume.serving.authorization import is_temporary_snapshot
 
-AUDITABLE_OPS: Final = (Delete, WriteMany, ChangeKeys, SnapshotDelete, SnapshotHold, Restore, ChangeSetting)
+AUDITABLE_OPS: Final = (
+    Delete,
+    WriteMany,
+    ChangeKeys,
+    SnapshotDelete,
+    SnapshotHold,
+    Restore,
+    ChangeSetting,
+    ChangeRole,
+)
 
 RUN_SECONDS_MAX: Final = 3_600.0
 """A session that is still restoring from the same snapshot after this time gets another event."""
@@ -65,6 +77,17 @@ _BACKUP_SNAPSHOT = re.compile(r"backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")  # a
 _ENTRY_PREFIX, _ENTRY_PREFIX_BYTES = b"e", 9  # The directory entries of a tree (`models/tree.py`).
 _CLAIM_KEY, _FENCED = b"u", 3  # The claim of a block device (`models/device_claim.py`).
 _HOST_LENGTH_MAX = 255
+_ROLE_EVENTS: Final = {
+    "enable": "became a primary",
+    "disable": "is no longer mirrored",
+    "follow": "became a mirror",
+    "force": "began a forced promotion",
+    "demote": "was demoted",
+    "promote": "was promoted",
+    "freeze": "was made read-only for archiving",
+    "thaw": "was made writable again",
+}
+"""The audited steps between roles. The steps of a transfer are routine."""
 
 
 class AuditBatch(NamedTuple):
@@ -76,8 +99,13 @@ class AuditBatch(NamedTuple):
 def is_snapshot_removal(op: object) -> bool:
     """Return True if the request deletes a snapshot that is not temporary, or releases a hold."""
     if isinstance(op, SnapshotDelete):
-        return not is_temporary_snapshot(op.name)
+        return not is_temporary_snapshot(op.name) and not CYCLE_SNAPSHOT.fullmatch(op.name)
     return isinstance(op, SnapshotHold) and not op.held
+
+
+def is_configuration(op: object) -> bool:
+    """Return True if the request changes a setting or the volume's role."""
+    return isinstance(op, ChangeSetting) or (isinstance(op, ChangeRole) and op.step in _ROLE_EVENTS)
 
 
 def is_restore(message: VolumeCall, kind: str, sessions: SessionTable) -> bool:
@@ -203,6 +231,8 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
     if isinstance(record, AuditedSettingRecord):
         code = "quota-changed" if record.name == QUOTA_SETTING else "expiry-rules"
         yield stamped(code, record.name, "removed" if record.value is None else "set")
+    if isinstance(record, AuditedRoleRecord):
+        yield stamped("volume-role", record.step, _ROLE_EVENTS[record.step])
     if stamp.is_restore:
         name = "" if entry.source is None else entry.source.name
         yield stamped("restored", name, f"snapshot {name!r}" if name else "an earlier snapshot")

@@ -15,7 +15,7 @@ from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import AuditMarkRecord
 from blockstore.codec.files.journal_record import AuditStamp, SnapshotDeleteRecord
 from blockstore.codec.files.run_file import Result
-from blockstore.codec.messages import ChangeSetting, Failed, VolumeCall
+from blockstore.codec.messages import Failed, VolumeCall
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state import audit_trail
@@ -64,7 +64,7 @@ class VolumeAuditor:
         views, kind, op = self._services.control.views, self._record.kind, message.op
         logs_deletes = bool(views.modified(self._logging_key) and audit.find_deleted_names(op, kind))
         is_restore = audit.is_restore(message, kind, self._state.sessions)
-        if not isinstance(op, ChangeSetting) and not (
+        if not audit.is_configuration(op) and not (
             logs_deletes or is_restore or audit.is_snapshot_removal(op) or audit.find_fenced_host(op, kind)
         ):
             return None
