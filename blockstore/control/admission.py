@@ -64,9 +64,9 @@ from blockstore.errors import PermissionDenied
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
 
-Role = Literal["node", "admin", "write", "edit", "read", "join"]
+Role = Literal["node", "admin", "write", "edit", "read", "join", "mirror"]
 
-_CLIENTS_AND_NODES = frozenset({"read", "edit", "write", "admin", "node"})
+_CLIENTS_AND_NODES = frozenset({"read", "edit", "write", "admin", "node", "mirror"})
 _CLIENTS = frozenset({"read", "edit", "write", "admin"})
 _EDITORS = frozenset({"edit", "write", "admin"})
 _WRITERS = frozenset({"write", "admin"})

@@ -20,7 +20,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, check_secret, is_access_key, plain_role
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS, LEVEL_WITH_MACHINES
+from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS, LEVEL_WITH_MACHINES, LEVEL_WITH_MIRRORS
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
     CredentialRecord,
@@ -48,6 +48,9 @@ ROLES: Final = ("read", "edit", "write", "admin")
 LEVEL_WITH_RIGHTS: Final = 4
 """The feature level that introduced the roles `edit` and `join` and bucket-restricted access keys."""
 
+MIRROR: Final = "mirror"
+"""The role of a peer's copier. It is outside the order of `ROLES`, and only certificates can have it."""
+
 JOIN: Final = "join"
 JOIN_SECONDS: Final = 3_600.0
 JOIN_NODES_MAX: Final = 64
@@ -61,7 +64,10 @@ def create_credential(
 ) -> Transaction:
     """Build a transaction that registers a client certificate."""
     check_name(name)
-    _check_role(views, role)
+    if role == MIRROR:
+        views.require_level(LEVEL_WITH_MIRRORS, "the role mirror")
+    else:
+        _check_role(views, role)
     if not FINGERPRINT.fullmatch(fingerprint):
         raise InvalidRequest(
             "Invalid request from the client: a fingerprint must be the SHA-256 hash of a certificate, as "
@@ -242,11 +248,11 @@ def get_created_key(views: Views, message: CreateAccessKey, caller: Peer) -> Acc
 
 
 def _check_role(views: Views, role: str) -> None:
-    """Reject the role join, an unknown role, or a role that some node does not support yet."""
-    if role == JOIN:
-        raise InvalidRequest("An access key cannot have the role join. Create a credential file instead.")
+    """Reject the roles join and mirror, an unknown role, or a role that some node does not support yet."""
+    if role in (JOIN, MIRROR):
+        raise InvalidRequest(f"An access key cannot have the role {role}. Create a credential file instead.")
     if role not in ROLES:
-        raise InvalidRequest(f"{role!r} is not a valid role. Use {', '.join(ROLES)} or {JOIN}.")
+        raise InvalidRequest(f"{role!r} is not a valid role. Use {', '.join(ROLES)}, {MIRROR} or {JOIN}.")
     if role == "edit":
         views.require_level(LEVEL_WITH_RIGHTS, "the role edit")
 

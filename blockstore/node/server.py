@@ -64,8 +64,8 @@ POOLED_BYTES_MIN = 64 * KiB
 
 _ROLES: dict[type[Any], tuple[str, ...]] = {
     AppendFragment: ("node", "admin", "write", "edit"),
-    ReadFragments: ("node", "admin", "write", "edit", "read"),
-    LocateFragment: ("node", "admin", "write", "edit", "read"),
+    ReadFragments: ("node", "admin", "write", "edit", "read", "mirror"),
+    LocateFragment: ("node", "admin", "write", "edit", "read", "mirror"),
     Fence: ("node",),
     SealFragment: ("node",),
     DeleteFragment: ("node",),

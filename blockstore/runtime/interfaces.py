@@ -104,7 +104,7 @@ class Peer:
 
     kind: Literal["node", "client", "local"]
     name: str  # a node's ID in decimal, or a client's credential name
-    role: Literal["node", "admin", "write", "edit", "read", "join"]
+    role: Literal["node", "admin", "write", "edit", "read", "join", "mirror"]
     fingerprint: str = ""  # SHA-256 of the certificate, hex
 
     def __str__(self) -> str:

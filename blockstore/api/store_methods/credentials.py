@@ -9,7 +9,7 @@ from blockstore.api.store_methods.base import StoreBase
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_MACHINES
+from blockstore.codec.feature_level import LEVEL_WITH_MACHINES, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import (
     CreateCredential,
     CredentialView,
@@ -43,8 +43,9 @@ class CredentialMethods(StoreBase):
 
         Args:
             name: The name of the credential.
-            role: `"read"`, `"edit"`, `"write"`, `"admin"` or `"join"`. A `"join"` credential only allows one
-                machine to join the cluster within an hour.
+            role: `"read"`, `"edit"`, `"write"`, `"admin"`, `"mirror"` or `"join"`. A `"mirror"`
+                credential lets another cluster copy volumes. A `"join"` credential only allows one machine to
+                join the cluster within an hour.
             path: Where to write the file. Only the current user can read it.
             hosts: The host names and addresses of an NBD gateway that will present this credential as its TLS
                 certificate.
@@ -72,6 +73,8 @@ class CredentialMethods(StoreBase):
             await self._cluster.require_level(
                 LEVEL_WITH_MACHINES, "join credentials for several nodes", timeout
             )
+        if role == "mirror":
+            await self._cluster.require_level(LEVEL_WITH_MIRRORS, "the role mirror", timeout)
         node_fingerprint = ""
         further: list[str] = []
         if role != "join":

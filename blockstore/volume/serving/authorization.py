@@ -7,6 +7,9 @@ snapshots that protect nothing:
 - The library creates temporary snapshots, recognizable by name, to copy an object or check a tree.
 - A group snapshot of several volumes is undone if it is not consistent. Only the session that created it may
   do so, and only for a minute. The owner tracks this in memory, so its successor refuses.
+
+The role `mirror` belongs to the copier of another cluster. It can enable mirroring, and create and delete the
+snapshots that mirroring names. It can change nothing else.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from dataclasses import dataclass, replace
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import (
     ChangeRole,
+    SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
     SnapshotRecord,
@@ -41,11 +45,17 @@ UNDOABLE_MAX = 64
 """Limit for the snapshots of one volume that can be undone. Only one client at a time pauses a volume."""
 
 _TEMPORARY_NAME = re.compile(r"(copying|checking)-[0-9a-f]{16}")
+_MIRRORING_NAME = re.compile(r"mirror-([0-9a-f]{12}|(last|forced)-[0-9a-f]+)(\+[0-9a-f]+)?")
 
 
 def is_temporary_snapshot(name: str) -> bool:
     """Return True for the name of a snapshot that the library creates and deletes within one operation."""
     return _TEMPORARY_NAME.fullmatch(name) is not None
+
+
+def is_mirroring_snapshot(name: str) -> bool:
+    """Return True if mirroring took the snapshot. A name such as `mirror-test` belongs to a user."""
+    return _MIRRORING_NAME.fullmatch(name) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +77,9 @@ class VolumeAuthorizer:
         """Raise PermissionDenied unless the peer may request this change."""
         op = message.op
         op_name = type(op).__name__
+        is_snapshot = isinstance(op, SnapshotCreate | SnapshotDelete) and is_mirroring_snapshot(op.name)
+        if is_snapshot and peer.role == "mirror":
+            return
         if isinstance(op, SnapshotHold) and not op.held:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
         elif isinstance(op, ChangeRole):

@@ -46,12 +46,13 @@ credential.add_command(rotate)
 @click.argument("name")
 @click.option(
     "--role",
-    type=click.Choice(["read", "edit", "write", "admin", "join"]),
+    type=click.Choice(["read", "edit", "write", "admin", "mirror", "join"]),
     required=True,
     help=(
         "Permissions to grant. `read` can only read. `edit` can also change and delete data, and suits "
         "applications. `write` can also delete snapshots and whole volumes. `admin` can also manage "
-        "nodes and credentials. `join` lets one machine join the cluster, and expires after one hour."
+        "nodes and credentials. `mirror` lets another cluster copy volumes, but not change them. `join` "
+        "lets one machine join the cluster, and expires after one hour."
     ),
 )
 @click.option(

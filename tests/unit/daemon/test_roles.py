@@ -157,6 +157,17 @@ async def test_each_role_may_send_exactly_its_messages(tmp_path: Path, role: Rol
         assert await bucket.get("a") == b"1"
 
 
+async def test_mirror_role_may_send_only_what_every_reader_may(tmp_path: Path) -> None:
+    """`test_mirror_role.py` covers the snapshots and the step that the role may use in addition."""
+    peer = Peer("client", "7", "mirror")
+    async with running(tmp_path / "store") as embedded:
+        await (await embedded.store.create_bucket("photos")).put("a", b"1")  # waits for the owner
+        for name, roles in ALLOWED_ROLES.items():
+            outcome = await ask(embedded, peer, name)
+            is_refused = isinstance(outcome, PermissionDenied) and "role mirror" in str(outcome)
+            assert is_refused == (roles != set(ROLES)), name
+
+
 async def test_join_role_is_limited_to_joining(tmp_path: Path) -> None:
     peer = Peer("client", "7", "join")
     async with running(tmp_path / "store") as embedded:
