@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.general_messages import Ok, Request, WireStruct
+from blockstore.codec.mirror_messages import MirrorView
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.public import public
 
@@ -464,6 +465,7 @@ class Status(WireStruct, frozen=True, tag=73):
             yet, or the reporting node is below level 5.
         rebalancing: The progress of rebalancing. None without a leader, or below feature level 5.
         classes: The space of each disk class. Empty if no disk has a class.
+        mirrors: The volumes that are mirrored with a peer, with their lag and last error.
     """
 
     cluster: str
@@ -485,6 +487,7 @@ class Status(WireStruct, frozen=True, tag=73):
     machine_margins: MachineMargins | None = None
     rebalancing: Rebalancing | None = None
     classes: tuple[ClassStatus, ...] = ()
+    mirrors: tuple[MirrorView, ...] = ()
 
 
 class FetchStatus(Request[Status], frozen=True, tag=72):

@@ -22,19 +22,23 @@ from blockstore.codec.messages import (
     PeerView,
     RecordMirrorReport,
 )
-from blockstore.control.expiry_records import ERROR_CHARS_MAX, TIME_MAX
+from blockstore.control.expiry_records import TIME_MAX
+from blockstore.control.health.mirror_checks import find_lag
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, mirror_key, name_key, node_key, peer_key
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
 
 PEERS_MAX = 16
+MIRRORS_MAX = 256
+"""With the limits on a report, this keeps the list of all mirrors within one message."""
+ERROR_CHARS_MAX = 400
 ADDRESS_CHARS_MAX = 1_000
 CREDENTIAL_BYTES_MAX = 16_384
 NAME_CHARS_MAX = 255
 INTERVAL_SECONDS_MIN = 1.0
 INTERVAL_SECONDS_MAX = 7 * 86_400.0
-DIVERGED_MAX = 8
+DIVERGED_MAX = 4
 """The number of diverged snapshots that a report names."""
 
 _PEER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,47}")
@@ -52,13 +56,6 @@ def list_mirrors(views: Views, volume: VolumeId, now: float) -> Mirrors:
         if record is not None and (local := views.volume(record.volume)) is not None
     )  # fmt: skip
     return Mirrors(() if volume else tuple(map(_describe_peer, views.peers())), mirrors)
-
-
-def find_lag(record: MirrorRecord, now: float) -> float | None:
-    """Return the age of the last moment at which both sides were known to be equal, or None."""
-    if record.report is None or not record.report.equal_at:
-        return None
-    return max(0.0, now - record.report.equal_at)
 
 
 def find_access(views: Views, name: str) -> PeerAccess:
@@ -116,6 +113,8 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
     if not 0 < len(message.remote) <= NAME_CHARS_MAX:
         raise InvalidRequest(f"The volume's name at the peer must have 1 to {NAME_CHARS_MAX} characters.")
     if existing is None:
+        if len(views.mirrors()) >= MIRRORS_MAX:
+            raise InvalidRequest(f"Cannot mirror more than {MIRRORS_MAX} volumes.")
         record = MirrorRecord(message.volume, peer.name, message.remote, message.interval_seconds, now)
     elif (existing.peer, existing.remote) == (peer.name, message.remote):
         record = replace(existing, interval_seconds=message.interval_seconds)
@@ -143,7 +142,7 @@ def record_report(views: Views, message: RecordMirrorReport) -> Transaction | No
     existing = views.mirror(message.volume)
     if existing is None:
         return None
-    diverged = tuple(name[:NAME_CHARS_MAX] for name in report.diverged[:DIVERGED_MAX])
+    diverged = tuple(name[:64] for name in report.diverged[:DIVERGED_MAX])
     report = replace(report, error=report.error[:ERROR_CHARS_MAX], diverged=diverged)
     draft = TransactionBuilder(views)
     draft.put(mirror_key(message.volume), replace(existing, report=report))

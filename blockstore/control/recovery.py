@@ -18,6 +18,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.files import raft_file
 from blockstore.codec.files.control_record import (
+    DELETED,
     BucketSettingRecord,
     CloneRecord,
     ControlRecord,
@@ -26,6 +27,7 @@ from blockstore.codec.files.control_record import (
     DiskRecord,
     ExpiryRecord,
     JournalChunk,
+    MirrorRecord,
     NameRecord,
     NodeRecord,
     SnapshotContent,
@@ -52,6 +54,7 @@ from blockstore.control.state.views import (
     deleted_key,
     disk_key,
     expiry_key,
+    mirror_key,
     name_key,
     node_key,
     policy_key,
@@ -332,6 +335,7 @@ class _StateBuilder:
             self._build_tables(text)
         self._drop_settings_of_deleted_buckets()
         self._suspend_expiry_rules()
+        self._reset_mirrors()
 
     def _drop_settings_of_deleted_buckets(self) -> None:
         buckets = {record.volume for record in self._all("volume/", VolumeRecord) if record.kind == "bucket"}
@@ -357,6 +361,22 @@ class _StateBuilder:
                     f"The expiry rules of bucket {name!r} are disabled until you confirm them with "
                     f"`blockstore bucket rules {name} --confirm`.",
                 )
+
+    def _reset_mirrors(self) -> None:
+        """Keep the mirrors of existing volumes, without their outdated reports. Roles are in the volumes."""
+        volumes = self._all("volume/", VolumeRecord)
+        names = {volume.volume: volume.name for volume in volumes if volume.kind != DELETED}
+        for record in self._all("mirror/", MirrorRecord):
+            if record.volume not in names:
+                del self._items[mirror_key(record.volume)]
+                continue
+            self._put(mirror_key(record.volume), replace(record, report=None))
+            name = names[record.volume]
+            self.report(
+                "known",
+                f"Volume {name!r} is mirrored with peer {record.peer!r}. If that mirror had been removed, "
+                f"run `blockstore mirror remove {name}` again.",
+            )
 
     def _delete(self, volume: VolumeId, record: VolumeRecord | None, why: str) -> None:
         """Mark a volume as deleted in the rebuilt state and report the reason."""

@@ -37,6 +37,7 @@ from blockstore.control.health.checks import ClusterObservation, MachineInfo
 from blockstore.control.health.expiry_checks import estimate_cluster_time, expiry_metrics
 from blockstore.control.health.links import disk_only_report
 from blockstore.control.health.machine_metrics import machine_metrics
+from blockstore.control.health.mirror_checks import mirror_metrics
 from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
@@ -405,6 +406,7 @@ class ControlPlane:
         """Yield the gauges for cluster health, node liveness, the lease and Raft."""
         yield from health_metrics(health)
         yield from expiry_metrics(self.views, self.estimate_cluster_time())
+        yield from mirror_metrics(self.views, self._clock.wall())
         yield from machine_metrics(self.views, self.me, health.machine_margins)
         n_live, has_lease = len(self.live_nodes()), self.lease_valid(self._clock.now())
         yield from member_metrics(

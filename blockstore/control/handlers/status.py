@@ -13,7 +13,7 @@ from blockstore.codec.messages import (
     Status,
     UnmuteFact,
 )
-from blockstore.control import backups
+from blockstore.control import backups, mirror_records
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import submit_change
 from blockstore.control.health import muting
@@ -29,6 +29,7 @@ from blockstore.control.health.no_leader import VoterProbe, advise_on_addresses
 from blockstore.control.health.write_outage import WriteRequirements
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.views import volume_views
+from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import IncomingCall, host_port
 
 
@@ -76,6 +77,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
         health.facts, health.sentence, health.severity, repairs_of(observed),
         observed.repair_bytes_per_second, safety.is_unfinished(), backups.backup_views(views),
         level=views.common_level(), classes=health.classes,
+        mirrors=mirror_records.list_mirrors(views, VolumeId(0), observed.wall).mirrors,
         rebalancing=health.rebalancing, machines=tuple(machines), machine_margins=health.machine_margins,
     )  # fmt: skip
 

@@ -33,6 +33,7 @@ from blockstore.control.health.machine_checks import (
     check_restored_disks,
     check_slow_disks,
 )
+from blockstore.control.health.mirror_checks import check_mirrors
 from blockstore.control.health.no_leader import NETWORK_ADVICE, RECOVERY_ADVICE, needs_recovery
 from blockstore.control.health.quota_checks import check_quotas
 from blockstore.control.health.report_limits import limit_findings
@@ -209,6 +210,7 @@ def run_checks(
     yield from limit_findings(check_snapshot_schedules(views, missed))
     yield from check_backups(views, observed.wall)
     yield from check_expiry(views, observed.cluster_time(views))
+    yield from check_mirrors(views, observed.wall)
     heard = {node: machine for node, machine in observed.machines.items() if node in observed.live}
     yield from check_clocks(
         {node: machine.ahead_seconds for node, machine in heard.items() if machine.ahead_seconds is not None}

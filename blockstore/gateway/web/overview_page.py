@@ -8,9 +8,17 @@ from typing import Final, Literal
 
 from blockstore.api.admin.diagnosis import format_advice
 from blockstore.api.admin.machine_groups import MachineGroup, machine_groups
-from blockstore.codec.messages import BackupScheduleView, Fact, NodeStatus, ScheduleView, Status, VolumeView
+from blockstore.codec.messages import (
+    BackupScheduleView,
+    Fact,
+    MirrorView,
+    NodeStatus,
+    ScheduleView,
+    Status,
+    VolumeView,
+)
 from blockstore.errors import InvalidRequest
-from blockstore.formatting import format_nodes, format_size
+from blockstore.formatting import format_duration, format_nodes, format_size
 from blockstore.gateway.web.layout import WebPage
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
@@ -150,6 +158,16 @@ class JobRow:
     error: str = ""
 
 
+@dataclass(frozen=True, slots=True)
+class MirrorRow:
+    """A mirrored volume, with its role here and the state of its copy."""
+
+    name: str
+    badges: Sequence[Badge]
+    details: str
+    error: str
+
+
 def overview_page(overview: Overview, now: float) -> WebPage:
     """Return the home page for a key that opens the whole store."""
     status = overview.status
@@ -176,6 +194,7 @@ def overview_page(overview: Overview, now: float) -> WebPage:
         "classes": status.classes,
         "schedules": _schedule_rows(overview, now),
         "backups": _backup_rows(overview, now),
+        "mirrors": [_mirror_row(mirror, status) for mirror in status.mirrors],
     }
     return WebPage("Overview", "overview.html", context)
 
@@ -255,6 +274,23 @@ def _disk_badge(state: str) -> Badge | None:
     if state == "active":
         return None
     return Badge(state, "danger" if state in ("lost", "suspect", "missing") else "warning")
+
+
+def _mirror_row(mirror: MirrorView, status: Status) -> MirrorRow:
+    """Build the row for a mirror, with a badge for its role and for each of its health checks."""
+    report = mirror.report
+    badges = [Badge(report.role)] if report is not None and report.role else []
+    badges += [
+        Badge(check.code.removeprefix("mirror-").replace("-", " "), "warning")
+        for check in status.facts
+        if check.code.startswith("mirror-") and check.subject == mirror.name
+    ]
+    lag = "no complete copy yet" if mirror.lag_seconds is None else format_duration(mirror.lag_seconds)
+    details = f"Paired with {mirror.remote} at {mirror.peer}. Lag: {lag}."
+    if report is not None and report.pending_bytes:
+        rate = format_size(int(report.bytes_per_second))
+        details += f" Pending: {format_size(report.pending_bytes)}, at {rate}/s."
+    return MirrorRow(mirror.name, badges, details, "" if report is None else report.error)
 
 
 def _schedule_rows(overview: Overview, now: float) -> list[JobRow]:

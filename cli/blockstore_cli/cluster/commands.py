@@ -27,6 +27,7 @@ from blockstore_cli.cluster.machines import (
     print_joined,
     warn_about_machine_name,
 )
+from blockstore_cli.cluster.mirror_report import format_mirror_table, mirrors_report
 from blockstore_cli.cluster.node_report import format_node_table, node_status_report
 from blockstore_cli.cluster.rebalancing import describe_rebalancing, rebalancing_report
 from blockstore_cli.cluster.scrub import scrub
@@ -482,6 +483,7 @@ def _status_report(cluster_status: blockstore.Status) -> dict[str, Any]:
         "nodes": [node_status_report(node, cluster_status) for node in cluster_status.nodes],
         **machines_report(cluster_status),
         **({"classes": classes_report(cluster_status.classes)} if cluster_status.classes else {}),
+        **({"mirrors": mirrors_report(cluster_status)} if cluster_status.mirrors else {}),
         "volumes": [
             {
                 "name": entry.name, "kind": entry.kind, "policy": entry.policy, "epoch": entry.epoch,
@@ -522,6 +524,8 @@ def _show_status(cluster_status: blockstore.Status) -> None:
     print_line(format_machine_table(cluster_status) or format_node_table(cluster_status))
     if cluster_status.classes:
         print_line("\n" + format_class_table(cluster_status.classes))
+    if cluster_status.mirrors:
+        print_line("\n" + format_mirror_table(cluster_status))
     if cluster_status.volumes:
         backup_times = {entry.name: format_timestamp(entry.taken) for entry in cluster_status.backups}
         header = ["VOLUME", "KIND", "POLICY", "OWNER", "EPOCH", "LAST BACKUP"][: 6 if backup_times else 5]

@@ -13,6 +13,8 @@ from blockstore.codec.messages import (
     BackupView,
     ClassStatus,
     Fact,
+    MirrorReport,
+    MirrorView,
     NodeStatus,
     ScheduleView,
     Status,
@@ -40,6 +42,17 @@ def render_overview_text(
     page = overview_page(Overview(status, schedules, backups, figures or {}), NOW)
     main = render_page(page, None, NOW).decode().partition('<main id="main">')[2].partition("</main>")[0]
     return " ".join(re.sub("<[^>]*>", " ", main).split())
+
+
+def test_a_mirror_is_shown_with_its_lag_and_error():
+    report = MirrorReport(NOW, "mirror", pending_bytes=GiB, bytes_per_second=1024, error="<b> is full.")
+    mirror = MirrorView("photos", 1, "bucket", "berlin", "pictures", 10.0, 0.0, report, 2 * HOUR)
+    check = Fact("mirror-late", "warning", "It is late.", 0.0, "", "", "", subject="photos")
+    status = Status("c", 1, 1, 1, (), (), (check,), "", 1, mirrors=(mirror,))
+    page = render_page(overview_page(Overview(status, (), (), {}), NOW), None, NOW).decode()
+    card = " ".join(re.sub("<[^>]*>", " ", page).split()).partition("Mirrors")[2]
+    for part in ("photos mirror late", "pictures at berlin", "Lag: 2", "1.0 GiB", "&lt;b&gt; is full."):
+        assert part in card
 
 
 def test_offline_node_and_suspect_disk_are_shown():

@@ -13,7 +13,9 @@ from urllib.request import Request, urlopen
 
 import pytest
 
+import blockstore
 from blockstore.api.admin.encryption_check import check_encryption
+from blockstore.client import mirror_control
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
@@ -140,10 +142,19 @@ def scrape_as_table(nodes: list[dict]) -> set[str]:
     return {f"| `{name}` | {kinds[name]} | {labels[name]} | {meanings[name]} |" for name in meanings}
 
 
+async def add_failing_mirror(store, name: str) -> None:
+    """Pair a bucket with a missing volume of its own cluster."""
+    cluster = store.cluster_session()
+    await mirror_control.add_peer(cluster, "self", (await store.status()).nodes[0].address, b"", 30)
+    await mirror_control.add_mirror(store.session(name, "bucket"), "self", "missing", 30)
+
+
 def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:
     command("bucket", "create", "once2", "--policy", "replicated(1)")  # This triggers a health check.
     command("put", __file__, "once2:x")
     command("bucket", "set-quota", "once2", "--bytes", "1G", "--objects", "100")
+    with blockstore.connect() as store:
+        store.bridge.run(lambda opened: add_failing_mirror(opened, "once2"))
     nodes = wait_for(
         lambda: command("node", "list", "--json").json()["nodes"],
         lambda nodes: all(node["metrics"] for node in nodes),

@@ -1,0 +1,140 @@
+"""Health checks and metrics for mirrors, from the reports that their copiers store."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+from blockstore.codec.files.control_record import MirrorRecord
+from blockstore.codec.messages import Fact, MirrorReport
+from blockstore.control.health.report_limits import limit_findings
+from blockstore.control.state.views import Views
+from blockstore.formatting import format_duration
+from blockstore.metrics import Metric, counter, gauge
+from blockstore.schedules.clock_skew import is_in_future
+
+CONDITIONS: Final = ("two-primaries", "failed", "late", "diverged", "one-way")
+"""The problems that a mirror can have, the most urgent first."""
+
+GRACE_SECONDS = 300.0
+"""How far the lag may exceed two intervals. A healthy copier stores its report only once a minute."""
+
+_NO_REPORT: Final = MirrorReport(0.0)
+
+
+def find_lag(record: MirrorRecord, now: float) -> float | None:
+    """Return the age of the last moment at which both sides were known to be equal, or None.
+
+    A moment in the future comes from a wrong clock and proves nothing.
+    """
+    equal_at = (record.report or _NO_REPORT).equal_at
+    return None if not equal_at or is_in_future(equal_at, now) else max(0.0, now - equal_at)
+
+
+def find_conditions(record: MirrorRecord, now: float) -> list[str]:
+    """Return the `CONDITIONS` that apply to a mirror, in their order."""
+    report, lag = record.report or _NO_REPORT, find_lag(record, now)
+    behind_seconds = now - record.since if lag is None else lag
+    applies = (
+        report.role == report.peer_role == "primary",
+        bool(report.error),
+        behind_seconds > 2 * record.interval_seconds + GRACE_SECONDS,
+        bool(report.diverged),
+        report.is_one_way,
+    )
+    return [condition for condition, is_met in zip(CONDITIONS, applies, strict=True) if is_met]
+
+
+def check_mirrors(views: Views, now: float) -> Iterator[Fact]:
+    """Yield a finding for each problem of each mirror."""
+    conditions = [(record, find_conditions(record, now)) for record in views.mirrors()]
+    for reported in CONDITIONS:
+        yield from limit_findings(
+            _describe(volume.name, record, reported, now)
+            for record, met in conditions
+            if reported in met and (volume := views.volume(record.volume)) is not None
+        )
+
+
+def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fact:
+    report, peer = record.report or _NO_REPORT, record.peer
+    at_stake = "Changes that have not been copied are lost if the primary site is lost."
+    if condition == "two-primaries":
+        return Fact(
+            "mirror-two-primaries",
+            "warning",
+            f"Volume {name!r} is primary both here and at peer {peer!r}.",
+            0.0,
+            "Both sites accept writes, and their contents diverge.",
+            "The site with the older generation stops accepting writes once its copier reaches the other.",
+            "Check `blockstore mirror status` at both sites. If neither yields, run `blockstore mirror "
+            f"demote {name}` at the site that should follow.",
+            subject=name,
+        )
+    if condition == "failed":
+        return Fact(
+            "mirror-failed",
+            "warning",
+            f"The last mirror cycle of volume {name!r} with peer {peer!r} failed: {report.error}",
+            report.equal_at,
+            at_stake,
+            "The cycle is retried within a minute.",
+            f"Fix the reported error, then run `blockstore mirror sync {name}` to check the fix.",
+            subject=name,
+        )
+    if condition == "late":
+        lag = find_lag(record, now)
+        state = "has no complete copy yet" if lag is None else f"is {format_duration(lag)} behind"
+        return Fact(
+            "mirror-late",
+            "warning",
+            f"The mirror of volume {name!r} with peer {peer!r} {state}.",
+            report.equal_at or record.since,
+            at_stake,
+            "The daemons at the mirror's site keep copying. An embedded store does so only while it is open.",
+            "Check the pending bytes and the rate with `blockstore mirror status` at the mirror's site.",
+            subject=name,
+        )
+    if condition == "diverged":
+        return Fact(
+            "mirror-diverged",
+            "warning",
+            f"Snapshot {report.diverged[0]!r} of volume {name!r} holds writes that peer {peer!r} lacks.",
+            0.0,
+            "The peer was promoted by force, so these writes are not part of the volume's current state.",
+            "The snapshot is kept until you delete it.",
+            "Copy what you need from the snapshot to the primary, then delete the snapshot.",
+            subject=name,
+        )
+    return Fact(
+        "mirror-one-way",
+        "warning",
+        f"Peer {peer!r} has no mirror record for volume {record.remote!r}.",
+        0.0,
+        "After a forced promotion here, the peer would keep accepting writes and would never follow.",
+        "This site's side of the mirror keeps running.",
+        f"At the peer, add this cluster with `blockstore peer add` and run "
+        f"`blockstore mirror add {record.remote}`.",
+        subject=name,
+    )
+
+
+def mirror_metrics(views: Views, now: float) -> Iterator[Metric]:
+    """Yield the number of mirrors in each condition, and the lag and traffic of each mirror."""
+    counts = Counter((find_conditions(record, now) or ["ok"])[0] for record in views.mirrors())
+    for condition in ("ok", *CONDITIONS):
+        meaning = "Number of mirrored volumes that are ok, or that have this as their most urgent problem."
+        yield gauge("mirror_volumes", meaning, counts[condition], state=condition)
+    for record in views.mirrors():
+        if (volume := views.volume(record.volume)) is None:
+            continue
+        report, lag = record.report or _NO_REPORT, find_lag(record, now)
+        labels = {"volume": volume.name, "peer": record.peer}
+        meaning = "Age of the last moment at which both sites were known to be equal. NaN if there is none."
+        yield gauge("mirror_lag_seconds", meaning, math.nan if lag is None else lag, **labels)
+        meaning = "Bytes that the current transfer has listed but not yet copied."
+        yield gauge("mirror_pending_bytes", meaning, report.pending_bytes, **labels)
+        meaning = "Bytes copied to this site since the mirror was added."
+        yield counter("mirror_bytes_total", meaning, report.copied_bytes, **labels)
