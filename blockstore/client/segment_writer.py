@@ -181,6 +181,13 @@ class ExtentCollector:
         self._prefix = b""
         return written.sequence
 
+    async def commit_staged(self, size: int, crc: int) -> bytes:
+        """Store the finished segments under a staged key and return it. `discard` deletes the key."""
+        key, prefix = self._next_key(), self._prefix
+        await self.commit(KeyWrite(key, b"", size, crc, ANY))
+        self._prefix = prefix
+        return key
+
     async def discard(self) -> None:
         """Delete the staged keys. The owner drops any that remain when the session expires."""
         prefix, self._prefix, session = self._prefix, b"", self._session

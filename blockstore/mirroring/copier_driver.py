@@ -1,13 +1,30 @@
-"""One cycle of the copier, which brings a mirror up to date with its source."""
+"""One cycle of the copier, which brings a mirror up to date with its source.
+
+A cycle copies the source's new named snapshots in order, and then a snapshot of its own. Each is one transfer
+(`transfer_driver.py`) that the mirror publishes atomically. The copier keeps no state, so a cycle may be
+interrupted anywhere, and several may run concurrently (docs/design/copier.md).
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from contextlib import suppress
+
+from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
-from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress
-from blockstore.mirroring.fetcher_driver import LocalValues
+from blockstore.client.volume_roles import begin_transfer, fetch_role, publish
+from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord
+from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFailed, SnapshotHeld
+from blockstore.mirroring import snapshots
+from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress, check_pair
+from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
+from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
 from blockstore.mirroring.window import Window
 
 __all__ = ["CycleProgress", "CycleResult", "revert_unpublished", "run_cycle"]
+
+ATTEMPTS_MAX = 5
+"""How often a cycle plans again because another copier overtook it or a snapshot was deleted."""
 
 
 async def run_cycle(
@@ -20,12 +37,127 @@ async def run_cycle(
 ) -> CycleResult:
     """Copy and publish the source's new named snapshots, and then its current state.
 
-    The mirror must already follow the source in its generation. Of a demoted source, the last state is the
-    snapshot that it publishes. The function needs trio.
+    If nothing has changed, the cycle writes nothing and takes no snapshot. After an error or a cancellation,
+    readers of the mirror see a complete earlier state, and the next cycle resumes. The function needs trio.
+
+    Args:
+        source_session: A primary or demoted volume.
+        mirror_session: A mirror that follows the source in its generation.
+        window: The flow control of the link to the source.
+        values: A supply of values that is tried before the link, such as a backup.
+        progress: Called whenever keys were listed or written.
+
+    Raises:
+        PreconditionFailed: The volumes do not have these roles, or other copiers kept overtaking this one.
+        Corrupt: A value of the source is unreadable. The state that contains it is not published.
+        Unavailable: One side did not respond in time.
     """
-    raise NotImplementedError
+    source = Source(source_session, window, ValueFetcher(source_session, window, values))
+    cycle = _Cycle(source, mirror_session, Tally(progress))
+    for _ in range(ATTEMPTS_MAX - 1):
+        with suppress(PreconditionFailed, NotFound, AlreadyExists):
+            return await cycle.run()
+    return await cycle.run()
 
 
 async def revert_unpublished(mirror_session: VolumeSession, until: int, name: str) -> None:
-    """Undo all unpublished writes, and publish the unchanged state again as snapshot `name` at `until`."""
-    raise NotImplementedError
+    """Undo all unpublished writes, and publish the unchanged state again as snapshot `name` at `until`.
+
+    `until` is the target that `begin_forced_promotion` returned. The call may be repeated.
+    """
+    role = await fetch_role(mirror_session, REQUEST_SECONDS)
+    if role.published < until:
+        await Transfer(None, mirror_session, role.published, until, Tally()).run()
+    await publish(mirror_session, until, name, 0.0, REQUEST_SECONDS)
+
+
+class _Cycle:
+    """The state of one call of `run_cycle`."""
+
+    def __init__(self, source: Source, mirror: VolumeSession, tally: Tally) -> None:
+        self._source, self._mirror, self._tally = source, mirror, tally
+        self._role = RoleState()  # Of the mirror.
+        self._published_names: list[str] = []
+        self._is_full = False
+
+    async def run(self) -> CycleResult:
+        """Make one attempt, from the current state of both sides."""
+        session = self._source.session
+        self._role = await fetch_role(self._mirror, REQUEST_SECONDS)
+        role = await fetch_role(session, REQUEST_SECONDS)
+        check_pair(session.name, role, self._mirror.name, self._role)
+        records = snapshots.with_published(await fetch_snapshots(session, REQUEST_SECONDS), role.published)
+        await self._copy_snapshots(records, role.published)
+        if not role.is_read_only and not await self._is_current(records, role.changed):
+            name = snapshots.new_cycle_name(session.cluster.rng)
+            fresh = await session.request(SnapshotCreate(name), REQUEST_SECONDS)
+            # A named snapshot that was taken since the first listing must not be passed over.
+            records = await fetch_snapshots(session, REQUEST_SECONDS)
+            earlier = [record for record in records if record.sequence <= fresh.sequence and record != fresh]
+            await self._copy_snapshots([*earlier, fresh], fresh.sequence)
+            if self._role.published < fresh.sequence:
+                raise PreconditionFailed("Another copier has begun the transfer of a later snapshot.")
+        elif self._role.published < role.published:
+            raise PreconditionFailed("The mirror has begun a transfer beyond the last state of its source.")
+        fetcher = self._source.fetcher
+        return CycleResult(
+            self._role.published,
+            tuple(self._published_names),
+            self._tally.n_keys,
+            fetcher.fetched_bytes,
+            fetcher.local_bytes,
+            self._is_full,
+        )
+
+    async def _is_current(self, records: Sequence[SnapshotRecord], changed: int) -> bool:
+        """Return True if the mirror shows one of the copier's snapshots, and no key has changed since."""
+        published = self._role.published
+        if not any(record.sequence == published and snapshots.is_own(record) for record in records):
+            return False
+        start = b""
+        while changed > published:  # A takeover or a refused write also advances `changed`.
+            page = await fetch_diff_page(self._source.session, published, 0, start, limit=1)
+            if page.changes or not page.next:
+                return not page.changes
+            start = page.next
+        return True
+
+    async def _copy_snapshots(self, records: Sequence[SnapshotRecord], last: int) -> None:
+        """Copy those of the source's snapshots that the mirror still needs."""
+        for target in snapshots.choose_targets(records, self._role.published, self._role.until, last):
+            local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
+            retained = snapshots.with_published(local, self._role.published)
+            await self._transfer(target, snapshots.choose_base(records, retained, target.sequence))
+            for record in snapshots.find_names(target, records):
+                name = snapshots.choose_name(record, local)
+                self._role = await publish(
+                    self._mirror, target.sequence, name, record.created, REQUEST_SECONDS
+                )
+                self._published_names.append(name)
+            if snapshots.is_own(target):
+                await _delete_snapshots(self._mirror, snapshots.find_obsolete(local, target.sequence))
+                await _delete_snapshots(
+                    self._source.session, snapshots.find_obsolete(records, target.sequence)
+                )
+
+    async def _transfer(self, target: SnapshotRecord, base: int) -> None:
+        """Make the mirror's unpublished state equal to `target`."""
+        self._tally.snapshot = target.name
+        self._is_full |= not base
+        await begin_transfer(self._mirror, target.sequence, REQUEST_SECONDS)
+        try:
+            await Transfer(self._source, self._mirror, base, target.sequence, self._tally).run()
+        except Corrupt as error:
+            error.next_step = "Restore or delete the damaged data at the source."
+            if snapshots.is_cycle_snapshot(target):  # Otherwise, later cycles would never see the repair.
+                await _delete_snapshots(self._source.session, [target.name])
+            elif snapshots.is_named(target):
+                error.next_step += f" Then delete its snapshot {target.name!r}, which cannot be mirrored."
+            raise
+
+
+async def _delete_snapshots(session: VolumeSession, names: Sequence[str]) -> None:
+    """Delete the snapshots that still exist and are not held."""
+    for name in names:
+        with suppress(NotFound, SnapshotHeld):
+            await session.request(SnapshotDelete(name), REQUEST_SECONDS)

@@ -1,9 +1,12 @@
-"""The result and the progress reports of one cycle of the copier."""
+"""The precondition, the result and the progress reports of one cycle of the copier."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+
+from blockstore.codec.role_messages import MIRROR, RoleState
+from blockstore.errors import PreconditionFailed
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,3 +54,20 @@ class CycleProgress:
 
 
 OnProgress = Callable[[CycleProgress], None]
+
+
+def check_pair(source_name: str, source: RoleState, mirror_name: str, mirror: RoleState) -> None:
+    """Raise `PreconditionFailed` unless the mirror follows the source, so that their sequences agree."""
+    if mirror.role != MIRROR:
+        reason = f"{mirror_name!r} is not a mirror"
+    elif source.lineage != mirror.lineage:
+        reason = "they are not copies of the same volume"
+    elif source.role == MIRROR:
+        reason = "the source is a mirror itself"
+    elif source.generation != mirror.generation:
+        reason = f"the source is in generation {source.generation} and the mirror in {mirror.generation}"
+    else:
+        return
+    error = PreconditionFailed(f"Cannot copy {source_name!r} to {mirror_name!r}, because {reason}.")
+    error.next_step = "Run `blockstore mirror status` at both sites."
+    raise error

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from random import Random
 
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.codec.role_messages import NOTHING_PUBLISHED
 
 NAME_CHARACTERS_MAX = 128
 
@@ -40,6 +41,14 @@ def is_named(snapshot: SnapshotRecord) -> bool:
     return not (snapshot.scheduled or is_own(snapshot) or _TEMPORARY_NAME.fullmatch(snapshot.name))
 
 
+def with_published(snapshots: Sequence[SnapshotRecord], published: int) -> list[SnapshotRecord]:
+    """Return a volume's snapshots with its published state, which it retains even without a name."""
+    if published <= NOTHING_PUBLISHED or any(snapshot.sequence == published for snapshot in snapshots):
+        return list(snapshots)
+    unnamed = SnapshotRecord(f"mirror-last-{published:x}", published, 0.0, held=True)
+    return sorted([*snapshots, unnamed], key=lambda snapshot: snapshot.sequence)
+
+
 def choose_targets(
     source: Sequence[SnapshotRecord], published: int, until: int, last: int
 ) -> list[SnapshotRecord]:
@@ -52,7 +61,7 @@ def choose_targets(
         source: The source's snapshots, oldest first.
         published: The sequence that the mirror shows.
         until: The target of the mirror's latest transfer. No earlier state can be copied anymore.
-        last: The sequence that a demoted source shows, or 0 for a primary.
+        last: A sequence to copy whatever its name, such as the one that a demoted source shows, or 0.
     """
     newest_own = max((snapshot.sequence for snapshot in source if is_own(snapshot)), default=0)
     targets: dict[int, SnapshotRecord] = {}
@@ -74,9 +83,15 @@ def choose_base(source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecor
     return max((sequence for sequence in common if sequence < until), default=0)
 
 
+def find_names(target: SnapshotRecord, source: Sequence[SnapshotRecord]) -> list[SnapshotRecord]:
+    """Return the target and the other named snapshots of its state. A read-only volume can have several."""
+    same_state = (snapshot for snapshot in source if snapshot.sequence == target.sequence)
+    return [target, *(snapshot for snapshot in same_state if snapshot != target and is_named(snapshot))]
+
+
 def choose_name(target: SnapshotRecord, mirror: Sequence[SnapshotRecord]) -> str:
     """Return the target's name at the mirror. A snapshot that already has this name is never replaced."""
-    if all(snapshot.name != target.name for snapshot in mirror):
+    if all(snapshot.name != target.name or snapshot.sequence == target.sequence for snapshot in mirror):
         return target.name
     suffix = f"+{target.sequence:x}"
     return target.name[: NAME_CHARACTERS_MAX - len(suffix)] + suffix

@@ -1,0 +1,244 @@
+"""One transfer: listing both diffs, and writing the steps of `plan.py` to the mirror concurrently.
+
+A transfer returns only if every step is durable. The first error cancels the rest, and what was written stays
+unpublished. Two budgets bound the memory: one for listed steps and one for values in flight.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from blockstore.client.history import PAGE_CHANGES
+from blockstore.client.session import RewriteBudget, VolumeSession
+from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
+from blockstore.client.volume_roles import write_mirrored
+from blockstore.codec.messages import ChangePage, KeyMutation, ListChanges, ListKeys
+from blockstore.errors import BlockStoreError, StaleEpoch, Unavailable
+from blockstore.ids import KiB, MiB
+from blockstore.mirroring.cycle import CycleProgress, OnProgress
+from blockstore.mirroring.fetcher_driver import ValueFetcher
+from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs
+from blockstore.mirroring.window import Window
+from blockstore.runtime.loop.owned_nursery import OwnedNursery
+
+REQUEST_SECONDS = 60.0
+"""The timeout of one request, which covers a failover on either side."""
+
+PIECE_BYTES = 4 * MiB
+"""The part of a large value that is in memory at a time."""
+
+VALUES_BYTES_MAX = 32 * MiB
+"""The most bytes of values in flight, which is enough to fill the largest window."""
+
+WRITE_BYTES_MIN = 256 * KiB
+"""The least that a write counts toward `VALUES_BYTES_MAX`, which bounds the number of concurrent writes."""
+
+LISTED_BYTES_MAX = 16 * MiB
+STEP_BYTES = 400
+"""The memory for steps that are listed but not written, and for one step without its keys and metadata."""
+
+LISTED_KEY_BYTES = 24
+"""The approximate traffic for listing a key, without the key and its metadata."""
+
+
+class Tally:
+    """The counts of a cycle's transfers, which it reports after every change."""
+
+    def __init__(self, progress: OnProgress | None = None) -> None:
+        self._progress = progress
+        self.snapshot = ""
+        self.n_keys = self.copied_bytes = self.pending_bytes = 0
+
+    def add(self, *, n_keys: int = 0, listed_bytes: int = 0, copied_bytes: int = 0) -> None:
+        """Count finished keys, and bytes of values that were listed or written."""
+        self.n_keys += n_keys
+        self.copied_bytes += copied_bytes
+        self.pending_bytes += listed_bytes - copied_bytes
+        if self._progress is not None:
+            self._progress(CycleProgress(self.snapshot, self.n_keys, self.copied_bytes, self.pending_bytes))
+
+
+class Source:
+    """The reading side of a transfer. Listings count toward the link's rate limit, like values."""
+
+    def __init__(self, session: VolumeSession, window: Window, fetcher: ValueFetcher) -> None:
+        self.session, self.fetcher = session, fetcher
+        self._window = window
+
+    async def fetch_page(self, base: int, until: int, start: bytes) -> ChangePage:
+        """Fetch a page of the source's diff, and wait until the rate limit has paid for it."""
+        page = await fetch_diff_page(self.session, base, until, start)
+        entries = (entry for change in page.changes for entry in (change.old, change.new) if entry)
+        n_bytes = sum(len(change.key) for change in page.changes)
+        n_bytes += sum(len(entry.meta) + LISTED_KEY_BYTES for entry in entries)
+        if n_bytes:
+            caller = self.session.cluster.caller
+            now = caller.now()
+            await caller.sleep(self._window.charge(n_bytes, now) - now)
+        return page
+
+
+async def fetch_diff_page(
+    session: VolumeSession, base: int, until: int, start: bytes, limit: int = PAGE_CHANGES
+) -> ChangePage:
+    """Fetch a page of the keys whose versions differ between two sequences. Base 0 is the empty volume."""
+    if not base:
+        listing = await session.fetch_page(ListKeys(limit=limit, at=until, start=start), REQUEST_SECONDS)
+        return listing_as_diff(listing.entries, listing.next)
+    op = ListChanges(base, until, start, limit=limit, by_sequence=True)
+    page = await session.request(op, REQUEST_SECONDS)
+    if not page.exact:
+        raise Unavailable(
+            f"The node that now serves {session.name!r} has not yet learned that the cluster upgrade is "
+            "complete. Try again."
+        )
+    return page
+
+
+class _Budget:
+    """A bound on bytes, from which one task takes. A request that exceeds it is granted alone."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self._limit_bytes, self._used_bytes = limit_bytes, 0
+        self._released = trio.Event()
+
+    async def acquire(self, n_bytes: int) -> None:
+        while self._used_bytes and self._used_bytes + n_bytes > self._limit_bytes:
+            self._released = trio.Event()
+            await self._released.wait()
+        self._used_bytes += n_bytes
+
+    def release(self, n_bytes: int) -> None:
+        self._used_bytes -= n_bytes
+        self._released.set()
+
+
+class Transfer:
+    """The writes that make a mirror equal to the source's snapshot `until`, or to `base` without a source.
+
+    The caller begins the transfer at the mirror before `run`, and publishes it afterwards.
+    """
+
+    def __init__(
+        self, source: Source | None, mirror: VolumeSession, base: int, until: int, tally: Tally
+    ) -> None:
+        self._source, self._mirror, self._tally = source, mirror, tally
+        self._base, self._until = base, until
+        self._listed, self._values = _Budget(LISTED_BYTES_MAX), _Budget(VALUES_BYTES_MAX)
+        self._error: Exception | None = None
+
+    async def run(self) -> None:
+        """Write all steps, or raise the first error."""
+        self._tally.pending_bytes = 0
+        sender, batches = trio.open_memory_channel[list[Step]](LISTED_BYTES_MAX // STEP_BYTES)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._guard, nursery, partial(self._list, sender))
+            async for batch in batches:
+                await self._values.acquire(_value_bytes(batch))
+                nursery.start_soon(self._guard, nursery, partial(self._write, batch))
+        if self._error is not None:
+            raise self._error
+
+    async def _guard(self, nursery: trio.Nursery, work: Callable[[], Awaitable[None]]) -> None:
+        """Run a task, and end the transfer if it fails."""
+        try:
+            await work()
+        except Exception as error:
+            self._error = self._error or error
+            nursery.cancel_scope.cancel()
+
+    async def _list(self, batches: trio.MemorySendChannel[list[Step]]) -> None:
+        """Merge the two diffs. Writes lie behind the merge, so they do not affect later pages."""
+        base, until = self._base, self._until
+        theirs, ours = DiffCursor(), DiffCursor()
+        while theirs.needs_page or ours.needs_page:
+            if ours.needs_page:
+                ours.add(await fetch_diff_page(self._mirror, base, until, ours.start))
+            elif self._source is None:
+                theirs.add(ChangePage(()))
+            else:
+                theirs.add(await self._source.fetch_page(base, until, theirs.start))
+            if steps := list(merge_diffs(theirs, ours, base)):
+                self._tally.add(listed_bytes=sum(step.mutation.size for step in steps))
+            for batch in batch_steps(steps):
+                await self._listed.acquire(_listed_bytes(batch))
+                await batches.send(batch)
+        batches.close()
+
+    async def _write(self, batch: Sequence[Step]) -> None:
+        """Write a batch and return its share of both budgets."""
+        if batch[0].is_streamed:
+            await self._write_streamed(batch[0])
+        else:
+            await self._write_inline(batch)
+        self._values.release(_value_bytes(batch))
+        self._listed.release(_listed_bytes(batch))
+
+    async def _write_inline(self, batch: Sequence[Step]) -> None:
+        values: list[bytes] = []
+        if entries := [step.entry for step in batch if step.mutation.size]:
+            assert self._source is not None
+            values = await self._source.fetcher.fetch_values(entries, self._until)
+        payload = b"".join(values)
+        values.clear()
+        await write_mirrored(self._mirror, self._until, batch, REQUEST_SECONDS, (payload,) if payload else ())
+        self._tally.add(n_keys=len(batch), copied_bytes=len(payload))
+
+    async def _write_streamed(self, step: Step) -> None:
+        """Copy a large value in an upload session, so that the bytes of an interrupted copy are freed."""
+        with self._mirror.streams.use() as session:
+            keepalive = OwnedNursery()
+            await keepalive.open()
+            try:
+                keepalive.start_soon(partial(_keep_alive, session))
+                await self._stream(session, step)
+            finally:
+                await keepalive.close()
+        self._tally.add(n_keys=1)
+
+    async def _stream(self, session: VolumeSession, step: Step) -> None:
+        """Copy a value piece by piece, and start over if a takeover at the mirror loses its pieces."""
+        assert self._source is not None
+        rejections = RewriteBudget(session, REQUEST_SECONDS)
+        while True:
+            stream = self._source.fetcher.open_value(step.entry, self._until)
+            collector, copied_bytes = session.new_collector(REQUEST_SECONDS), 0
+            try:
+                while piece := await stream.read(PIECE_BYTES):
+                    await collector.add(await session.write_extents(memoryview(piece), None, REQUEST_SECONDS))
+                    copied_bytes += len(piece)
+                    self._tally.add(copied_bytes=len(piece))
+                    del piece  # The budget covers one piece.
+                await collector.finish()
+                mutation = replace(step.mutation, extents=tuple(collector.extents))
+                if collector.is_segmented:
+                    staged = await collector.commit_staged(mutation.size, mutation.crc)
+                    mutation = KeyMutation(mutation.key, mutation.meta, source=staged)
+                await write_mirrored(session, self._until, [(mutation, step.sequence)], REQUEST_SECONDS)
+                return
+            except StaleEpoch as error:
+                rejections.add(collector.extents, error)
+                self._tally.add(copied_bytes=-copied_bytes)
+            finally:
+                await collector.discard()
+
+
+async def _keep_alive(session: VolumeSession) -> None:
+    """Keep the session's uncommitted bytes while a slow link delivers the next piece."""
+    while True:
+        await session.cluster.caller.sleep(KEEPALIVE_SECONDS)
+        with suppress(BlockStoreError):  # The commit detects any data that was lost.
+            await session.send_keepalive(KEEPALIVE_SECONDS)
+
+
+def _value_bytes(batch: Sequence[Step]) -> int:
+    return max(WRITE_BYTES_MIN, min(PIECE_BYTES, sum(step.mutation.size for step in batch)))
+
+
+def _listed_bytes(batch: Sequence[Step]) -> int:
+    return sum(STEP_BYTES + step.header_bytes for step in batch)

@@ -1,0 +1,370 @@
+"""The copier between two embedded stores, for buckets, block devices and file trees."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from blockstore import aio, config
+from blockstore.client import segment_writer, volume_roles
+from blockstore.client.history import fetch_snapshots
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import ListKeys, SnapshotCreate, SnapshotDelete, VolumeInfo
+from blockstore.codec.segments import STAGED, is_segmented
+from blockstore.errors import Corrupt, PreconditionFailed, StaleEpoch, Unavailable
+from blockstore.ids import KiB, MiB
+from blockstore.mirroring import copier_driver, plan, transfer_driver
+from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, revert_unpublished, run_cycle
+from blockstore.mirroring.fetcher_driver import EntryRange
+from blockstore.mirroring.window import Window
+
+SECONDS = 60.0
+NAME = "volume"
+
+
+def noise(size: int, seed: int = 0) -> bytes:
+    return random.Random(seed).randbytes(size)
+
+
+async def dump(session: VolumeSession, at: int = 0) -> dict[bytes, tuple[int, bytes, bytes | None]]:
+    """Return the sequence, metadata and value of every key."""
+    page = await session.fetch_page(ListKeys(at=at), SECONDS)
+    assert not page.more
+    values = await session.fetch_many([entry.key for entry in page.entries], (), at, SECONDS)
+    return {e.key: (e.sequence, e.meta, value) for e, value in zip(page.entries, values, strict=True)}
+
+
+async def names(session: VolumeSession) -> list[str]:
+    return [record.name for record in await fetch_snapshots(session, SECONDS)]
+
+
+@dataclass
+class Pair:
+    """A source volume and its mirror."""
+
+    near: aio.Store
+    far: aio.Store
+    source: VolumeSession
+    mirror: VolumeSession
+
+    async def cycle(self, **options: Any) -> CycleResult:
+        return await run_cycle(self.source, self.mirror, window=Window(), **options)
+
+    async def sync(self, **options: Any) -> CycleResult:
+        """Run a cycle, and check that the mirror equals the source and that nothing is left behind."""
+        result = await self.cycle(**options)
+        assert await dump(self.mirror) == await dump(self.source)
+        for session in (self.source, self.mirror):
+            assert len([name for name in await names(session) if name.startswith("mirror-")]) == 1
+        return result
+
+    async def interrupt(self, n_keys: int) -> None:
+        """Run a cycle that fails once it has written `n_keys` keys, and check that readers see no change."""
+
+        def progress(report: CycleProgress) -> None:
+            if report.n_keys >= n_keys:
+                raise Unavailable("the link is cut")
+
+        before = await dump(self.mirror)
+        with pytest.raises(Unavailable, match="cut"):
+            await self.cycle(progress=progress)
+        assert await dump(self.mirror) == before
+
+
+@pytest.fixture
+async def stores(tmp_path: Path) -> AsyncIterator[tuple[aio.Store, aio.Store]]:
+    async with aio.open(tmp_path / "near") as near, aio.open(tmp_path / "far") as far:
+        yield near, far
+
+
+async def connect(stores: tuple[aio.Store, aio.Store], kind: str) -> Pair:
+    """Create an empty volume in the second store that follows the volume in the first."""
+    near, far = stores
+    await far._control(far._creation(NAME, kind, None, None, exist_ok=False), SECONDS)
+    pair = Pair(near, far, near.session(NAME, kind), far.session(NAME, kind))
+    await volume_roles.follow(pair.mirror, await volume_roles.enable_mirroring(pair.source, SECONDS), SECONDS)
+    return pair
+
+
+@pytest.fixture
+async def bucket(stores: tuple[aio.Store, aio.Store]) -> aio.Bucket:
+    return await stores[0].create_bucket(NAME)
+
+
+@pytest.fixture
+async def pair(stores: tuple[aio.Store, aio.Store], bucket: aio.Bucket) -> Pair:
+    return await connect(stores, "bucket")
+
+
+@pytest.fixture
+def one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(plan, "BATCH_BYTES", 1)
+    monkeypatch.setattr(transfer_driver, "VALUES_BYTES_MAX", 1)
+
+
+async def test_a_bucket_is_copied_incrementally(pair: Pair, bucket: aio.Bucket) -> None:
+    sizes = {"empty": 0, "small": 1_000, "limit": config.INLINE_BYTES_MAX, "large": 5 * MiB + 1}
+    for name, size in sizes.items():
+        await bucket.put(name, noise(size))
+    reports: list[CycleProgress] = []
+    first = await pair.sync(progress=reports.append)
+    assert (first.n_keys, first.fetched_bytes, first.is_full) == (4, sum(sizes.values()), True)
+    assert reports[0].pending_bytes == reports[-1].copied_bytes == first.fetched_bytes
+    assert reports[-1].pending_bytes == 0
+    assert await (await pair.far.bucket(NAME)).stat("large") == await bucket.stat("large")
+
+    await bucket.put("small", b"new")
+    await bucket.delete("limit")
+    second = await pair.sync()
+    assert (second.n_keys, second.fetched_bytes, second.is_full) == (2, 3, False)
+
+
+async def test_a_device_keeps_its_size_and_its_holes(stores: tuple[aio.Store, aio.Store]) -> None:
+    device = await stores[0].create_block_device(NAME, 8 * MiB)
+    await device.write(MiB, noise(MiB + 5_000))
+    pair = await connect(stores, "block")
+    await pair.sync()
+    await device.resize(9 * MiB)
+    await device.write(8 * MiB, b"end")
+    assert (await pair.sync()).fetched_bytes < 5 * KiB
+    copy = await pair.far.block_device(NAME)
+    assert copy.size == 9 * MiB
+    assert await copy.read(0, 9 * MiB) == await device.read(0, 9 * MiB)
+
+
+async def test_a_tree_keeps_inodes_links_and_times(stores: tuple[aio.Store, aio.Store]) -> None:
+    tree = await stores[0].create_file_tree(NAME)
+    await tree.mkdir("/docs")
+    await tree.write_bytes("/docs/large", noise(2 * MiB + 7))
+    await tree.write_bytes("/small", b"text")
+    await tree.link("/small", "/docs/linked")
+    pair = await connect(stores, "tree")
+    await pair.sync()
+    await tree.chmod("/docs/large", 0o600)
+    assert (await pair.sync()).fetched_bytes == 0
+    copy = await pair.far.file_tree(NAME)
+    for path in ("/", "/docs", "/docs/large", "/docs/linked", "/small"):
+        assert await copy.stat(path) == await tree.stat(path)
+    assert await copy.read_bytes("/docs/large") == noise(2 * MiB + 7)
+
+
+async def test_an_idle_cycle_writes_nothing(pair: Pair, bucket: aio.Bucket) -> None:
+    async def sequences() -> list[object]:
+        return [
+            (await side.request(VolumeInfo(), SECONDS)).facts["sequence"]
+            for side in (pair.source, pair.mirror)
+        ]
+
+    await bucket.put("a", b"1")
+    published = (await pair.sync()).published
+    await bucket.put("temporary", b"1")
+    await bucket.delete("temporary")
+    before = await sequences()
+    assert await pair.sync() == CycleResult(published)
+    assert await sequences() == before
+
+
+async def test_a_restored_object_gets_its_new_etag_without_its_data(pair: Pair, bucket: aio.Bucket) -> None:
+    await bucket.put("a", noise(1_000))
+    await bucket.snapshot("before")
+    await pair.sync()
+    await bucket.delete("a")
+    await bucket.restore("a", at="before")
+    assert (await pair.sync()).fetched_bytes == 0
+
+
+async def test_named_snapshots_travel_with_name_time_and_content(pair: Pair, bucket: aio.Bucket) -> None:
+    for name in ("monday", "tuesday"):
+        await bucket.put("day", name.encode())
+        await bucket.snapshot(name)
+    assert (await pair.sync()).snapshots[:2] == ("monday", "tuesday")
+    records = await fetch_snapshots(pair.source, SECONDS)
+    assert await fetch_snapshots(pair.mirror, SECONDS) == records
+    for record in records:
+        assert await dump(pair.mirror, record.sequence) == await dump(pair.source, record.sequence)
+
+    await pair.source.request(SnapshotDelete("monday"), SECONDS)
+    again = await pair.source.request(SnapshotCreate("monday"), SECONDS)
+    assert (await pair.sync()).snapshots[0] == f"monday+{again.sequence:x}"
+    assert "monday" in await names(pair.mirror)
+
+
+async def test_a_snapshot_taken_during_a_cycle_is_not_passed_over(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def list_then_take(session: VolumeSession, timeout: float) -> object:
+        records = await fetch_snapshots(session, timeout)
+        if session is pair.source and not records:
+            await session.request(SnapshotCreate("late"), timeout)
+        return records
+
+    monkeypatch.setattr(copier_driver, "fetch_snapshots", list_then_take)
+    await pair.sync()
+    assert "late" in await names(pair.mirror)
+
+
+@pytest.mark.usefixtures("one_key_at_a_time")
+@pytest.mark.parametrize("has_base", [False, True])
+async def test_an_interrupted_cycle_resumes(pair: Pair, bucket: aio.Bucket, has_base: bool) -> None:
+    if has_base:
+        await pair.sync()
+    for number in range(5):
+        await bucket.put(f"key{number}", noise(100, number))
+    await pair.interrupt(2)
+    await pair.interrupt(1)
+    assert len(await names(pair.source)) == 1 + has_base
+    assert (await pair.sync()).fetched_bytes == 200
+
+
+@pytest.mark.usefixtures("one_key_at_a_time")
+@pytest.mark.parametrize("keeps_base", [False, True])
+async def test_an_abandoned_transfer_is_undone(pair: Pair, bucket: aio.Bucket, keeps_base: bool) -> None:
+    await bucket.put("kept", b"1")
+    await pair.sync()
+    for name in ("added", "done", "last"):
+        await bucket.put(name, b"22")
+    await pair.interrupt(2)
+    await bucket.delete("added")
+    for name in (await names(pair.source))[keeps_base:]:
+        await pair.source.request(SnapshotDelete(name), SECONDS)
+    result = await pair.sync()
+    assert (result.n_keys, result.fetched_bytes, result.is_full) == (2, 2, not keeps_base)
+
+
+@pytest.mark.usefixtures("one_key_at_a_time")
+async def test_unpublished_writes_are_reverted(pair: Pair, bucket: aio.Bucket) -> None:
+    for name in ("changed", "deleted"):
+        await bucket.put(name, b"old")
+    await pair.sync()
+    await bucket.put("added", b"new")
+    await bucket.put("changed", b"new")
+    await bucket.delete("deleted")
+    await pair.interrupt(3)
+    until = (await volume_roles.begin_forced_promotion(pair.mirror, SECONDS)).until
+    for _ in range(2):
+        await revert_unpublished(pair.mirror, until, "mirror-forced-1")
+    values = {key: value for key, (_, _, value) in (await dump(pair.mirror)).items()}
+    assert values == {b"changed": b"old", b"deleted": b"old"}
+
+
+@pytest.mark.parametrize("size", [100, 200 * KiB])
+async def test_an_unreadable_value_stops_the_cycle_until_it_is_replaced(
+    pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch, size: int
+) -> None:
+    await bucket.put("a", b"old")
+    await pair.sync()
+    before = await dump(pair.mirror)
+    await bucket.put("a", noise(size))
+    await bucket.put("b", b"intact")
+    fetch_many, fetch_inline = pair.source.fetch_many, pair.source.fetch_inline
+    lost = (await pair.source.fetch_entry(b"a", 0, SECONDS)).sequence
+
+    async def is_lost(at: int) -> bool:
+        return (await pair.source.fetch_entry(b"a", at, SECONDS)).sequence == lost
+
+    async def omit(keys: Sequence[bytes], ranges: Any, at: int, timeout: float) -> list[bytes | None]:
+        values = await fetch_many(keys, ranges, at, timeout)
+        return [None if key == b"a" and await is_lost(at) else v for key, v in zip(keys, values, strict=True)]
+
+    async def fail(key: bytes, at: int, *args: Any) -> object:
+        if await is_lost(at):
+            raise Corrupt("a", "lost")
+        return await fetch_inline(key, at, *args)
+
+    monkeypatch.setattr(pair.source, "fetch_many", omit)
+    monkeypatch.setattr(pair.source, "fetch_inline", fail)
+    for _ in range(2):
+        with pytest.raises(Corrupt):
+            await pair.cycle()
+        assert await dump(pair.mirror) == before
+    await bucket.put("a", b"repaired")
+    await pair.sync()
+
+
+async def test_a_value_with_too_many_extents_is_stored_in_segments(
+    pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await bucket.put("huge", noise(MiB))
+    monkeypatch.setattr(transfer_driver, "PIECE_BYTES", 100 * KiB)
+    monkeypatch.setattr(config, "VALUE_EXTENTS_MAX", 4)
+    monkeypatch.setattr(segment_writer, "SEGMENT_EXTENTS", 3)
+    await pair.sync()
+    [location] = await pair.mirror.look_up_locations([b"huge"], 0, SECONDS)
+    assert location is not None
+    assert is_segmented(location.entry.extents)
+    assert not (await pair.mirror.fetch_page(ListKeys(STAGED), SECONDS)).entries
+
+
+async def test_a_large_value_is_rewritten_after_a_takeover(
+    pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors = [StaleEpoch(1, 1, 2)]
+
+    async def reject_once(*args: Any) -> None:
+        if errors:
+            raise errors.pop()
+        await volume_roles.write_mirrored(*args)
+
+    await bucket.put("large", noise(200 * KiB))
+    monkeypatch.setattr(transfer_driver, "write_mirrored", reject_once)
+    reports: list[CycleProgress] = []
+    assert (await pair.sync(progress=reports.append)).fetched_bytes == 400 * KiB
+    assert (reports[-1].copied_bytes, reports[-1].pending_bytes) == (200 * KiB, 0)
+
+
+async def test_values_in_flight_stay_within_their_budget(
+    pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    in_flight = most = 0
+
+    class Supply:
+        async def read(self, ranges: Sequence[EntryRange]) -> list[bytes | None]:
+            nonlocal in_flight, most
+            in_flight += 1
+            most = max(most, in_flight)
+            await pair.mirror.request(VolumeInfo(), SECONDS)
+            in_flight -= 1
+            return [b"value"] * len(ranges)
+
+    for number in range(20):
+        await bucket.put(f"key{number}", b"value")
+    monkeypatch.setattr(plan, "BATCH_BYTES", 1)
+    monkeypatch.setattr(transfer_driver, "VALUES_BYTES_MAX", 2 * transfer_driver.WRITE_BYTES_MIN)
+    result = await pair.sync(values=Supply())
+    assert (result.fetched_bytes, result.local_bytes) == (0, 100)
+    assert 1 <= most <= 2
+
+
+async def test_two_copiers_both_succeed(pair: Pair, bucket: aio.Bucket) -> None:
+    for round_number in range(3):
+        for number in range(3):
+            await bucket.put(f"key{number}", noise(100_000 * number, round_number))
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(pair.cycle)
+            nursery.start_soon(pair.cycle)
+        assert await dump(pair.mirror) == await dump(pair.source)
+
+
+async def test_a_demoted_source_is_copied_even_without_its_snapshot(pair: Pair, bucket: aio.Bucket) -> None:
+    await bucket.put("a", b"1")
+    role = await volume_roles.demote(pair.source, 1, "mirror-last-1", SECONDS)
+    await pair.source.request(SnapshotDelete("mirror-last-1"), SECONDS)
+    assert (await pair.cycle()).published == role.published
+    assert await dump(pair.mirror) == await dump(pair.source)
+    assert (await pair.cycle()).is_idle
+
+
+async def test_an_unrelated_source_is_refused(pair: Pair, bucket: aio.Bucket) -> None:
+    await pair.near.create_bucket("other")
+    other = pair.near.session("other")
+    await volume_roles.enable_mirroring(other, SECONDS)
+    for source, mirror in ((other, pair.mirror), (pair.mirror, pair.source)):
+        with pytest.raises(PreconditionFailed, match="Cannot copy"):
+            await run_cycle(source, mirror, window=Window())
+        assert not await names(source)
