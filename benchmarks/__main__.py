@@ -38,6 +38,7 @@ SECTIONS = {
     "aging": "aging:measure",
     "backups": "builtin:measure_backups",
     "expiry": "expiry:measure",
+    "mirror": "mirror:measure",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
     "start": "command_start:measure",
