@@ -24,8 +24,8 @@ READ_SECONDS = 60.0
 SLOW_READ_SECONDS = 5.0
 """After a read this slow the view is refreshed, so that later reads avoid a node that has died silently."""
 
-KEY_OVERHEAD_BYTES = 150
-"""The approximate traffic for listing, locating and requesting one value, without its key and metadata."""
+KEY_OVERHEAD_BYTES = 70
+"""The approximate traffic for locating and requesting one value, without its key."""
 
 EntryRange = tuple[Entry, int, int]
 """A version and a byte range [start, end) of its value."""
@@ -116,13 +116,13 @@ class ValueFetcher:
         if self._values is None:
             return [None] * len(ranges)
         values = await self._values.read(ranges)
-        n_listed_bytes = 0
+        n_lookup_bytes = 0
         for (entry, start, _), value in zip(ranges, values, strict=True):
             if value is not None:
                 self.local_bytes += len(value)
-                n_listed_bytes += 0 if start else _traffic_bytes(entry) - entry.size
+                n_lookup_bytes += 0 if start else _traffic_bytes(entry) - entry.size
         now = self._caller.now()
-        await self._caller.sleep(self._window.charge(n_listed_bytes, now) - now)
+        await self._caller.sleep(self._window.charge(n_lookup_bytes, now) - now)
         return values
 
     @asynccontextmanager
@@ -177,8 +177,8 @@ class ValueStream:
 
 
 def _traffic_bytes(entry: Entry) -> int:
-    """Estimate the bytes that copying a value puts on the link."""
-    return entry.size + len(entry.key) + len(entry.meta) + KEY_OVERHEAD_BYTES
+    """Estimate the bytes that fetching a value puts on the link."""
+    return entry.size + len(entry.key) + KEY_OVERHEAD_BYTES
 
 
 def _verify(entry: Entry, size: int, crc: int) -> None:
