@@ -36,7 +36,7 @@ from blockstore.api.trees.storage import try_commit
 from blockstore.backoff import Backoff
 from blockstore.codec.messages import ADD
 from blockstore.config import BATCH_KEYS_MAX
-from blockstore.errors import BlockStoreError, Unavailable, in_use
+from blockstore.errors import BlockStoreError, ReadOnlyVolume, Unavailable, in_use
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
@@ -355,6 +355,8 @@ class LockHandlers:
         """Release the holder's locks in the range, tolerating expired locks."""
         try:
             await self._change(holder, start, end, None)
+        except ReadOnlyVolume:  # the stored locks expire at the new primary
+            self._record_locks(holder, [])
         except OSError as error:
             if error.errno != errno.ENOLCK:  # with ENOLCK it had expired, and its writes were rejected
                 raise
@@ -364,7 +366,10 @@ class LockHandlers:
         while True:
             await trio.sleep(RENEW_SECONDS)
             with suppress(BlockStoreError):  # the owner has been unreachable for a long time
-                await self._renew_all()
+                try:
+                    await self._renew_all()
+                except ReadOnlyVolume:
+                    self._state.note_demotion()
 
     async def _renew_all(self) -> None:
         """Renew every held lock, and reacquire the mount lock if it has expired."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Awaitable, Callable
 
-from blockstore.errors import BlockStoreError, NoSpace, NotFound, PermissionDenied
+from blockstore.errors import BlockStoreError, NoSpace, NotFound, PermissionDenied, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.attributes import AttributeHandlers
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
@@ -97,6 +97,9 @@ class FuseDispatcher:
         except NoSpace:
             code = errno.ENOSPC
             self._state.access.quota.expire()
+        except ReadOnlyVolume:
+            code = errno.EROFS
+            self._state.note_demotion()
         except PermissionDenied:
             code = errno.EACCES
         except NotFound:
@@ -141,7 +144,7 @@ class FuseDispatcher:
         )  # fmt: skip
         if self._state.access.at:
             features |= p.CACHE_SYMLINKS
-        elif not self._state.is_alone:  # in an exclusive mount, the kernel handles locks
+        elif not self._state.has_local_locks:
             features |= p.POSIX_LOCKS | p.FLOCK_LOCKS
         extended_features = 0
         if flags & p.INIT_EXT:

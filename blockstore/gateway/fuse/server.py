@@ -13,8 +13,10 @@ import trio
 from blockstore.api.admin.usable_space import find_usable_space
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
+from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.messages import QUOTA_SETTING
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
@@ -54,7 +56,8 @@ async def serve(
 
     SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
     `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
-    itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches.
+    itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
+    is not the primary is mounted read-only.
 
     Raises:
         Unavailable: Buffered writes or acknowledged changes could not be stored.
@@ -79,8 +82,11 @@ async def serve(
         usage = await tree.usage(timeout=timeout)
         return usage.bytes, usage.quota_bytes
 
-    is_fixed = bool(tree._at or flags & READ_ONLY)
+    is_mirror = not tree._at and (await fetch_role(tree._session, OPERATION_SECONDS)).is_read_only
+    is_fixed = bool(tree._at or flags & READ_ONLY or is_mirror)
+    is_alone &= not is_mirror  # publications change a mirror like another writer
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
+    mounted.has_local_locks |= is_mirror
     if not tree._at:
         mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)
     batches = mounted.access.batches

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import stat
 import time
@@ -28,6 +29,8 @@ from blockstore.models.tree_rules import TreeTransaction, refuse
 Reply = bytes | list[bytes | memoryview]
 HandlerTable = dict[int, Callable[[FuseRequest], Awaitable[Reply]]]
 """A table of request handlers by opcode."""
+
+log = logging.getLogger("blockstore.fuse")
 
 DIRECTORY_SECONDS = 10
 ATTRIBUTE_CACHE_NANOSECONDS = 1_000_000
@@ -81,6 +84,8 @@ class MountState:
         if `remount` tells the kernel otherwise. `stored_by_fsync` lets small changes be stored in batches.
         """
         self.tree, self.is_alone, self.is_fixed = tree, is_alone, is_fixed
+        self.has_local_locks = is_alone
+        """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, stored_by_fsync=stored_by_fsync)
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = FuseNodeTable(self.access)
@@ -256,6 +261,12 @@ class MountState:
         file.deferred_create = be_born
         if not file.n_open:  # the owner was unreachable when it was closed
             self.drop_file(file)
+
+    def note_demotion(self) -> None:
+        """Make the mount read-only for good, because the tree is no longer the primary."""
+        if not self.is_fixed:
+            log.warning("became_read_only tree=%s", self.tree.name)
+        self.is_fixed = True
 
     def writable(self, number: int) -> FuseNode:
         """Return the node with this ID, or raise EROFS if it is read-only."""

@@ -28,7 +28,7 @@ from blockstore.api.devices.reading import (
 )
 from blockstore.api.devices.writing import DeviceWriter
 from blockstore.client.session import VolumeSession
-from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, TakenOver
+from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, ReadOnlyVolume, TakenOver
 from blockstore.gateway.nbd.claim_driver import ClaimDriver
 from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient
 from blockstore.gateway.nbd.extents import DATA_AND_HOLES, DIRTY_AND_CLEAN, extents_of
@@ -79,6 +79,8 @@ class NbdExport:
             await self.retry(DeviceWriter(self.session, writer, None).refresh_size)
         except TakenOver:
             raise self._mark_taken_over() from None
+        except ReadOnlyVolume:  # A refused write cannot be settled, but the device can still be read.
+            writer.size = await self.retry(partial(fetch_size, self.session, 0, None))
         self.size = writer.size
 
     async def is_forgotten(self) -> bool:

@@ -13,7 +13,7 @@ from blockstore.gateway.nbd import options, protocol
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.gateway.nbd.export_registry import ExportRegistry
 from blockstore.gateway.nbd.protocol import NbdOption, NbdOptionReply
-from blockstore.gateway.nbd.rollback_driver import SafetySnapshots, fetch_safety_snapshots
+from blockstore.gateway.nbd.rollback_driver import SafetySnapshots, fetch_export_role, fetch_safety_snapshots
 from blockstore.gateway.nbd.stream import NbdDisconnected, NbdStream
 from blockstore.runtime.net.sockets import tls_handshake
 
@@ -48,6 +48,7 @@ class NegotiatedExport:
     is_structured: bool
     contexts: tuple[int, ...]  # the `since` of each context; context IDs start at 1
     safety_snapshots: SafetySnapshots  # those that existed before the client could read
+    generation: int  # the device's generation at that time
 
 
 class NbdHandshake:
@@ -184,7 +185,10 @@ class NbdHandshake:
         """Queue the export's details and return the negotiated export, or None for INFO."""
         is_old = option == NbdOption.EXPORT_NAME
         export = await self._exports.open(data.decode(errors="replace") if is_old else options.parse_go(data))
-        may_write = self._may_write and not export.at
+        may_write, generation = self._may_write and not export.at, 0
+        if may_write:
+            role = await fetch_export_role(export)
+            may_write, generation = not role.is_read_only, role.generation
         is_writable = may_write and option != NbdOption.INFO
         safety = await fetch_safety_snapshots(export) if is_writable else frozenset()
         export_info = options.encode_size_and_flags(
@@ -203,7 +207,9 @@ class NbdHandshake:
             export.session.volume,
             export.at,
         )
-        return NegotiatedExport(export, may_write, self._is_structured, contexts if is_same else (), safety)
+        return NegotiatedExport(
+            export, may_write, self._is_structured, contexts if is_same else (), safety, generation
+        )
 
     def _reply(self, option: int, kind: NbdOptionReply, data: bytes = b"") -> None:
         """Queue a reply to an option without flushing it."""

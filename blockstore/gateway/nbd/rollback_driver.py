@@ -2,6 +2,7 @@
 
 A client that has only read holds no claim, but its caches describe the old contents. Every rollback and
 restore in place takes a safety snapshot before its first change, so a new safety snapshot reveals one.
+A switchover to another site and back has the same effect, and a new generation reveals it.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from typing import Final
 import trio
 
 from blockstore.client.history import fetch_snapshots
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.messages import RoleState
 from blockstore.errors import PermissionDenied
 from blockstore.gateway.nbd.export import NbdExport
 
@@ -30,11 +33,16 @@ async def fetch_safety_snapshots(export: NbdExport) -> SafetySnapshots:
     )
 
 
-class RollbackGuard:
-    """The check before one connection's first write. `known` was fetched when the connection opened."""
+async def fetch_export_role(export: NbdExport) -> RoleState:
+    """Return the role of the export's device, waiting while the store is unreachable."""
+    return await export.retry(partial(fetch_role, export.session, None))
 
-    def __init__(self, export: NbdExport, known: SafetySnapshots) -> None:
-        self._export, self._known = export, known
+
+class RollbackGuard:
+    """The check before one connection's first write. Its arguments date from the connection's start."""
+
+    def __init__(self, export: NbdExport, known: SafetySnapshots, generation: int) -> None:
+        self._export, self._known, self._generation = export, known, generation
         self._lock = trio.Lock()
         self._unknown: SafetySnapshots = frozenset()
         self._is_admitted = False
@@ -52,6 +60,12 @@ class RollbackGuard:
             self._is_admitted = True
 
     async def _check(self) -> None:
+        role = await fetch_export_role(self._export)
+        if role.generation > max(self._generation, 1):  # Mirroring itself starts generation 1.
+            raise PermissionDenied(
+                f"Block device {self._export.session.name!r} was switched over after this connection "
+                "opened, so the client's caches may be stale. Restart the guest or client."
+            )
         self._unknown = self._unknown or await fetch_safety_snapshots(self._export) - self._known
         if self._unknown:
             raise PermissionDenied(

@@ -51,7 +51,7 @@ class NbdRequestLoop:
             negotiated.export,
         )
         self._slots = trio.Semaphore(REQUESTS_MAX)
-        self._admit = RollbackGuard(self._export, negotiated.safety_snapshots).admit
+        self._admit = RollbackGuard(self._export, negotiated.safety_snapshots, negotiated.generation).admit
         self.client = self._export.clients.open()
         self.has_disconnected = False  # True once the client has sent NBD_CMD_DISC.
 

@@ -14,6 +14,7 @@ from blockstore.errors import (
     NotFound,
     PermissionDenied,
     QuotaExceeded,
+    ReadOnlyVolume,
 )
 from blockstore.gateway.objects.form import BrokenForm
 from blockstore.gateway.web.layout import WebPage
@@ -79,6 +80,13 @@ READ_ONLY_KEY: Final = ErrorPage(
     "Switch to an access key with the `edit` role, or ask an administrator for one.",
 )
 
+READ_ONLY_VOLUME: Final = ErrorPage(
+    403,
+    "This bucket is read-only",
+    "The bucket is a mirror, has been demoted or is being archived, so it accepts no changes.",
+    "Make the change at the primary site, or ask your administrator.",
+)
+
 CROSS_SITE: Final = ErrorPage(
     403,
     "Cross-site request blocked",
@@ -126,6 +134,8 @@ def failure_of(error: BlockStoreError, viewer: Viewer | None, place: WebPath | N
     if isinstance(error, QuotaExceeded):  # its message concerns only this bucket
         next_step = "Delete files from this bucket, or ask the administrator to raise its quota."
         return ErrorPage(507, "The quota is exceeded", str(error), next_step)
+    if isinstance(error, ReadOnlyVolume):
+        return READ_ONLY_VOLUME
     if isinstance(error, PermissionDenied):
         status, title = 403, "Permission denied"
     elif isinstance(error, NoSpace):

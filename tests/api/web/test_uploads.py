@@ -15,6 +15,7 @@ from blockstore.errors import NoSpace, Unavailable
 from blockstore.gateway.objects.form import BrokenForm, FormReader
 from blockstore.gateway.web import uploading
 from blockstore.ids import MiB
+from tests.support import volume_pair
 from tests.support.web.harness import BOUNDARY, END, FORM, form, part_header
 
 
@@ -175,3 +176,11 @@ def test_segmented_file_is_uploaded_and_downloaded(served, editor, name, monkeyp
     assert editor.upload(f"/b/{name}/", {"large": data}).status == 200
     assert served.contents(bucket) == {"large": data}
     assert editor.get(f"/b/{name}/large?download").body == data
+
+
+def test_demoted_bucket_explains_the_refusal_to_a_limited_key(served, name):
+    served.bucket(name)
+    served.do(volume_pair.demote, served.store, name)
+    page = served.login(name, "edit", buckets=[name]).upload(f"/b/{name}/", {"file": b"1"})
+    assert page.status == 403
+    assert "primary site" in page.text

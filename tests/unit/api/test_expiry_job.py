@@ -12,6 +12,7 @@ from blockstore.api import expiry_job
 from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
 from blockstore.errors import Unavailable
+from tests.support import volume_pair
 from tests.support.calendar_days import Days, days
 
 __all__ = ["days"]
@@ -97,3 +98,10 @@ def test_a_new_bucket_of_the_same_name_is_not_touched(job: JobHarness, days: Day
     bucket.put("a", b"3")
     days.advance(4)
     assert (job.visit(), bucket.get("a"), job.codes()) == (None, b"3", [])
+
+
+def test_a_demoted_bucket_is_left_alone_without_a_warning(job: JobHarness, days: Days) -> None:
+    days.advance(4)
+    job.store.bridge.run(lambda opened: volume_pair.demote(opened, "logs"))
+    assert (job.visit().last_run.n_objects, job.codes()) == (0, [])
+    assert job.bucket.get("a") == b"12"
