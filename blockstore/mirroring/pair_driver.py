@@ -1,0 +1,226 @@
+"""Pairing, following, switchover and forced promotion, on plain volume sessions.
+
+`pair.py` decides. No function keeps state of its own, so each can be repeated after a crash at any point.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
+
+from blockstore.client import volume_roles
+from blockstore.client.history import fetch_changes, fetch_snapshots, take_snapshot
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, RoleState, SnapshotHold
+from blockstore.codec.role_messages import NO_ROLE
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.mirroring import pair
+from blockstore.mirroring.copier_driver import run_cycle
+from blockstore.mirroring.cycle import CycleResult, OnProgress
+from blockstore.mirroring.fetcher_driver import LocalValues
+from blockstore.mirroring.pair import PairStep
+from blockstore.mirroring.window import Window
+from blockstore.models import block, tree
+
+ATTEMPTS_MAX: Final = 5
+"""How often a cycle starts when another copier of the same volume overtakes it."""
+
+KEYS_PER_REQUEST: Final = 200
+_LOCKS_PREFIX: Final = b"l"
+
+
+@dataclass(frozen=True, slots=True)
+class PairResult:
+    """The outcome of `sync_pair`.
+
+    Attributes:
+        local: The role of the local volume after any change of role, and before the cycle.
+        peer: The role of the peer's volume before the cycle.
+        cycle: What was copied, or None if the local volume leads.
+        diverged: The snapshot in which this call kept diverged writes, or "".
+    """
+
+    local: RoleState
+    peer: RoleState
+    cycle: CycleResult | None = None
+    diverged: str = ""
+
+
+async def form_pair(
+    peer_session: VolumeSession, local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS
+) -> None:
+    """Make an empty local volume the mirror of the peer's, unless the two already are a pair.
+
+    Raises:
+        AlreadyExists: The local volume has unrelated data or snapshots. It was not changed.
+    """
+    local, peer = await fetch_role(local_session, timeout), await fetch_role(peer_session, timeout)
+    if local.lineage and local.lineage == peer.lineage:
+        return
+    in_use = pair.name_in_use(local_session.name, local_session.kind)
+    if (
+        local.role != NO_ROLE
+        or local_session.kind != peer_session.kind
+        or (await local_session.fetch_page(ListKeys(limit=1), timeout)).entries
+        or await fetch_snapshots(local_session, timeout)
+    ):
+        raise in_use
+    pair.check_source(peer_session.name, peer)
+    peer = await volume_roles.enable_mirroring(peer_session, timeout)
+    try:
+        await volume_roles.follow(local_session, peer, timeout)
+    except PreconditionFailed:  # The owner's check is the decisive one.
+        raise in_use from None
+
+
+async def sync_pair(
+    peer_session: VolumeSession,
+    local_session: VolumeSession,
+    *,
+    window: Window,
+    values: LocalValues | None = None,
+    progress: OnProgress | None = None,
+    timeout: TimeLimit = OPERATION_SECONDS,
+) -> PairResult:
+    """Follow the peer if it leads, and run one cycle of the copier.
+
+    Raises:
+        PreconditionFailed: The volumes are not a pair, or their roles allow no step.
+    """
+    diverged, n_attempts = "", 0
+    while True:
+        local, peer = await fetch_role(local_session, timeout), await fetch_role(peer_session, timeout)
+        try:
+            match pair.next_step(local_session.name, local, peer):
+                case PairStep.LEAD:
+                    return PairResult(local, peer, None, diverged)
+                case PairStep.STEP_DOWN:
+                    await _stop_writes(local_session, local, timeout)
+                case PairStep.FOLLOW:
+                    if pair.has_diverged(local, peer):
+                        diverged = await _keep_diverged(local_session, local, timeout)
+                    await _follow(local_session, local, peer, timeout)
+                case PairStep.COPY:
+                    cycle = await run_cycle(
+                        peer_session, local_session, window=window, values=values, progress=progress
+                    )
+                    return PairResult(local, peer, cycle, diverged)
+        except (PreconditionFailed, NotFound):
+            n_attempts += 1
+            if n_attempts == ATTEMPTS_MAX or await fetch_role(local_session, timeout) == local:
+                raise
+
+
+async def demote(local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS) -> RoleState:
+    """Stop writes to a primary. Its last state contains every acknowledged write."""
+    local = await fetch_role(local_session, timeout)
+    pair.check_demotable(local_session.name, local)
+    return await _stop_writes(local_session, local, timeout)
+
+
+async def promote(
+    peer_session: VolumeSession,
+    local_session: VolumeSession,
+    *,
+    window: Window,
+    progress: OnProgress | None = None,
+    timeout: TimeLimit = OPERATION_SECONDS,
+) -> RoleState:
+    """Copy the last state of the demoted peer, and make the local volume the primary.
+
+    Raises:
+        PreconditionFailed: The peer is not demoted. The local volume stays read-only.
+    """
+    name, local = local_session.name, await fetch_role(local_session, timeout)
+    if not pair.is_promoted(name, local):
+        pair.check_handed_over(name, local, await fetch_role(peer_session, timeout))
+        result = await sync_pair(
+            peer_session, local_session, window=window, progress=progress, timeout=timeout
+        )
+        pair.check_handed_over(name, result.local, result.peer)
+        generation = pair.next_generation(result.local)
+        local = await volume_roles.promote(local_session, result.peer.published, generation, timeout)
+    await remove_copied_locks(local_session, local, timeout)
+    return local
+
+
+async def force_promote(local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS) -> RoleState:
+    """Make the volume the primary in the state that its readers see, without the peer.
+
+    A device gets a new writer token before it becomes writable. No guest can therefore resume on a disk that
+    has lost some of its writes, at either site.
+    """
+    local = await fetch_role(local_session, timeout)
+    if not pair.is_promoted(local_session.name, local):
+        pair.check_forcible(local_session.name, local)
+        local = await volume_roles.begin_forced_promotion(local_session, timeout)
+        until = local.until
+        if local.published < until:
+            await _revert_unpublished(local_session, local, timeout)
+            await volume_roles.publish(local_session, until, f"mirror-forced-{until:x}", 0.0, timeout)
+        local = await volume_roles.promote(local_session, until, pair.next_generation(local), timeout)
+    await remove_copied_locks(local_session, local, timeout)
+    return local
+
+
+async def remove_copied_locks(session: VolumeSession, role: RoleState, timeout: TimeLimit) -> None:
+    """Delete the locks of a promoted tree that predate the promotion, and with them their directory leases.
+
+    Their holders are at the other site. If this is interrupted, the locks expire like those of a dead client.
+    """
+    start = b""
+    while session.kind == tree.KIND:
+        page = await session.fetch_page(
+            ListKeys(prefix=_LOCKS_PREFIX, start=start, limit=KEYS_PER_REQUEST), timeout
+        )
+        copied = [entry for entry in page.entries if entry.sequence <= role.promoted_at]
+        with suppress(PreconditionFailed):  # A local client has changed one of them, so list them again.
+            if copied:
+                deletions = tuple(KeyMutation(entry.key, expected=entry.sequence) for entry in copied)
+                await session.request(ChangeKeys(deletions), timeout)
+            if not page.more:
+                return
+            start = page.next
+
+
+async def _stop_writes(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> RoleState:
+    return await volume_roles.demote(session, local.generation, f"mirror-last-{local.generation:x}", timeout)
+
+
+async def _keep_diverged(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> str:
+    """Keep the last state of a demoted volume as a held snapshot, and return its name."""
+    name = pair.choose_diverged_name(local, await fetch_snapshots(session, timeout))
+    await take_snapshot(session, name, timeout, exist_ok=True)
+    await session.request(SnapshotHold(name, True), timeout)
+    return name
+
+
+async def _follow(session: VolumeSession, local: RoleState, peer: RoleState, timeout: TimeLimit) -> None:
+    """Follow the peer, and cross its sequence gap so that a forced promotion here lands beyond it."""
+    local = await volume_roles.follow(session, peer, timeout)
+    if pair.is_complete(local) and local.until < peer.promoted_at:
+        await volume_roles.begin_transfer(session, peer.promoted_at, timeout)
+
+
+async def _revert_unpublished(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> None:
+    """Return every key to its published version, except that a device's writer token is replaced."""
+    is_device, start = session.kind == block.KIND, b""
+    while True:
+        page = await fetch_changes(session, local.published, local.until, start, b"", timeout)
+        reverts = [
+            (KeyMutation(key, source=key, at=local.published) if change.old else KeyMutation(key), 0)
+            for change in page.changes
+            if (key := change.key) != block.WRITER_KEY or not is_device
+        ]
+        for index in range(0, len(reverts), KEYS_PER_REQUEST):
+            batch = reverts[index : index + KEYS_PER_REQUEST]
+            await volume_roles.write_mirrored(session, local.until, batch, timeout)
+        if not (start := page.next):
+            break
+    if is_device:
+        fence = KeyMutation(block.WRITER_KEY, session.cluster.rng.randbytes(block.TOKEN_BYTES))
+        await volume_roles.write_mirrored(session, local.until, [(fence, 0)], timeout)
