@@ -5,7 +5,6 @@ The requests that read and change it are in `volume_messages.py`.
 
 from __future__ import annotations
 
-import re
 from typing import Final
 
 from blockstore.codec.general_messages import WireStruct
@@ -24,9 +23,6 @@ FORCE_GAP: Final = 1 << 32
 
 MIRRORED_SEQUENCE_MAX: Final = (1 << 42) - FORCE_GAP
 """Inode numbers are sequences times 2^20, and must stay below 2^62."""
-
-CYCLE_SNAPSHOT: Final = re.compile(r"mirror-[0-9a-f]{12}")
-"""The name of a snapshot that a copier takes for one cycle."""
 
 
 class RoleState(WireStruct, frozen=True, tag=204):

@@ -8,7 +8,7 @@ from blockstore.api.objects.reading import KeyPageCursor
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, Delete, Entry, Put
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.errors import NotFound, PreconditionFailed, ReadOnlyVolume
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.expiry_undo import FENCE_KEY
 
@@ -42,6 +42,8 @@ async def stop_passes(session: VolumeSession, timeout: TimeLimit) -> None:
     """Make the owner refuse every further batch of the passes that are deleting objects."""
     try:
         await session.request(Delete(FENCE_KEY), timeout)
+    except ReadOnlyVolume:
+        pass  # The owner already refuses them.
     except NotFound as error:
         if not is_missing_object(error):
             raise

@@ -37,6 +37,7 @@ from blockstore.runtime.loop.slices import Sliced
 from blockstore.volume.chunks.table import RUN, ChunkTable
 from blockstore.volume.chunks.table_snapshot import TableSnapshot
 from blockstore.volume.journal.marks import marks_for_clone
+from blockstore.volume.journal.roles import may_be_mirrored
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.lsm.memtable import Memtable
 from blockstore.volume.lsm.run_builder import RunBuilder
@@ -285,9 +286,7 @@ def can_be_clone_base(state: VolumeState, root: CheckpointRoot | None, anchor: A
     """
     if root is None or root.sequence >= anchor.anchor:
         return root is not None
-    if (
-        state.role.role
-    ):  # A checkpoint from the middle of a transfer has a sequence above the transfer's target.
+    if may_be_mirrored(state.role, anchor.at):  # The checkpoint may date from the middle of that transfer.
         return False
     if sum(len(run.chunks) for run in state.map.runs) > BASE_CHECKED_CHUNKS_MAX:
         return False

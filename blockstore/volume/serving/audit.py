@@ -49,11 +49,10 @@ from blockstore.codec.messages import (
     VolumeCall,
     WriteMany,
 )
-from blockstore.codec.role_messages import CYCLE_SNAPSHOT
 from blockstore.ids import NodeId
 from blockstore.volume.journal.audit_outbox import OutboxEntry
 from blockstore.volume.journal.sessions import SessionTable
-from blockstore.volume.serving.authorization import is_temporary_snapshot
+from blockstore.volume.serving.authorization import is_mirroring_snapshot, is_temporary_snapshot
 
 AUDITABLE_OPS: Final = (
     Delete,
@@ -99,7 +98,7 @@ class AuditBatch(NamedTuple):
 def is_snapshot_removal(op: object) -> bool:
     """Return True if the request deletes a snapshot that is not temporary, or releases a hold."""
     if isinstance(op, SnapshotDelete):
-        return not is_temporary_snapshot(op.name) and not CYCLE_SNAPSHOT.fullmatch(op.name)
+        return not is_temporary_snapshot(op.name) and not is_mirroring_snapshot(op.name)
     return isinstance(op, SnapshotHold) and not op.held
 
 
