@@ -86,6 +86,7 @@ nav:
       - operating/quotas.md
       - operating/schedules.md
       - operating/backup.md
+      - operating/archives.md
       - operating/upgrade.md
       - operating/troubleshooting.md
   - Reference:

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from blockstore.api.volumes.volume_backup import VolumeBackup
     from blockstore.client.access_keys import AccessKey
     from blockstore.codec.messages import (
+        ArchiveView,
         AuditEvent,
         AuditTrail,
         BackupScheduleView,
@@ -62,6 +63,7 @@ if TYPE_CHECKING:
     )
     from blockstore.errors import (
         AlreadyExists,
+        Archived,
         BlockStoreError,
         Busy,
         Corrupt,
@@ -125,6 +127,7 @@ _PLACES = {
     "VolumeUsage": "blockstore.api.volumes.quotas",
     "VolumeBackup": "blockstore.api.volumes.volume_backup",
     "AlreadyExists": "blockstore.errors",
+    "Archived": "blockstore.errors",
     "BlockStoreError": "blockstore.errors",
     "Busy": "blockstore.errors",
     "Corrupt": "blockstore.errors",
@@ -160,6 +163,7 @@ _PLACES = {
     "CredentialView": "blockstore.codec.messages",
     "AuditEvent": "blockstore.codec.messages",
     "AuditTrail": "blockstore.codec.messages",
+    "ArchiveView": "blockstore.codec.messages",
     "ScheduleView": "blockstore.codec.messages",
     "BackupScheduleView": "blockstore.codec.messages",
     "BackupView": "blockstore.codec.messages",
@@ -168,6 +172,8 @@ _PLACES = {
 __all__ = [
     "AccessKey",
     "AlreadyExists",
+    "ArchiveView",
+    "Archived",
     "AuditEvent",
     "AuditTrail",
     "BackupScheduleView",

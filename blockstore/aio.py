@@ -29,6 +29,7 @@ from blockstore.client.access_keys import AccessKey
 from blockstore.client.history import Changes
 from blockstore.errors import (
     AlreadyExists,
+    Archived,
     BlockStoreError,
     Busy,
     Corrupt,
@@ -55,6 +56,7 @@ from blockstore.models.object_history import Change, ObjectVersion, Restored
 __all__ = [
     "AccessKey",
     "AlreadyExists",
+    "Archived",
     "AwaitedFile",
     "Batch",
     "BlockDevice",

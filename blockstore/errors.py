@@ -110,6 +110,19 @@ class NotFound(_OfAThing, BlockStoreError, KeyError, FileNotFoundError):
         return f"There is no {self.fields[0]}."
 
 
+class Archived(NotFound):
+    """The volume was moved to a backup repository, and must be recalled before it can be used.
+
+    Fields: as for `NotFound`.
+    """
+
+    next_step = "Run `blockstore archive list` to see where it is."
+
+    def _format_message(self) -> str:
+        command = f"blockstore archive recall {self.name}"
+        return f"The {self.fields[0]} is archived. Bring it back with `{command}`."
+
+
 class AlreadyExists(_OfAThing, BlockStoreError, FileExistsError):
     """The name is already in use. The existing item was not changed.
 
@@ -633,6 +646,11 @@ def other_kind(name: str, kind: str, wanted: str) -> InvalidRequest:
     elif kind == "bucket":
         error.next_step = f"Use the object commands, such as `blockstore ls {name}:`."
     return error
+
+
+def archived(kind: str, name: str) -> Archived:
+    """Return the error for opening a volume that is archived."""
+    return Archived(f"{kind_words(kind)} {name!r}", kind_words(kind), name)
 
 
 def replaced(kind: str, name: str) -> NotFound:

@@ -14,7 +14,7 @@ from blockstore.backup.key_slots import repository_of
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.object_store import ObjectStore
 
-FOLDERS = ("keys", "packs", "listings", "versions", "sets", "holds", "heirs")
+FOLDERS = ("keys", "packs", "listings", "versions", "sets", "holds", "heirs", "archives")
 NAMED_BY_CONTENT = ("packs", "listings")
 
 

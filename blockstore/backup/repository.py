@@ -12,6 +12,7 @@
     damaged/SHA256                      this pack was found damaged; no new version may use it
     prints/ID                           the deduplication index (`dedup.py`)
     heirs/CLUSTER                       the histories that a rebuilt cluster continues
+    archives/VOLUME/ID                  the manifest of an archived volume (`archive/create.py`)
 
 Files are added and deleted, but never modified. A version's file is written last and commits the version.
 Files left by an interrupted run are either reused by the next run or remain unreferenced.
@@ -53,6 +54,7 @@ from blockstore.codec.files.backup_file import (
     DATA_KEY_BYTES,
     HEADER_BYTES,
     SEED_BYTES,
+    ArchiveManifest,
     FrameCipher,
     Kind,
     ListingRef,
@@ -62,6 +64,7 @@ from blockstore.codec.files.backup_file import (
     VersionRecord,
     VersionSet,
     compress_frame,
+    decode_archive_manifest,
     decode_digests,
     decode_mark,
     decode_set,
@@ -291,6 +294,37 @@ class Repository:
             return decode_successor(self._read_one("heir", path), path)
         except (NotFound, Corrupt, UnknownFormat):  # a damaged record must not prevent backups
             return SuccessorCluster({})
+
+    # --- Archives
+
+    def put_manifest(self, manifest: ArchiveManifest) -> str:
+        """Store the manifest of an archive under a new name, and return its path."""
+        folder = self.folder_of(manifest.backup_name).replace("versions", "archives", 1)
+        path = f"{folder}/{secrets.token_hex(8)}"
+        self._create_one("archive", path, manifest)
+        return path
+
+    def read_manifest(self, path: str) -> ArchiveManifest:
+        """Read the manifest of an archive."""
+        return decode_archive_manifest(self._read_one("archive", path), path)
+
+    def read_manifests(self, damaged: dict[str, str]) -> dict[str, ArchiveManifest]:
+        """Return all manifests by path. Unreadable ones are added to `damaged`, with the reason."""
+        manifests: dict[str, ArchiveManifest] = {}
+        for stored in self.files.list("archives"):
+            try:
+                manifests[stored.name] = self.read_manifest(stored.name)
+            except NotFound:  # deleted concurrently
+                continue
+            except (Corrupt, UnknownFormat) as error:
+                damaged[stored.name] = str(error)
+        return manifests
+
+    def delete_archive(self, backup_name: str) -> None:
+        """Delete an archive's manifests, holds and versions, in that order. A prune then frees its data."""
+        for top in ("archives", "holds", "versions"):
+            for stored in list(self.files.list(self.folder_of(backup_name).replace("versions", top, 1))):
+                self.files.delete(stored.name)
 
     # --- Marks, holds and retired packs
 

@@ -239,12 +239,17 @@ def _run_pass(
             repository.put_set(version_set)
 
 
+def open_with_key(repository: str, key: str | os.PathLike[str]) -> Repository:
+    """Open a repository with a passphrase (`str`) or a key file (`Path`)."""
+    secret = read_secret(key.encode(), "The passphrase") if isinstance(key, str) else read_key_file(key)
+    return open_repository(parse_repository_location(repository, log.warning), secret)
+
+
 def back_up_from_api(
     store: BackupSource, repository: str, names: Sequence[str], key: str | os.PathLike[str]
 ) -> list[VolumeBackup]:
     """Implement `Store.backup`."""
-    secret = read_secret(key.encode(), "The passphrase") if isinstance(key, str) else read_key_file(key)
-    files = open_repository(parse_repository_location(repository, log.warning), secret)
+    files = open_with_key(repository, key)
     backups, failed = dict[str, VolumeBackup](), list[BlockStoreError]()
     begin: Callable[[str], OnProgress] = lambda _: lambda n_keys, n_bytes: None  # noqa: E731
     for name, result in back_up(

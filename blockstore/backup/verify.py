@@ -62,6 +62,10 @@ def verify_files(
     versions = list(repository.versions("", problems, reread=True))
     needed = _read_needed_sizes(repository, versions, problems)
     problems.update(_find_lost_versions(repository, versions, problems))
+    present = {file.path for file in versions}
+    for manifest in repository.read_manifests(problems).values():
+        for path in {manifest.version, *(snapshot.version for snapshot in manifest.snapshots)} - present:
+            problems.setdefault(path, f"it is missing, and the archive of {manifest.name} needs it")
     existing = {file.name: file for folder in ("packs", "listings") for file in repository.files.list(folder)}
     for name, size in needed.items():
         stored = existing.get(name)
@@ -169,6 +173,14 @@ def schedule_repair(repository: Repository, damaged: Set[str]) -> None:
     # Releases before 0.3.0 read only these notes.
     for volume in {file.version.name for file in repository.versions("", {})} if packs else ():
         repository.retire_packs(volume, packs)
+
+
+def record_damage_in(repository: Repository, version: VersionRecord) -> None:
+    """Hash the packs of a version, and keep later runs from using those that are damaged."""
+    packs = {pack for ref in version.listings for pack in repository.listing(ref).directory.packs}
+    names = {path_of("pack", pack.digest) for pack in packs}
+    stored = (file for file in repository.files.list("packs") if file.name in names)
+    schedule_repair(repository, {file.name for file in stored if _check_digest(repository, file)})
 
 
 def fetch_affected(repository: Repository, packs: Set[str]) -> list[BackupHistory]:

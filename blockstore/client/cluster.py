@@ -37,6 +37,7 @@ from blockstore.errors import (
     StaleEpoch,
     Unavailable,
     WrongNode,
+    archived,
     kind_words,
 )
 from blockstore.ids import NodeId, RequestId, SessionId
@@ -373,20 +374,23 @@ class ClusterSession:
                     "leader."
                 )
             if leader != self._preferred or view.revision < self.revision:
-                volume = await self._fetch_volume_from(name, leader, deadline)
+                view = await self._fetch_view_from(name, leader, deadline)
+                volume = view.volume
+        if view.is_archived:
+            raise archived(kind, name)
         if volume is None:
             raise NotFound(f"{kind_words(kind)} {name!r}", kind_words(kind), name)
         return volume
 
-    async def _fetch_volume_from(self, name: str, node: Address, deadline: float) -> VolumeView | None:
-        """Fetch and cache one node's view, and return the named volume from it, if any."""
+    async def _fetch_view_from(self, name: str, node: Address, deadline: float) -> View:
+        """Fetch and cache one node's view, which includes the named volume if it exists."""
         until = min(deadline, self.caller.now() + config.ATTEMPT_SECONDS + self.patience_seconds)
         message = FetchView(name, self.revision)
         response = await self.caller.call(node, message, (), until)
         response.payload.release()
         view = with_exact_policies(check_response(message, response.message))
         self.learn(view)
-        return view.volume
+        return view
 
     async def control(self, message: Request[A], deadline: float, wait: float = 0.0) -> A:
         """Send a request to the control plane, trying each node in turn and following `NotLeader` redirects.

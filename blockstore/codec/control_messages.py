@@ -91,6 +91,7 @@ class View(WireStruct, frozen=True, tag=61):
     created: float = 0.0  # Unix time of cluster creation. 0 from nodes of early releases.
     own_level: int = 0  # The responding node's feature level. 0 from nodes below level 4.
     role: str = ""  # The requesting client's role. Empty from nodes below level 4.
+    is_archived: bool = False  # The requested volume is in an archive. False below level 5.
 
 
 class FetchView(Request[View], frozen=True, tag=60):

@@ -30,6 +30,7 @@ LEVELS: Final = {
 LEVEL: Final = max(LEVELS)
 """The feature level of this release."""
 
+LEVEL_WITH_ARCHIVES: Final = 5
 LEVEL_WITH_AUDIT: Final = 5
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
 LEVEL_WITH_FILE_SYSTEMS: Final = 5

@@ -13,6 +13,7 @@ are never reused, and new fields are only added at the end, with a default.
 
 from __future__ import annotations
 
+from blockstore.codec.archive_messages import *
 from blockstore.codec.audit_messages import *
 from blockstore.codec.bucket_setting_messages import *
 from blockstore.codec.control_messages import *
@@ -197,6 +198,7 @@ WireMessage = (
     | CreateAccessKey | CreateExtendedKey | FetchAccessKey | AccessKeyView
     | FetchAdmission | CertificateAccess
     | FetchDurability | Durability
+    | ListArchives | Archives | ChangeArchive
     | FetchAuditTrail | AuditTrail | SetDeleteLogging | FetchDeleteLogging | DeleteLogging
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
     | ChangeNode | ChangeZone | ChangeMachine | ChangeDiskClass

@@ -13,6 +13,7 @@ from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import JOIN_PREFIX, NodeRecord
 from blockstore.codec.messages import (
     CertificateAccess,
+    ChangeArchive,
     ChangeDiskClass,
     ChangeExpiry,
     ChangeMachine,
@@ -42,6 +43,7 @@ from blockstore.codec.messages import (
     FetchView,
     FlattenVolume,
     JoinNode,
+    ListArchives,
     ListCredentials,
     ListSchedules,
     ListVolumes,
@@ -85,6 +87,8 @@ ALLOWED: dict[type, frozenset[str]] = {
     FetchAdmission: _CLIENTS,
     CreateVolume: _EDITORS,
     DeleteVolume: _WRITERS,
+    ListArchives: _CLIENTS,
+    ChangeArchive: _WRITERS,
     FlattenVolume: _EDITORS,
     ChangePolicy: _WRITERS,
     SetSchedule: _WRITERS,

@@ -24,10 +24,12 @@ from blockstore.codec.files.control_record import (
     Transaction,
     VolumeRecord,
 )
+from blockstore.codec.messages import RecallSettings
 from blockstore.control.assignment import choose_owner, owner_load
 from blockstore.control.capacities import DiskSpace, changed_disks
 from blockstore.control.deleted_parents import drop_volume, is_deleted_parent, retain_deleted_parent
 from blockstore.control.disk_classes import accept_class
+from blockstore.control.state.archive_names import check_not_archived, staging_name
 from blockstore.control.state.class_guard import check_move_protects_clones
 from blockstore.control.state.group_table import (
     build_table,
@@ -39,6 +41,7 @@ from blockstore.control.state.group_table import (
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
+    archive_key,
     clone_key,
     counter_key,
     disk_key,
@@ -150,13 +153,34 @@ def create_volume(
                 name,
             )
         return None
+    check_not_archived(views, name)
     draft = TransactionBuilder(views)
+    draft.rely_on(archive_key(name))
     text = _put_policy(draft, views, policy, target, assumptions, prefer_zones)
     volume = VolumeId(draft.take_ids("volume", 1)[0])
     owner = choose_owner(views, live, None, owner_load(views))
     draft.put(name_key(name), NameRecord(volume))
     draft.put(volume_key(volume), VolumeRecord(volume, name, kind, text, 1, owner, None, (), created, target))
     return draft.finish(request)
+
+
+def stage_volume(
+    draft: TransactionBuilder,
+    views: Views,
+    live: Collection[NodeId],
+    kind: str,
+    settings: RecallSettings,
+    now: float,
+) -> VolumeId:
+    """Add the creation of the volume that a recall fills, under a name that clients cannot open."""
+    _check_target("", settings.target)
+    text = _put_policy(draft, views, settings.policy, 0, DEFAULT_ASSUMPTIONS, not settings.is_stored_policy)
+    volume = VolumeId(draft.take_ids("volume", 1)[0])
+    name, owner = staging_name(volume), choose_owner(views, live, None, owner_load(views))
+    record = VolumeRecord(volume, name, kind, text, 1, owner, None, (), now, settings.target)
+    draft.put(name_key(name), NameRecord(volume))
+    draft.put(volume_key(volume), record)
+    return volume
 
 
 def _check_target(policy: str, target: int) -> None:
@@ -261,6 +285,7 @@ def check_clone(views: Views, *, parent: VolumeId, name: str) -> None:
     existing = views.volume_by_name(name)
     if existing is not None:
         raise AlreadyExists(f"{kind_words(existing.kind)} {name!r}", kind_words(existing.kind), name)
+    check_not_archived(views, name)
     record = views.clone(parent)
     if record is not None and len(record.bases) >= BASES_MAX:
         raise InvalidRequest(
@@ -289,6 +314,7 @@ def create_clone(
     """
     check_clone(views, parent=parent.volume, name=name)
     draft = TransactionBuilder(views)
+    draft.rely_on(archive_key(name))
     draft.rely_on(volume_key(parent.volume))
     draft.rely_on(clone_key(parent.volume), lineage.revision)
     volume = VolumeId(draft.take_ids("volume", 1)[0])

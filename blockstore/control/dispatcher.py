@@ -21,6 +21,7 @@ from msgspec.structs import replace as replace_message
 from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
+    ChangeArchive,
     ChangeDiskClass,
     ChangeExpiry,
     ChangeMachine,
@@ -51,6 +52,7 @@ from blockstore.codec.messages import (
     FetchView,
     FlattenVolume,
     JoinNode,
+    ListArchives,
     ListCredentials,
     ListSchedules,
     ListVolumes,
@@ -79,6 +81,7 @@ from blockstore.control.admission import ALLOWED, check_allowed
 from blockstore.control.credentials import JOIN
 from blockstore.control.handlers import (
     access,
+    archives,
     audit,
     expiry,
     mirrors,
@@ -100,6 +103,7 @@ from blockstore.control.leader_query import View as LeaderView
 from blockstore.control.liveness import FIRST_HEARING_SECONDS
 from blockstore.control.replica import Replica
 from blockstore.control.startup_diagnosis_driver import StartupDiagnosis
+from blockstore.control.state.archive_names import is_staging_name
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import volume_views
 from blockstore.errors import (
@@ -149,6 +153,8 @@ ControlRequest = (
     | CreateVolume
     | DeleteVolume
     | FlattenVolume
+    | ListArchives
+    | ChangeArchive
     | ChangePolicy
     | SetSchedule
     | SetBackupSchedule
@@ -262,7 +268,8 @@ class ControlDispatcher:
             case FetchEvents():
                 self._fetch_events(call, message)
             case ListVolumes():
-                call.respond(Volumes(volume_views(self._replica.views, message.kind)))
+                found = volume_views(self._replica.views, message.kind)
+                call.respond(Volumes(tuple(view for view in found if not is_staging_name(view.name))))
             case FetchStatus() | FetchDurability():
                 self._respond_with_leader_view(call, message)
             case ListCredentials():
@@ -281,6 +288,10 @@ class ControlDispatcher:
                 self._start(call, lambda: volumes.create_volume(context, call, message))
             case DeleteVolume():
                 self._start(call, lambda: volumes.delete_volume(context, call, message))
+            case ListArchives():
+                self._start(call, lambda: archives.list_archives(context, call))
+            case ChangeArchive():
+                self._start(call, lambda: archives.change(context, call, message))
             case FlattenVolume():
                 self._start(call, lambda: volumes.flatten_volume(context, call, message))
             case ChangePolicy():

@@ -68,6 +68,9 @@ COMMANDS = {
     "log": CommandEntry("files.history:log", "List the versions of an object, newest first."),
     "restore": CommandEntry("files.history:restore", "Restore objects from a snapshot."),
     "backup": CommandEntry("backup.commands:backup", "Create, verify and restore encrypted backups."),
+    "archive": CommandEntry(
+        "backup.archive:archive", "Move cold volumes to a backup repository and recall them."
+    ),
     "durability": CommandEntry(
         "volumes.durability:durability", "Show how well data is protected against failures."
     ),
@@ -84,7 +87,7 @@ TOPICS = {
     "File trees": ("fs", "find", "mount", "umount"),
     "Block devices": ("block",),
     "Gateways": ("s3", "nbd"),
-    "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup"),
+    "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": ("cluster", "df", "node", "plan", "credential", "durability"),
     "Tools": ("doctor", "bench", "completion"),
 }

@@ -20,6 +20,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES
 from blockstore.codec.messages import (
+    ArchiveView,
     ChangePolicy,
     CreateVolume,
     ListVolumes,
@@ -278,6 +279,12 @@ class VolumeMethods(StoreBase):
         await self._delete(name, tree.KIND, even_held, timeout)
 
     # --- All kinds of volumes
+
+    async def archives(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[ArchiveView]:
+        """List the volumes that were moved to backup repositories, sorted by name."""
+        from blockstore.client.archive_control import fetch_archives  # Most clients never need this import.
+
+        return await fetch_archives(self._cluster, timeout)
 
     async def change_policy(
         self,

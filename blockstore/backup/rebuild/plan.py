@@ -12,6 +12,7 @@ import math
 from collections.abc import Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
+from blockstore.backup.archive.names import is_archive_name
 from blockstore.backup.histories import (
     BackupHistory,
     VersionFile,
@@ -51,7 +52,7 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
     """
     damaged: dict[str, str] = {}
     all_sets = repository.sets(damaged)  # first, because a run publishes its set after its versions
-    versions = list(repository.versions("", damaged))
+    versions = [file for file in repository.versions("", damaged) if not is_archive_name(file.version.name)]
     all_histories = group_histories(versions)
     lineage = choose_lineage(repository, all_histories, all_sets, cluster)
     own = histories_of(lineage, all_histories, cluster)
@@ -102,7 +103,10 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
 
     if not plan.volumes and not plan.unrestorable:
         qualifier = " from that time or earlier" if versions and until < math.inf else ""
-        raise NotFound(f"backup of the whole store{qualifier} in {repository.files}", "set", cluster)
+        error = NotFound(f"backup of the whole store{qualifier} in {repository.files}", "set", cluster)
+        if repository.read_manifests({}):
+            error.next_step = "The repository holds archives. List them with `blockstore archive attach`."
+        raise error
     return plan
 
 

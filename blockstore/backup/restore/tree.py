@@ -18,17 +18,22 @@ from blockstore.models.tree import TREE_KEY, TREE_NUMBERS, highest_range
 
 def plan_tree_restore(repository: Repository, version: VersionRecord, volume: BackupVolume) -> RestorePlan:
     """Return the plan that makes the volume equal to the version. The volume keeps its own watermark."""
+    return RestorePlan(
+        repository, version, volume, lambda: list_tree_items(repository, version, volume), delete=True
+    )
 
-    def list_items() -> Iterator[ListingItem]:
-        for item in repository.items(version):
-            if item.key == TREE_KEY:
-                for page in volume.head(TREE_KEY, TREE_KEY + b"\0"):
-                    format_version, _ = TREE_NUMBERS.unpack(item.meta)
-                    _, watermark = TREE_NUMBERS.unpack(page[0].meta)
-                    item = item._replace(meta=TREE_NUMBERS.pack(format_version, watermark))
-            yield item
 
-    return RestorePlan(repository, version, volume, list_items, delete=True)
+def list_tree_items(
+    repository: Repository, version: VersionRecord, volume: BackupVolume
+) -> Iterator[ListingItem]:
+    """Yield the items of the version, with the volume's own watermark."""
+    for item in repository.items(version):
+        if item.key == TREE_KEY:
+            for page in volume.head(TREE_KEY, TREE_KEY + b"\0"):
+                format_version, _ = TREE_NUMBERS.unpack(item.meta)
+                _, watermark = TREE_NUMBERS.unpack(page[0].meta)
+                item = item._replace(meta=TREE_NUMBERS.pack(format_version, watermark))
+        yield item
 
 
 def reserve_inode_numbers(repository: Repository, version: VersionRecord, volume: BackupVolume) -> None:

@@ -54,10 +54,10 @@ COMPRESSION_LEVEL: Final = 3
 _RAW, _ZSTD = b"\0", b"\1"
 _TAG_BYTES = 16
 
-Kind = Literal["pack", "listing", "version", "mark", "leave", "set", "heir", "prints"]
+Kind = Literal["pack", "listing", "version", "mark", "leave", "set", "heir", "prints", "archive"]
 _KINDS: Final[dict[Kind, int]] = {
     "pack": 1, "listing": 2, "version": 3, "mark": 4, "leave": 5, "set": 6, "heir": 7,
-    "prints": 8,
+    "prints": 8, "archive": 9,
 }  # fmt: skip
 
 
@@ -310,6 +310,31 @@ class SuccessorCluster(msgspec.Struct, frozen=True):
     follows: dict[str, tuple[PredecessorCluster, ...]]
 
 
+class ArchivedSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    name: str
+    created: float  # Unix time.
+    version: str  # The path of the version that holds the snapshot.
+
+
+class ArchiveManifest(msgspec.Struct, frozen=True):
+    """Everything that is needed to recall an archived volume. It is written after the versions verify."""
+
+    name: str  # The volume's name.
+    kind: str
+    backup_name: str  # The `name` of the archive's versions.
+    policy: str
+    target: int  # The durability target in nines, or 0.
+    created: float  # Unix time.
+    n_bytes: int
+    version: str  # The path of the version that holds the volume's last state.
+    snapshots: tuple[ArchivedSnapshot, ...]  # oldest first
+    settings: tuple[SavedSetting, ...]
+    volume_settings: dict[str, bytes]
+    schedule: SavedSchedule | None
+    logs_deletes: bool
+
+
+_manifest = msgspec.msgpack.Decoder(ArchiveManifest).decode
 _items = msgspec.msgpack.Decoder(list[ListingEntry]).decode
 _directory = msgspec.msgpack.Decoder(ListingDirectory).decode
 _version = msgspec.msgpack.Decoder(VersionRecord).decode
@@ -362,6 +387,14 @@ def decode_set(body: bytes, where: str) -> VersionSet:
 def decode_successor(body: bytes, where: str) -> SuccessorCluster:
     try:
         return _successor(body)
+    except MALFORMED as error:
+        raise Corrupt(where, str(error)) from None
+
+
+def decode_archive_manifest(body: bytes, where: str) -> ArchiveManifest:
+    """Decode the manifest of an archive, or raise `Corrupt`."""
+    try:
+        return _manifest(body)
     except MALFORMED as error:
         raise Corrupt(where, str(error)) from None
 

@@ -23,7 +23,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Compare, ExpiryRun, MirrorReport
+from blockstore.codec.messages import ArchiveView, Compare, ExpiryRun, MirrorReport
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 
@@ -344,6 +344,12 @@ class MirrorRecord(_Record, frozen=True, tag=54):
     report: MirrorReport | None = None
 
 
+class ArchiveRecord(_Record, frozen=True, tag=59):
+    """Key `archive/<volume name>`: an archived volume (`control/archives.py`). Written from level 5 on."""
+
+    archive: ArchiveView
+
+
 ControlRecord = (
     ClusterRecord
     | NodeRecord
@@ -368,6 +374,7 @@ ControlRecord = (
     | AuditMarkRecord
     | DeleteLoggingRecord
     | BucketSettingRecord
+    | ArchiveRecord
     | ExpiryRecord
     | PeerRecord
     | MirrorRecord

@@ -17,6 +17,7 @@ from blockstore.control.health.assessment import (
 from blockstore.control.health.checks import ClusterObservation
 from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.replica import Replica
+from blockstore.control.state.archive_names import is_archived
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.views import node_view, volume_view
 from blockstore.ids import NodeId, VolumeId
@@ -99,6 +100,7 @@ class CallContext:
             views.cluster().created,
             LEVEL,
             role,
+            volume is None and bool(volume_name) and is_archived(views, volume_name),
         )
 
     def assumptions(self) -> Assumptions:

@@ -14,6 +14,7 @@ KINDS: Final = {
     "hold-released": (CHANGES, "The hold on snapshot {subject!r} of {volume!r} was released"),
     "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
     "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
+    "archive": (CHANGES, "The archive of {volume!r} in {subject!r} was {detail}"),
     "quota-changed": (CHANGES, "The quota of {volume!r} was {detail}"),
     "expiry-rules": (CHANGES, "The expiry rules of {volume!r} were {detail}"),
     "disk-class": (CHANGES, "The class of disk {subject} was changed to {detail}"),

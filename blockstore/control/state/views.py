@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
+    ArchiveRecord,
     AuditMarkRecord,
     AuthorityRecord,
     BackupRecord,
@@ -41,7 +42,7 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
     decode_record,
 )
-from blockstore.codec.messages import NodeView, VolumeView
+from blockstore.codec.messages import ArchiveView, NodeView, VolumeView
 from blockstore.control.state.indexes import RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import InvalidRequest, NotFound
@@ -97,6 +98,11 @@ def backup_run_key(place: str) -> str:
 def backup_key(volume: VolumeId) -> str:
     """Return the key of the record of a volume's latest backup."""
     return f"backup/{volume:08d}"
+
+
+def archive_key(name: str) -> str:
+    """Return the key of the archive of the volume with this name."""
+    return f"archive/{name}"
 
 
 def name_key(name: str) -> str:
@@ -291,6 +297,11 @@ class Views:
         """Return the record of the volume's latest backup, or None."""
         return self._find(backup_key(volume), BackupRecord)
 
+    def archive(self, name: str) -> ArchiveView | None:
+        """Return the archive of the volume with this name, or None."""
+        record = self._find(archive_key(name), ArchiveRecord)
+        return None if record is None else record.archive
+
     def backup_run(self, place: str) -> BackupRunRecord | None:
         """Return the result of the last scheduled backup to a repository, or None."""
         return self._find(backup_run_key(place), BackupRunRecord)
@@ -413,6 +424,10 @@ class Views:
 
     def backup_schedules(self) -> tuple[BackupScheduleRecord, ...]:
         return self._all("repository/", BackupScheduleRecord)
+
+    def archives(self) -> tuple[ArchiveView, ...]:
+        """Return all archives."""
+        return tuple(record.archive for record in self._all("archive/", ArchiveRecord))
 
     def backups(self) -> tuple[BackupRecord, ...]:
         """Return the record of the latest backup of each volume that has one."""

@@ -19,7 +19,7 @@ _CODES_BY_STATUS: Final = {
     "InvalidTag MaxMessageLengthExceeded MetadataTooLarge XAmzContentSHA256Mismatch "
     "BadRequest InvalidPolicyDocument MalformedPOSTRequest MaxPostPreDataLengthExceededError",
     403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed "
-    "SignatureDoesNotMatch",
+    "InvalidObjectState SignatureDoesNotMatch",
     404: "NoSuchBucket NoSuchKey NoSuchUpload NoSuchVersion NoSuchBucketPolicy NoSuchCORSConfiguration "
     "NoSuchTagSet NoSuchLifecycleConfiguration NoSuchWebsiteConfiguration "
     "ObjectLockConfigurationNotFoundError "
@@ -64,6 +64,8 @@ class S3Error(Exception):
 
 def s3_error_of(error: BlockStoreError, key: str = "") -> S3Error:
     """Translate a store error into an `S3Error`. NoSuchKey reports `key` as the missing one."""
+    if isinstance(error, errors.Archived):
+        return S3Error("InvalidObjectState", str(error))
     if isinstance(error, errors.NotFound):
         if key and error.kind not in _MISSING:
             return S3Error("NoSuchKey", str(error), Key=key)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 
 import click
 
+from blockstore.backup.archive.names import is_archive_name
 from blockstore.backup.repository import Repository
-from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
+from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
 from blockstore_cli.backup.restore import repository_argument
 from blockstore_cli.backup.unlock import key_option, locate_repository, read_new_secret, unlock_repository
 from blockstore_cli.output import confirm, print_result
@@ -48,6 +50,12 @@ def release(repository: str, versions: tuple[str, ...], key_file: Path | None) -
     """Remove the hold on backup versions."""
     files = unlock_repository(repository, key_file)
     for path in find_versions(files, versions):
+        with suppress(Corrupt, UnknownFormat):  # A damaged version must still be deletable.
+            if is_archive_name(files.read_version(path).name):
+                raise InvalidRequest(
+                    f"Version {_version_name(path)} belongs to an archive, which may be the only copy of a "
+                    "volume. To delete it, use `blockstore archive forget`."
+                )
         files.release(path)
         print_result(
             {"version": _version_name(path), "held": False},

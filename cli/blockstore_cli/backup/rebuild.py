@@ -19,6 +19,7 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
 from blockstore_cli.address import ObjectAddress
+from blockstore_cli.backup.archive import attach_and_report
 from blockstore_cli.backup.rebuild_credentials import report_credentials
 from blockstore_cli.backup.rebuild_settings import restore_settings
 from blockstore_cli.backup.restore import cluster_option, repository_argument, restore_to_bucket
@@ -94,6 +95,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             store, created | restored
         )  # A partly restored bucket gets them too.
         _record_successor(store, files, plan)
+        attach_and_report(store, files)
     for backup in full.backups:
         print_notice(
             "The backup schedule was not restored. To recreate it, run: blockstore backup schedule "

@@ -10,7 +10,7 @@ import click
 
 import blockstore
 from blockstore.api.devices.guards import UNSERVED_ERRORS
-from blockstore.errors import AlreadyExists, Corrupt
+from blockstore.errors import AlreadyExists, Corrupt, kind_words
 from blockstore.formatting import format_size
 from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore
 from blockstore_cli.output import (
@@ -116,6 +116,13 @@ def _build_list(kind: VolumeKindSpec) -> click.Command:
                 {"name": view.name} | {column.field: column.find(store, view) for column in kind.columns}
                 for view in kind.views(store)
             ]
+            archived = [
+                archive.name
+                for archive in store.archives()
+                if archive.state in ("archived", "recalling") and kind_words(archive.kind) == kind.label
+            ]
+        if archived:
+            print_notice(f"Archived: {', '.join(archived)}. See `blockstore archive list`.")
         headings = (kind.heading, *(column.heading for column in kind.columns))
         rows = [
             (report["name"], *(column.show(report[column.field]) for column in kind.columns))

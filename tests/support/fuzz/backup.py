@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from blockstore.codec.files.backup_file import (
+    ArchivedSnapshot,
+    ArchiveManifest,
     ListingBlock,
     ListingDirectory,
     ListingEntry,
@@ -17,6 +19,7 @@ from blockstore.codec.files.backup_file import (
     SuccessorCluster,
     VersionRecord,
     VersionSet,
+    decode_archive_manifest,
     decode_digests,
     decode_directory,
     decode_end,
@@ -77,6 +80,28 @@ BACKUP = {
     "backup-set": FuzzTarget(_with_label(decode_set), [encode(SET)]),
     "backup-heir": FuzzTarget(
         _with_label(decode_successor), [encode(SuccessorCluster({"photos": PREDECESSORS}))]
+    ),
+    "backup-archive": FuzzTarget(
+        _with_label(decode_archive_manifest),
+        [
+            encode(
+                ArchiveManifest(
+                    "a",
+                    "bucket",
+                    "b",
+                    "replicated(3)",
+                    0,
+                    1.0,
+                    5,
+                    "versions/a/b",
+                    (ArchivedSnapshot("v1", 1.0, "versions/a/c"),),
+                    (),
+                    {},
+                    None,
+                    False,
+                )
+            )
+        ],
     ),
     "backup-prints": FuzzTarget(_with_label(decode_fingerprints), [encode(FingerprintTable((PACK,), SEED))]),
     "backup-packs": FuzzTarget(_with_label(decode_digests), [encode([DIGEST, SEED])]),

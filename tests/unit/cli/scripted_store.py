@@ -31,7 +31,7 @@ class ResultSequence:
 
 class ScriptedStore:
     def __init__(self, **answers: Callable[..., Any]) -> None:
-        self._answers = {"file_trees": list, **answers}
+        self._answers = {"file_trees": list, "archives": list, **answers}
         self.asked: list[tuple[Any, ...]] = []
         """Recorded calls: name, arguments and options, except for `timeout`."""
 

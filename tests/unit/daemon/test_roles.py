@@ -32,13 +32,13 @@ EVERYBODY = """
     FetchUsage CheckQuota FetchSetting FetchMarks
     Watch FetchBucketSettings
 """
-CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
+CLIENTS = "ListArchives FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
     JoinKeys SkipSequences ChangeSetting
 """
-WRITERS = "DeleteVolume ChangePolicy SetSchedule"
+WRITERS = "ChangeArchive DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
@@ -61,7 +61,7 @@ RESPONSES = """
     WatchResponse AccessKeyView DiskAdded
     ExpiryStates Mirrors PeerAccess
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
-    DiskRemoval DiskDependents BucketSettings
+    DiskRemoval DiskDependents BucketSettings Archives
 """
 """Responses, which are never valid as requests."""
 

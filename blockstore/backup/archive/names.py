@@ -1,0 +1,44 @@
+"""The names under which archives are stored in a repository. This module does no I/O.
+
+Each archive has a name of its own, so its versions never become the newest backup of a volume.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from blockstore.codec.messages import SnapshotRecord
+from blockstore.models.expiry_undo import is_undo_snapshot
+
+_BACKUP_NAME = re.compile(r".+\.archive-[0-9a-f]{16}")
+_INTERNAL_SNAPSHOT = re.compile(
+    r"backup-[0-9a-f]{16}-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?|(.+\.archive|copying)-[0-9a-f]{16}"
+)
+
+ID_BYTES = 8
+_STEM_CHARS_MAX = 38
+"""With the suffix, this gives the 63 characters that a volume name may have."""
+
+
+def make_backup_name(volume: str, random_id: bytes) -> str:
+    """Return the name of a new archive's versions. The snapshot of the volume's last state has it too."""
+    return f"{volume[:_STEM_CHARS_MAX]}.archive-{random_id.hex()}"
+
+
+def is_archive_name(name: str) -> bool:
+    """Return True if the backup versions with this name belong to an archive."""
+    return _BACKUP_NAME.fullmatch(name) is not None
+
+
+def select_named(snapshots: Iterable[SnapshotRecord]) -> list[SnapshotRecord]:
+    """Return the snapshots that users took. Those of schedules, backups and expiry are not archived."""
+    return [
+        snapshot
+        for snapshot in snapshots
+        if not (
+            snapshot.scheduled
+            or is_undo_snapshot(snapshot.name)
+            or _INTERNAL_SNAPSHOT.fullmatch(snapshot.name)
+        )
+    ]

@@ -1,0 +1,139 @@
+"""Blocking access to the records of archives, and the commands that move no data: attach and forget."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Protocol
+
+from blockstore.api.bridge import Bridge
+from blockstore.backup.repository import Repository
+from blockstore.backup.snapshot_reader import OnProgress
+from blockstore.backup.store_backup import BackupSource
+from blockstore.backup.volume import BackupVolume
+from blockstore.client import archive_control
+from blockstore.client.volume_roles import thaw
+from blockstore.codec.files.backup_file import ArchiveManifest
+from blockstore.codec.messages import ArchiveView, RecallSettings, VolumeView
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
+
+OnStage = Callable[[str], OnProgress]
+"""Called with a verb when a stage begins. It returns the callback for the progress of that stage."""
+
+
+class ArchiveSource(BackupSource, Protocol):
+    """The methods of the blocking `Store` that archives use."""
+
+    def archives(self) -> list[ArchiveView]: ...
+    def delete_logging(self, name: str) -> bool: ...
+
+
+def ignore_stage(verb: str) -> OnProgress:
+    """Report no progress."""
+    return lambda n_keys, n_bytes: None
+
+
+def fetch_archive(store: ArchiveSource, name: str) -> ArchiveView:
+    """Fetch the record of an archive, or raise NotFound."""
+    for archive in store.archives():
+        if archive.name == name:
+            return archive
+    raise _missing(name)
+
+
+def fetch_volume_view(store: ArchiveSource, name: str) -> VolumeView | None:
+    """Fetch the view of the volume with this name, whatever its kind, or None."""
+    views = (*store.buckets(), *store.block_devices(), *store.file_trees())
+    return next((view for view in views if view.name == name), None)
+
+
+def change_record(
+    bridge: Bridge, action: str, archive: ArchiveView, recall: RecallSettings | None = None
+) -> ArchiveView:
+    """Apply an action of `control/archives.py`, and return the new record, or the last one if removed."""
+    updated = bridge.run(
+        lambda store: archive_control.change_archive(
+            store.cluster_session(), action, archive, OPERATION_SECONDS, recall
+        )
+    )
+    if updated is None and action != "remove":
+        raise _missing(archive.name)
+    return updated or archive
+
+
+def _missing(name: str) -> NotFound:
+    error = NotFound(f"archive {name!r}", "archive", name)
+    error.next_step = "Run `blockstore archive list` to see the archives."
+    return error
+
+
+def check_repository(archive: ArchiveView, repository: Repository) -> None:
+    """Raise InvalidRequest unless this is the archive's repository or a copy of it."""
+    if repository.ident != archive.repository_id:
+        raise InvalidRequest(
+            f"The archive of {archive.name!r} uses the repository {archive.repository}, and "
+            f"{repository.files} is a different one."
+        )
+
+
+def describe_archive(repository: Repository, path: str, manifest: ArchiveManifest) -> ArchiveView:
+    """Return the record of the complete archive that has this manifest."""
+    return ArchiveView(
+        manifest.name, manifest.kind, "archived", locate(repository), repository.ident,
+        manifest.backup_name, manifest=path, size=manifest.n_bytes, snapshots=len(manifest.snapshots),
+        created=manifest.created,
+    )  # fmt: skip
+
+
+def attach_archives(
+    store: ArchiveSource, repository: Repository, problems: dict[str, str]
+) -> list[ArchiveView]:
+    """List the archives of a repository in a store that does not know them, and return the new records.
+
+    Unreadable manifests and archives whose name another archive has are added to `problems`.
+    """
+    known = {archive.backup_name for archive in store.archives()}
+    attached: list[ArchiveView] = []
+    manifests = repository.read_manifests(problems)
+    for path in sorted(manifests, key=lambda path: manifests[path].created, reverse=True):
+        archive = describe_archive(repository, path, manifests[path])
+        if archive.backup_name in known:
+            continue
+        known.add(archive.backup_name)
+        try:
+            attached.append(change_record(store.bridge, "attach", archive))
+        except AlreadyExists:
+            problems[path] = f"{archive.backup_name} was skipped because another archive has its name."
+    return attached
+
+
+def forget_archive(store: ArchiveSource, archive: ArchiveView, repository: Repository | None) -> None:
+    """Remove an archive, or cancel an unfinished one. Without `repository`, its data stays there.
+
+    Raises:
+        PreconditionFailed: The archive is no longer in the state that the caller saw. Nothing was changed.
+    """
+    if repository is not None:
+        check_repository(archive, repository)
+    archive = change_record(store.bridge, "forget", archive)  # From here on, it cannot be committed.
+    view = fetch_volume_view(store, archive.name)
+    if view is not None and view.volume == archive.volume:
+        release_volume(BackupVolume(store.bridge, view), archive)
+    if repository is not None:
+        repository.delete_archive(archive.backup_name)
+    with suppress(NotFound):  # A concurrent command has removed it.
+        change_record(store.bridge, "remove", archive)
+
+
+def release_volume(volume: BackupVolume, archive: ArchiveView) -> None:
+    """Make the volume of a canceled archive writable again."""
+    volume.run(lambda session: thaw(session, OPERATION_SECONDS))
+    volume.drop(archive.backup_name)
+
+
+def locate(repository: Repository) -> str:
+    """Return the repository's location in a form that does not depend on the working directory."""
+    location = str(repository.files)
+    return location if "://" in location else os.path.abspath(location)

@@ -1,0 +1,41 @@
+"""Listing and changing the control plane's records of archives (`control/archives.py`)."""
+
+from __future__ import annotations
+
+from blockstore.client.acting_key import ACTING_KEY
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVES
+from blockstore.codec.general_messages import check_fields
+from blockstore.codec.messages import ArchiveView, ChangeArchive, ListArchives, RecallSettings
+
+
+async def fetch_archives(cluster: ClusterSession, timeout: TimeLimit) -> list[ArchiveView]:
+    """Fetch all archives, sorted by name. There are none below feature level 5."""
+    deadline = cluster.caller.now() + seconds(timeout)
+    if not await cluster.supports_level(LEVEL_WITH_ARCHIVES, timeout):
+        return []
+    response = await cluster.control(ListArchives(), deadline)
+    return sorted(response.archives, key=lambda archive: archive.name)
+
+
+async def change_archive(
+    cluster: ClusterSession,
+    action: str,
+    archive: ArchiveView,
+    timeout: TimeLimit,
+    recall: RecallSettings | None = None,
+) -> ArchiveView | None:
+    """Apply an action, and return the archive's current record, or None if it has none.
+
+    Raises:
+        InvalidRequest: A node runs an older release.
+        PreconditionFailed: The archive's state does not allow the action. Nothing was changed.
+        Unavailable: The timeout expired. The change may or may not have happened.
+    """
+    await cluster.require_level(LEVEL_WITH_ARCHIVES, "archives", timeout)
+    message = ChangeArchive(action, archive, cluster.next_request(), recall, ACTING_KEY.get())
+    check_fields(message)
+    deadline = cluster.caller.now() + seconds(timeout)
+    response = await cluster.control(message, deadline)
+    return next((entry for entry in response.archives if entry.backup_name == archive.backup_name), None)

@@ -1,0 +1,44 @@
+"""Handlers for requests that list or change archives. Clients act on the answers, so they are never stale."""
+
+from __future__ import annotations
+
+from blockstore.codec.messages import Archives, ChangeArchive
+from blockstore.control.archives import change_archive
+from blockstore.control.handlers.context import CallContext, Response
+from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.runtime.interfaces import IncomingCall
+
+_AUDITED = {
+    "begin": "begun",
+    "commit": "completed, and the volume was deleted",
+    "attach": "attached",
+    "open": "recalled",
+    "forget": "forgotten",
+}
+
+
+async def list_archives(context: CallContext, call: IncomingCall) -> Response:
+    """Respond with all archives."""
+    await context.replica.catch_up(call.deadline)
+    return Archives(context.replica.views.archives()), ()
+
+
+async def change(context: CallContext, call: IncomingCall, message: ChangeArchive) -> Response:
+    """Apply an action, and respond with the archive's record."""
+    await context.replica.catch_up(call.deadline)
+    views, name = context.replica.views, message.archive.name
+    event = None
+    if (detail := _AUDITED.get(message.action)) is not None:
+        event = audit_event(
+            context, call, "archive", volume=name, subject=message.archive.repository, detail=detail,
+            access_key=message.access_key,
+        )  # fmt: skip
+    await submit_change(
+        context,
+        call,
+        message.request,
+        lambda: change_archive(views, context.surroundings.eligible_owners(), message, context.clock.wall()),
+        event,
+    )
+    archive = views.archive(name)
+    return Archives(() if archive is None else (archive,)), ()
