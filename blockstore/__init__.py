@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
     from blockstore.api.volumes.cloning import Sharing
+    from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
     from blockstore.api.volumes.quotas import VolumeUsage
     from blockstore.api.volumes.volume_backup import VolumeBackup
     from blockstore.client.access_keys import AccessKey
@@ -124,6 +125,9 @@ _PLACES = {
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.api.volumes.cloning",
+    "Peer": "blockstore.api.volumes.mirror_status",
+    "MirrorStatus": "blockstore.api.volumes.mirror_status",
+    "MirrorSync": "blockstore.api.volumes.mirror_status",
     "VolumeUsage": "blockstore.api.volumes.quotas",
     "VolumeBackup": "blockstore.api.volumes.volume_backup",
     "AlreadyExists": "blockstore.errors",
@@ -227,6 +231,9 @@ __all__ = [
     "Samples",
     "ScheduleView",
     "Sharing",
+    "Peer",
+    "MirrorStatus",
+    "MirrorSync",
     "Snapshot",
     "SnapshotHeld",
     "Status",

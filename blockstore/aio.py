@@ -24,6 +24,7 @@ from blockstore.api.store import Store
 from blockstore.api.trees.file_handle import TreeFile
 from blockstore.api.trees.metadata import TreeEntry
 from blockstore.api.volumes.cloning import Sharing
+from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
 from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.history import Changes
@@ -92,6 +93,9 @@ __all__ = [
     "ReadOnlyVolume",
     "Restored",
     "Sharing",
+    "Peer",
+    "MirrorStatus",
+    "MirrorSync",
     "Snapshot",
     "SnapshotHeld",
     "Store",

@@ -11,16 +11,18 @@ import ssl
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING
 
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.api.sync.protected import protect_credentials
-from blockstore.client.cluster import BACKOFF_SECONDS_MAX, ClusterSession
+from blockstore.client.cluster import BACKOFF_SECONDS_MAX, PEER_PATIENCE_SECONDS, ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
-from blockstore.daemon.setup.node_directory import READER
+from blockstore.config import OPERATION_SECONDS
+from blockstore.daemon.setup.node_directory import READER, NodeDirectory
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import InvalidRequest, PermissionDenied, ProtocolViolation, Unavailable
 from blockstore.runtime.disk.directory_lock import DirectoryLock
@@ -40,9 +42,6 @@ IN_PROCESS_BACKOFF_SECONDS_MAX = 0.016
 
 CONNECT_SECONDS = 5.0
 """The default time to wait for a first response. Starting daemons respond within a second or two."""
-
-PEER_PATIENCE_SECONDS = 10.0
-"""The extra time for each attempt at another site. A link of 1 Mbit/s carries a full listing page in less."""
 
 
 CREDENTIALS_HINT = (
@@ -187,6 +186,7 @@ async def open_connected(
         host_id=machine,
         hello=identity.hello,
         check_server=identity.check_server,
+        neighbour=place.neighbour,
     ) as network:
         caller, local_files = TrioCaller(network, clock), None if is_peer else RealLocalFiles(machine)
         trust = identity.trust_callback()
@@ -196,6 +196,13 @@ async def open_connected(
         )
         await wait_for_cluster(cluster, place, timeout)
         yield StoreResources(cluster, trio.to_thread.run_sync, place.credentials)
+
+
+@asynccontextmanager
+async def reconnect(place: ClusterLocation) -> AsyncGenerator[ClusterSession]:
+    """Open another session with a store under trio. See `ClusterSession.reconnect`."""
+    async with open_connected(place, OPERATION_SECONDS) as opened:
+        yield opened.cluster
 
 
 def import_daemon() -> None:
@@ -225,4 +232,6 @@ async def open_embedded(
         on_host=hosts.append,
     ) as (caller, address):
         cluster = ClusterSession(caller, (address,), new_rng(), max_backoff=IN_PROCESS_BACKOFF_SECONDS_MAX)
+        socket = NodeDirectory(place.paths[0]).embedded_socket_path()
+        cluster.reconnect = partial(reconnect, ClusterLocation((address,), None, socket, read_only))
         yield StoreResources(cluster, trio.to_thread.run_sync, None, host=hosts[0])

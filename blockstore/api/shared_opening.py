@@ -11,6 +11,7 @@ import math
 import time
 from collections.abc import AsyncGenerator
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
 
 import trio
 
@@ -21,6 +22,7 @@ from blockstore.api.opening import (
     max_backoff_seconds,
     new_rng,
     open_embedded,
+    reconnect,
     wait_for_cluster,
 )
 from blockstore.api.shared_directory import (
@@ -151,6 +153,7 @@ async def _as_client(
                 max_backoff=max_backoff_seconds(location),
                 diagnose=directory.describe_lock_holder,
             )
+            cluster.reconnect = partial(reconnect, location)
             await wait_for_cluster(cluster, location, REACH_SECONDS)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(standby.run, switchable)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 from blockstore.api.store_methods.administration import AdministrationMethods
 from blockstore.api.store_methods.audit import AuditMethods
 from blockstore.api.store_methods.base import StoreResources
+from blockstore.api.store_methods.mirrors import MirrorMethods
 from blockstore.api.store_methods.rotation import RotationMethods
 from blockstore.api.store_methods.snapshots import SnapshotMethods
 from blockstore.api.store_methods.volumes import VolumeMethods
@@ -18,7 +19,13 @@ from blockstore.runtime.loop.await_hints import NeedsAsyncWith
 
 @public("blockstore.aio")
 class Store(
-    VolumeMethods, SnapshotMethods, AdministrationMethods, AuditMethods, RotationMethods, NeedsAsyncWith
+    VolumeMethods,
+    SnapshotMethods,
+    AdministrationMethods,
+    AuditMethods,
+    RotationMethods,
+    MirrorMethods,
+    NeedsAsyncWith,
 ):
     """An embedded store or a connection to a cluster.
 

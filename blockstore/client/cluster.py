@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from typing import TypeVar
 
@@ -48,6 +49,9 @@ T = TypeVar("T")
 
 HEDGE_SECONDS = 0.1
 """Delay before the next node is queried as well. A healthy node returns a view in about a millisecond."""
+
+PEER_PATIENCE_SECONDS = 10.0
+"""The extra time for each attempt at another site. A link of 1 Mbit/s carries a full listing page in less."""
 
 BACKOFF_SECONDS_MIN = 0.02
 BACKOFF_SECONDS_MAX = 0.3
@@ -136,6 +140,8 @@ class ClusterSession:
         assert seeds
         self.patience_seconds = patience_seconds
         self.trust = trust
+        self.reconnect: Callable[[], AbstractAsyncContextManager[ClusterSession]] | None = None
+        """Opens a session with the same store under trio, for work that needs trio."""
         self._max_backoff, self._diagnose = max_backoff, diagnose
         self.near = None if local_files is None else ShortCircuitReader(local_files, caller)
         self.caller = caller
@@ -175,7 +181,7 @@ class ClusterSession:
 
     def with_caller(self, caller: Caller, rng: random.Random) -> ClusterSession:
         """Return a new session with the same cluster that uses `caller`."""
-        return ClusterSession(
+        session = ClusterSession(
             caller,
             self.seeds,
             rng,
@@ -184,6 +190,8 @@ class ClusterSession:
             trust=self.trust,
             patience_seconds=self.patience_seconds,
         )
+        session.reconnect = self.reconnect
+        return session
 
     def new_backoff(self) -> Backoff:
         """Return a new randomized backoff with this session's maximum delay."""

@@ -74,6 +74,10 @@ COMMANDS = {
     "durability": CommandEntry(
         "volumes.durability:durability", "Show how well data is protected against failures."
     ),
+    "peer": CommandEntry("cluster.peer:peer", "Manage the clusters that volumes are mirrored with."),
+    "mirror": CommandEntry(
+        "volumes.mirror:mirror", "Mirror volumes to a second cluster, and switch between the sites."
+    ),
     "credential": CommandEntry("cluster.credential:credential", "Manage credentials and S3 access keys."),
     "bench": CommandEntry("bench.command:bench", "Measure performance on a temporary local cluster."),
     "doctor": CommandEntry("doctor:doctor", "Diagnose problems with this machine and the store."),
@@ -89,6 +93,7 @@ TOPICS = {
     "Gateways": ("s3", "nbd"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": ("cluster", "df", "node", "plan", "credential", "durability"),
+    "Mirroring": ("peer", "mirror"),
     "Tools": ("doctor", "bench", "completion"),
 }
 """The sections of `blockstore --help` and of the command reference."""

@@ -14,7 +14,7 @@ from typing import ParamSpec
 from blockstore.api import aio_opening
 from blockstore.api.aio_opening import DeferredOpen, StoreTarget
 from blockstore.api.location import ClusterLocation
-from blockstore.api.opening import load_identity, max_backoff_seconds, new_rng, wait_for_cluster
+from blockstore.api.opening import load_identity, max_backoff_seconds, new_rng, reconnect, wait_for_cluster
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
@@ -76,6 +76,7 @@ async def _open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGe
             caller, place.seeds, new_rng(), host_id(), RealLocalFiles(host_id()), max_backoff_seconds(place),
             trust=identity.trust_callback(),
         )  # fmt: skip
+        cluster.reconnect = partial(reconnect, place)
         await wait_for_cluster(cluster, place, timeout)
         yield StoreResources(cluster, run_in_thread, place.credentials)
     finally:

@@ -159,3 +159,6 @@ class BlockingVolumeBase(HidesNames, Generic[SnapshotT]):
     flatten = blocking_method(async_volume.VolumeBase.flatten)
     sharing = blocking_method(async_volume.VolumeBase.sharing)
     facts = blocking_method(async_volume.VolumeBase.facts)
+    role = blocking_method(async_volume.VolumeBase.role)
+    demote = blocking_method(async_volume.VolumeBase.demote)
+    promote = blocking_method(async_volume.VolumeBase.promote)

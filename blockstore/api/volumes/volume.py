@@ -11,6 +11,7 @@ from blockstore.api.volumes.cloning import Sharing, fetch_sharing, flatten
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import SnapshotDelete, SnapshotHold, SnapshotRecord, VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, SnapshotHeld, kind_words
@@ -165,3 +166,38 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
     async def facts(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> dict[str, int | float | str]:
         """Return statistics about the volume, such as its numbers of keys, bytes and chunks."""
         return (await self._session.request(VolumeInfo(), timeout)).facts
+
+    async def role(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:
+        """Return `"primary"`, `"demoted"` or `"mirror"`, or None if the volume has never been mirrored.
+
+        The role is `"frozen"` while the volume is being archived.
+        """
+        return (await fetch_role(self._session, timeout)).role or None
+
+    async def demote(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Stop writes to a primary, so that the peer can promote its mirror without loss.
+
+        Later writes raise `ReadOnlyVolume`. The call is idempotent, and only a forced promotion undoes it.
+
+        Raises:
+            PreconditionFailed: The volume is a mirror, or is not mirrored.
+        """
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.demote(self._session, timeout)
+
+    async def promote(self, *, force: bool = False, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Copy the last writes of the demoted peer, and make this volume the writable primary.
+
+        The call is idempotent. Repeat it after an interruption.
+
+        Args:
+            force: Promote without the peer, in the state that readers see now. The old primary keeps its
+                other writes as a held snapshot when it follows. A block device's writer is fenced.
+
+        Raises:
+            PreconditionFailed: The peer is not demoted, or `force` is set and the first copy is incomplete.
+        """
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.promote(self._session, force, None, timeout)

@@ -21,6 +21,7 @@ ARGUMENTS = {
     "policy": "replicated(3)", "keep": "daily=3", "role": "read", "directory": "/d",
     "repository": "/r", "secret": "s", "volume": 1, "taken": 1.0, "at": "s", "digest": "drain-1-0-0123456789",
     "disk": 1, "overlap": 1.0, "path": "/nowhere/new.pem", "enabled": True,
+    "address": "tcp://127.0.0.1:1", "peer": "p",
     "rule": aio.Expiry(days=1), "rules": [aio.Expiry(days=1)],
 }  # fmt: skip
 """Values for required parameters."""

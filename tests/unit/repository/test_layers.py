@@ -32,7 +32,7 @@ LAYERS = (
     "daemon.setup", "daemon",
     "client",
     "mirroring",
-    "api.admin", "api.volumes", "api.devices", "api.objects", "api.trees", "api.sync",
+    "api.location", "api.admin", "api.volumes", "api.devices", "api.objects", "api.trees", "api.sync",
     "api.datasets", "api",
     "backup",
     "api.blocking", "api.diagnosis_driver", "backup.job",  # The blocking `Store` has a `backup` method.

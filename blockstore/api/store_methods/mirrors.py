@@ -1,0 +1,242 @@
+"""The `Store` methods that manage peers and mirrors. They import the copier only when they need it."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+
+from blockstore.api.location import PathLike, parse_seeds
+from blockstore.api.store_methods.base import StoreBase
+from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_status
+from blockstore.client import mirror_control
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import InvalidRequest
+from blockstore.formatting import parse_size
+from blockstore.mirroring.cycle import CycleProgress, OnProgress
+from blockstore.models.bucket import check_volume_name
+
+CopyProgress = Callable[[int, int], None]
+"""A callback that receives the numbers of keys and bytes copied so far. It may run in another thread."""
+
+
+class MirrorMethods(StoreBase):
+    """Manages peers, mirrors and the roles of volumes."""
+
+    async def add_peer(
+        self,
+        name: str,
+        address: str,
+        *,
+        credentials: PathLike | None = None,
+        rate: int | str | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> Peer:
+        """Add another cluster as a peer, or replace all settings of the peer with this name.
+
+        The peer is contacted first, so that a wrong address or credential is never stored.
+
+        Args:
+            name: The name by which mirrors refer to the peer.
+            address: The addresses of its nodes, as `tcp://host:port[,host:port...]`.
+            credentials: The path of a credential that the peer issued, normally with the role `mirror`. Its
+                content is stored in this store. Omit it if the peer does not use TLS.
+            rate: The limit for copying from the peer, in bytes per second or in a form such as `"50MB/s"`.
+
+        Raises:
+            InvalidRequest: The address belongs to this store, or a node of either side is too old.
+            PermissionDenied: The peer rejected the credential, or the caller is not an administrator.
+        """
+        from blockstore.api.volumes import mirrors
+        from blockstore.codec.credential import read_bundle
+
+        cluster, bytes_per_second = self._cluster, _to_bytes_per_second(rate)
+        await cluster.require_level(LEVEL_WITH_MIRRORS, "mirroring", timeout)
+        await mirror_control.fetch_peers(cluster, timeout)  # Report a local failure as such.
+        parse_seeds(address)
+        credential = b""
+        if credentials is not None:
+            bundle = await self._ready.offload(lambda: read_bundle(os.path.expanduser(credentials)))
+            credential = bundle.to_pem().encode()
+        await mirrors.check_peer(cluster, name, address, credential, timeout)
+        await mirror_control.add_peer(
+            cluster, name, address, credential, timeout, bytes_per_second=bytes_per_second
+        )
+        return Peer(name, address, bytes_per_second or None, bool(credential))
+
+    async def peers(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Peer]:
+        """List all peers, sorted by name. Their credentials are never returned."""
+        views = await mirror_control.fetch_peers(self._cluster, timeout)
+        return [
+            Peer(view.name, view.address, view.bytes_per_second or None, view.has_credential)
+            for view in sorted(views, key=lambda view: view.name)
+        ]
+
+    async def remove_peer(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Remove a peer and its stored credential.
+
+        Raises:
+            NotFound: The peer does not exist.
+            InvalidRequest: A mirror still uses the peer.
+        """
+        await mirror_control.remove_peer(self._cluster, name, timeout)
+
+    async def add_mirror(
+        self,
+        name: str,
+        *,
+        peer: str,
+        remote: str | None = None,
+        every: float = mirror_control.DEFAULT_INTERVAL_SECONDS,
+        policy: str | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> MirrorStatus:
+        """Pair a volume with a volume of a peer. The store then copies in the background.
+
+        Call this first at the site that receives the copy, where it creates a read-only volume. Then call it
+        at the source, so that the source notices a forced promotion. Repeating the call is safe, and changes
+        the interval.
+
+        Args:
+            name: The name of the local volume.
+            peer: The name of the peer.
+            remote: The name of the volume at the peer. Defaults to `name`.
+            every: The interval between cycles, in seconds.
+            policy: The storage policy of a new local volume. Defaults to this store's default policy.
+
+        Raises:
+            NotFound: The peer or its volume does not exist.
+            AlreadyExists: An unrelated local volume with data or snapshots has the name. It is unchanged.
+        """
+        from blockstore.api.volumes import mirrors
+
+        check_volume_name("volume", name)
+        check_volume_name("volume", remote or name)
+        if isinstance(every, bool) or not isinstance(every, int | float) or not 1 <= every <= 7 * 86_400:
+            raise InvalidRequest(
+                f"The interval of a mirror must be between 1 second and 7 days, not {every!r}."
+            )
+        access = await mirror_control.fetch_peer_access(self._cluster, peer, timeout)
+        await mirrors.add_mirror(self._cluster, name, access, remote or name, policy or "", every, timeout)
+        record = await mirror_control.fetch_mirror(await self._find_session(name, timeout), timeout)
+        if record is None:
+            raise mirrors.no_mirror(name)
+        return await fetch_status(self._cluster, record, timeout)
+
+    async def mirrors(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[MirrorStatus]:
+        """List the status of all mirrors, sorted by name. The peers are not contacted."""
+        records = await mirror_control.fetch_mirrors(self._cluster, timeout)
+        return [
+            await fetch_status(self._cluster, record, timeout)
+            for record in sorted(records, key=lambda record: record.name)
+        ]
+
+    async def remove_mirror(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Stop the cycles of a volume at this site.
+
+        The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror therefore
+        stays read-only: `promote(name, force=True)` makes it writable, and `add_mirror` resumes it.
+
+        Raises:
+            NotFound: The volume does not exist or has no mirror.
+        """
+        from blockstore.api.volumes import mirrors
+
+        session = await self._find_session(name, timeout)
+        if await mirror_control.fetch_mirror(session, timeout) is None:
+            raise mirrors.no_mirror(name)
+        await mirror_control.remove_mirror(session, timeout)
+
+    async def sync_mirror(
+        self, name: str, *, progress: CopyProgress | None = None, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> MirrorSync:
+        """Run one cycle now. Afterward, a mirror shows every write that the peer completed before the call.
+
+        A primary copies nothing, because each site pulls. If the peer was promoted by force, the primary
+        becomes its mirror and keeps its own state as a held snapshot. `timeout` does not limit the transfer,
+        and an interrupted call resumes where it stopped.
+
+        Args:
+            name: The name of the local volume.
+            progress: Called with the numbers of keys and bytes copied so far, possibly in another thread.
+
+        Raises:
+            NotFound: The volume has no mirror, or the peer's volume was deleted. Nothing was changed.
+            PreconditionFailed: The peer's volume is not a copy of this one. Nothing was changed.
+        """
+        from blockstore.api.volumes import mirrors
+
+        session = await self._find_session(name, timeout)
+        result = await mirrors.sync_mirror(session, _adapt(progress), timeout)
+        cycle = result.cycle
+        return MirrorSync(
+            name,
+            result.local.role,
+            result.peer.role,
+            cycle.snapshots if cycle else (),
+            cycle.n_keys if cycle else 0,
+            cycle.fetched_bytes if cycle else 0,
+            result.diverged or None,
+        )
+
+    async def role(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:
+        """Return the role of the named volume, as the volume's own `role` method does."""
+        return (await fetch_role(await self._find_session(name, timeout), timeout)).role or None
+
+    async def demote(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Stop writes to the named volume, as the volume's own `demote` method does."""
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.demote(await self._find_session(name, timeout), timeout)
+
+    async def promote(
+        self,
+        name: str,
+        *,
+        force: bool = False,
+        progress: CopyProgress | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> None:
+        """Make the named volume the primary, as the volume's own `promote` method does.
+
+        Args:
+            name: The name of the local volume.
+            force: Promote without the peer. Writes that have not been copied are missing here.
+            progress: As for `sync_mirror`.
+        """
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.promote(await self._find_session(name, timeout), force, _adapt(progress), timeout)
+
+    async def _find_session(self, name: str, timeout: TimeLimit) -> VolumeSession:
+        """Return the session of a volume of any kind, or raise `NotFound`."""
+        check_volume_name("volume", name)
+        cluster = self._cluster
+        deadline = cluster.caller.now() + seconds(timeout)
+        view = await cluster.retry(lambda: cluster.fetch_volume(name, "volume", deadline), deadline)
+        return self._session(name, view.kind, view.volume)
+
+
+def _adapt(progress: CopyProgress | None) -> OnProgress | None:
+    if progress is None:
+        return None
+
+    def report(state: CycleProgress) -> None:
+        progress(state.n_keys, state.copied_bytes)
+
+    return report
+
+
+def _to_bytes_per_second(rate: int | str | None) -> int:
+    """Return a rate limit in bytes per second, or 0 for None."""
+    if rate is None:
+        return 0
+    n_bytes = parse_size(str(rate).strip().removesuffix("/s"))
+    if n_bytes is None or n_bytes < 1:
+        raise InvalidRequest(
+            f"{rate!r} is not a rate. Use bytes per second in a form such as 50MB/s, or omit it for no limit."
+        )
+    return int(n_bytes)

@@ -1,0 +1,132 @@
+"""The values that the mirroring methods return."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.history import fetch_snapshots
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.messages import MirrorReport, MirrorView
+from blockstore.errors import BlockStoreError
+from blockstore.mirroring import pair
+from blockstore.public import public
+
+OWNER_SECONDS = 3.0
+"""How long a status waits for a volume's owner before it falls back to the copier's last report."""
+
+
+@public("blockstore")
+@dataclass(frozen=True)
+class Peer:
+    """Another cluster with which this store mirrors volumes.
+
+    Attributes:
+        name: The name by which mirrors refer to the peer.
+        address: The addresses of its nodes, as `tcp://host:port[,host:port...]`.
+        rate: The limit for copying from it, in bytes per second, or None.
+        has_credential: Whether the connection uses TLS with a stored credential.
+    """
+
+    name: str
+    address: str
+    rate: int | None
+    has_credential: bool
+
+
+@public("blockstore")
+@dataclass(frozen=True)
+class MirrorStatus:
+    """A local volume that is paired with a volume of a peer.
+
+    Attributes:
+        name: The name of the local volume.
+        kind: `"bucket"`, `"block"` or `"tree"`.
+        peer: The name of the peer.
+        remote: The name of the volume at the peer.
+        role: `"primary"`, `"demoted"` or `"mirror"`, or None if it is unknown.
+        peer_role: The role at the peer when the copier last looked, or None.
+        every: The interval between cycles, in seconds.
+        is_complete: False until the first copy has been published.
+        lag_seconds: The age of the last moment at which both sides are known to have been equal, or None.
+        pending_bytes: The bytes that the current transfer has listed but not yet copied.
+        copied_bytes: The bytes that the daemons have copied since the mirror was added.
+        bytes_per_second: The rate of the current or last transfer.
+        error: Why the last cycle failed, or None.
+        is_one_way: The peer has not added the mirror, so it would not notice a forced promotion.
+        diverged: The local snapshots that keep writes which a forced promotion left behind.
+    """
+
+    name: str
+    kind: str
+    peer: str
+    remote: str
+    role: str | None
+    peer_role: str | None
+    every: float
+    is_complete: bool
+    lag_seconds: float | None
+    pending_bytes: int
+    copied_bytes: int
+    bytes_per_second: float
+    error: str | None
+    is_one_way: bool
+    diverged: tuple[str, ...]
+
+
+@public("blockstore")
+@dataclass(frozen=True)
+class MirrorSync:
+    """The result of one cycle of a mirror.
+
+    Attributes:
+        name: The name of the local volume.
+        role: Its role after the cycle. Only a `"mirror"` receives data.
+        peer_role: The role of the peer's volume.
+        snapshots: The snapshots that the cycle published, oldest first. Empty if nothing had changed.
+        changed_keys: The number of keys that were written, deleted or reverted.
+        fetched_bytes: The bytes of values that were read from the peer.
+        diverged: The held snapshot in which this cycle kept diverged writes, or None.
+    """
+
+    name: str
+    role: str
+    peer_role: str
+    snapshots: tuple[str, ...] = ()
+    changed_keys: int = 0
+    fetched_bytes: int = 0
+    diverged: str | None = None
+
+
+async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
+    """Combine the copier's last report with the volume's current role and snapshots."""
+    report = record.report or MirrorReport(0.0)
+    role, diverged, error = report.role, report.diverged, report.error
+    is_complete = record.lag_seconds is not None
+    session = VolumeSession(cluster, record.name, record.kind, record.volume)
+    limit = min(seconds(timeout), OWNER_SECONDS)
+    try:
+        state = await fetch_role(session, limit)
+        role, is_complete = state.role, pair.is_complete(state)
+        diverged = pair.find_diverged(await fetch_snapshots(session, limit))
+    except BlockStoreError as failure:
+        error = error or str(failure)
+    return MirrorStatus(
+        record.name,
+        record.kind,
+        record.peer,
+        record.remote,
+        role or None,
+        report.peer_role or None,
+        record.interval_seconds,
+        is_complete,
+        record.lag_seconds,
+        report.pending_bytes,
+        report.copied_bytes,
+        report.bytes_per_second,
+        error or None,
+        report.is_one_way,
+        diverged,
+    )

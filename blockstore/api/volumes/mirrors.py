@@ -1,0 +1,192 @@
+"""The operations on a mirrored volume that need its peer or the copier.
+
+Import this module lazily, because it imports trio.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
+from blockstore.client import mirror_control
+from blockstore.client.cluster import ClusterSession, require_volume
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.codec.messages import CreateVolume, MirrorView, PeerAccess, VolumeView
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, kind_words
+from blockstore.mirroring import pair, pair_driver
+from blockstore.mirroring.cycle import OnProgress
+from blockstore.mirroring.pair_driver import PairResult
+from blockstore.mirroring.window import Window
+
+T = TypeVar("T")
+
+
+async def find_volume(cluster: ClusterSession, name: str, timeout: TimeLimit) -> VolumeView | None:
+    """Look up a volume of any kind, and return None if it does not exist."""
+    deadline = cluster.caller.now() + seconds(timeout)
+    try:
+        return await cluster.retry(lambda: cluster.fetch_volume(name, "volume", deadline), deadline)
+    except NotFound:
+        return None
+
+
+async def check_peer(
+    cluster: ClusterSession, name: str, address: str, credential: bytes, timeout: TimeLimit
+) -> None:
+    """Raise an error unless the address and the credential lead to another cluster that can mirror."""
+
+    async def check(peer: ClusterSession) -> None:
+        if peer.cluster_id == cluster.cluster_id:
+            raise InvalidRequest(f"{address} belongs to this cluster. A peer must be another cluster.")
+        if not await peer.supports_level(LEVEL_WITH_MIRRORS, timeout):
+            raise InvalidRequest(
+                f"A node of peer {name!r} runs an older release that does not support mirroring. Upgrade "
+                "all its nodes first."
+            )
+
+    await run_under_trio(
+        cluster, lambda _: run_inside(connect_peer(name, address, credential, timeout), check)
+    )
+
+
+async def add_mirror(
+    cluster: ClusterSession,
+    name: str,
+    access: PeerAccess,
+    remote: str,
+    policy: str,
+    interval_seconds: float,
+    timeout: TimeLimit,
+) -> None:
+    """Pair a local volume with a peer's, and create the local one if necessary.
+
+    The record is written last, so the daemons never see half a pair. Repeating the call completes it.
+    """
+
+    async def add(here: ClusterSession, there: ClusterSession) -> None:
+        source = await _open_remote(there, access, remote, timeout)
+        view = await find_volume(here, name, timeout)
+        if view is None:
+            pair.check_source(source.name, await fetch_role(source, timeout))
+            message = CreateVolume(name, source.kind, policy, False, here.next_request(), prefer_zones=True)
+            view = require_volume(await here.control(message, here.caller.now() + seconds(timeout)))
+        elif view.kind != source.kind:
+            raise pair.name_in_use(name, view.kind)
+        elif policy:
+            message = CreateVolume(name, view.kind, policy, True, here.next_request(), prefer_zones=True)
+            await here.control(message, here.caller.now() + seconds(timeout))  # Refuses another policy.
+        local = VolumeSession(here, name, view.kind, view.volume)
+        record = await mirror_control.fetch_mirror(local, timeout)
+        if record is not None and (record.peer, record.remote) != (access.peer.name, remote):
+            error = AlreadyExists(f"mirror of {name!r} with peer {record.peer!r}", "mirror", name)
+            error.next_step = f"A volume has one mirror. Run `blockstore mirror remove {name}` first."
+            raise error
+        await pair_driver.form_pair(source, local, timeout)
+        await mirror_control.add_mirror(
+            local, access.peer.name, remote, timeout, interval_seconds=interval_seconds
+        )
+
+    await _run_with_peer(cluster, access, add, timeout)
+
+
+async def sync_mirror(session: VolumeSession, progress: OnProgress | None, timeout: TimeLimit) -> PairResult:
+    """Run one cycle of the volume's pair."""
+    record = await mirror_control.fetch_mirror(session, timeout)
+    if record is None:
+        raise no_mirror(session.name)
+
+    async def sync(peer: VolumeSession, local: VolumeSession, window: Window) -> PairResult:
+        return await pair_driver.sync_pair(peer, local, window=window, progress=progress, timeout=timeout)
+
+    return await _run_with_pair(session, record, sync, timeout)
+
+
+async def promote(
+    session: VolumeSession, force: bool, progress: OnProgress | None, timeout: TimeLimit
+) -> None:
+    """Make the volume the primary. With `force`, neither the peer nor a mirror record is needed."""
+    if force:
+        await pair_driver.force_promote(session, timeout)
+        return
+    role = await fetch_role(session, timeout)
+    if pair.is_promoted(session.name, role):
+        await pair_driver.remove_copied_locks(session, role, timeout)
+        return
+    record = await mirror_control.fetch_mirror(session, timeout)
+    if record is None:
+        error = PreconditionFailed(f"Cannot promote {session.name!r} without force, because it has no peer.")
+        error.next_step = (
+            f"To make it writable as it is, run `blockstore mirror promote {session.name} --force`."
+        )
+        raise error
+
+    async def take_over(peer: VolumeSession, local: VolumeSession, window: Window) -> None:
+        await pair_driver.promote(peer, local, window=window, progress=progress, timeout=timeout)
+
+    await _run_with_pair(session, record, take_over, timeout)
+
+
+async def demote(session: VolumeSession, timeout: TimeLimit) -> None:
+    """Stop writes to the primary."""
+    await pair_driver.demote(session, timeout)
+
+
+def no_mirror(name: str) -> NotFound:
+    """Return the error for a volume without a mirror record."""
+    error = NotFound(f"mirror of {name!r}", "mirror", name)
+    error.next_step = "`blockstore mirror status` lists the mirrors, and `blockstore mirror add` adds one."
+    return error
+
+
+def _rebind(session: VolumeSession, cluster: ClusterSession) -> VolumeSession:
+    return VolumeSession(cluster, session.name, session.kind, session.volume)
+
+
+async def _open_remote(
+    peer: ClusterSession, access: PeerAccess, name: str, timeout: TimeLimit, kind: str = "volume"
+) -> VolumeSession:
+    view = await find_volume(peer, name, timeout)
+    if view is None:
+        error = NotFound(f"{kind_words(kind)} {name!r} at peer {access.peer.name!r}", kind_words(kind), name)
+        error.next_step = (
+            "Nothing was changed here. For a new mirror, run `blockstore mirror add` first at the site that "
+            "receives the copy. If the source was deleted, `blockstore mirror promote --force` makes its "
+            "mirror writable."
+        )
+        raise error
+    return VolumeSession(peer, name, view.kind, view.volume)
+
+
+async def _run_with_peer(
+    cluster: ClusterSession,
+    access: PeerAccess,
+    work: Callable[[ClusterSession, ClusterSession], Awaitable[T]],
+    timeout: TimeLimit,
+) -> T:
+    """Run `work` under trio with sessions of the local store and of the peer."""
+
+    async def run(here: ClusterSession) -> T:
+        opening = connect_peer(access.peer.name, access.peer.address, access.credential, timeout)
+        return await run_inside(opening, lambda there: work(here, there))
+
+    return await run_under_trio(cluster, run)
+
+
+async def _run_with_pair(
+    session: VolumeSession,
+    record: MirrorView,
+    work: Callable[[VolumeSession, VolumeSession, Window], Awaitable[T]],
+    timeout: TimeLimit,
+) -> T:
+    """Run `work` under trio with sessions of the peer's volume and of the local one."""
+    access = await mirror_control.fetch_peer_access(session.cluster, record.peer, timeout)
+
+    async def run(here: ClusterSession, there: ClusterSession) -> T:
+        peer = await _open_remote(there, access, record.remote, timeout, record.kind)
+        return await work(peer, _rebind(session, here), Window(access.peer.bytes_per_second))
+
+    return await _run_with_peer(session.cluster, access, run, timeout)

@@ -1,0 +1,241 @@
+"""`blockstore mirror`: copies of volumes at a second site, and switching between the sites."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import asdict
+
+import click
+
+import blockstore
+from blockstore.errors import NotFound
+from blockstore.formatting import format_count, format_duration, format_size
+from blockstore_cli.output import ProgressLine, confirm, escape_lines, format_table, print_result
+from blockstore_cli.quantities import DURATION
+from blockstore_cli.settings import CommandGroup, example, settings
+
+_yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
+
+
+@click.group(
+    cls=CommandGroup,
+    epilog=example("blockstore mirror add photos vm1 home --peer berlin", "blockstore mirror status"),
+)
+def mirror() -> None:
+    """Mirror volumes to a second cluster, and switch between the sites.
+
+    A mirror is a read-only copy that follows its primary. For a planned switchover, run `demote` at the
+    primary's site and then `promote` at the other. After a disaster, run `promote --force`.
+    """
+
+
+@mirror.command(
+    epilog=example("blockstore mirror add photos vm1 --peer berlin --every 1min --policy 'ec(4,2)'")
+)
+@click.argument("names", nargs=-1, required=True)
+@click.option("--peer", required=True, metavar="NAME", help="Peer that has the volumes.")
+@click.option("--every", type=DURATION, default="10s", show_default=True, help="Interval between cycles.")
+@click.option("--policy", help="Storage policy of new local volumes. Defaults to this store's policy.")
+@click.option("--remote", metavar="NAME", help="Name of the volume at the peer, if it differs.")
+def add(names: tuple[str, ...], peer: str, every: float, policy: str | None, remote: str | None) -> None:
+    """Mirror volumes of a peer to this store.
+
+    Run this first at the site that receives the copies. Then run it at the source, so that the source notices
+    a forced promotion and can fail back. An unrelated local volume that holds data is never overwritten.
+    """
+    if remote is not None and len(names) > 1:
+        raise click.UsageError("--remote applies to a single volume.")
+    with settings().open() as store:
+        for name in names:
+            added = store.add_mirror(name, peer=peer, remote=remote, every=every, policy=policy)
+            if added.role == "mirror":
+                text = f"{name} mirrors {added.remote} of {peer} every {format_duration(every)}."
+            else:
+                text = f"{name} is paired with {added.remote} of {peer}. Its role here is {added.role}."
+            print_result(asdict(added), text)
+
+
+@mirror.command(epilog=example("blockstore mirror status", "blockstore mirror status photos --json"))
+@click.argument("names", nargs=-1)
+def status(names: tuple[str, ...]) -> None:
+    """Show the role, lag and last error of mirrors."""
+    with settings().open() as store:
+        mirrors = store.mirrors()
+    if names:
+        mirrors = [_select(mirrors, name) for name in names]
+    rows = [
+        (
+            entry.name,
+            entry.role or "unknown",
+            entry.peer,
+            entry.peer_role or "unknown",
+            _describe_lag(entry),
+            format_size(entry.pending_bytes),
+            f"{format_size(entry.bytes_per_second)}/s",
+        )
+        for entry in mirrors
+    ]
+    table = format_table(
+        ("NAME", "ROLE", "PEER", "PEER ROLE", "LAG", "PENDING", "RATE"), rows, "PENDING,RATE"
+    )
+    notes = [escape_lines(note) for entry in mirrors for note in _list_notes(entry)]
+    print_result([asdict(entry) for entry in mirrors], "\n".join([table or "There are no mirrors.", *notes]))
+
+
+@mirror.command(epilog=example("blockstore mirror sync photos"))
+@click.argument("names", nargs=-1, required=True)
+def sync(names: tuple[str, ...]) -> None:
+    """Run one cycle in the foreground.
+
+    Afterward, a mirror shows every write that its primary completed before this command. An interrupted cycle
+    resumes where it stopped.
+    """
+    with settings().open() as store:
+        for name in names:
+            with _show_progress() as progress:
+                result = store.sync_mirror(name, progress=progress)
+            print_result(asdict(result), _describe_sync(result))
+
+
+@mirror.command(epilog=example("blockstore mirror demote photos"))
+@click.argument("names", nargs=-1, required=True)
+def demote(names: tuple[str, ...]) -> None:
+    """Stop writes to a primary, to begin a planned switchover.
+
+    Stop applications, guests and mounts first: their later writes fail. Then run `promote` at the other site.
+    To make the volume writable here again instead, run `promote --force` here.
+    """
+    with settings().open() as store:
+        for name in names:
+            store.demote(name)
+            print_result(
+                {"name": name, "role": "demoted"},
+                f"{name} is demoted and read-only. Run `blockstore mirror promote {name}` at the other site.",
+            )
+
+
+@mirror.command(
+    epilog=example("blockstore mirror promote photos", "blockstore mirror promote photos --force")
+)
+@click.argument("names", nargs=-1, required=True)
+@click.option("--force", is_flag=True, help="Promote without the peer, and without its uncopied writes.")
+@_yes_option
+def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
+    """Make a mirror the writable primary.
+
+    The peer's volume must be demoted. Its last writes are copied first, so nothing is lost.
+
+    With --force, the peer is not contacted, and the volume becomes writable in the state that it shows now.
+    When the old primary reaches this site again, it becomes the mirror and keeps its own state as the held
+    snapshot diverged-N. To rehearse a disaster, use a clone instead.
+    """
+    with settings().open() as store:
+        if force:
+            mirrors = {entry.name: entry for entry in store.mirrors()}
+            roles = {name: store.role(name) for name in names}
+            losses = [
+                _describe_loss(name, role, mirrors.get(name))
+                for name, role in roles.items()
+                if role in ("mirror", "demoted")
+            ]
+            if losses:
+                confirm("\n".join([*losses, f"Promote {', '.join(names)} by force"]), yes)
+        for name in names:
+            with _show_progress() as progress:
+                store.promote(name, force=force, progress=progress)
+            print_result({"name": name, "role": "primary"}, f"{name} is the primary and accepts writes.")
+
+
+@mirror.command(epilog=example("blockstore mirror remove photos"))
+@click.argument("names", nargs=-1, required=True)
+def remove(names: tuple[str, ...]) -> None:
+    """Stop mirroring at this site, and keep the volume.
+
+    The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror stays read-only
+    until you run `promote --force`, and `add` resumes it. To end a pair, run `remove` at both sites first:
+    otherwise the old primary follows the promoted volume. Then delete the snapshots named mirror-*.
+    """
+    with settings().open() as store:
+        for name in names:
+            entry = _select(store.mirrors(), name)
+            store.remove_mirror(name)
+            print_result({"name": name, "role": entry.role, "removed": True}, _describe_removal(entry))
+
+
+def _select(mirrors: list[blockstore.MirrorStatus], name: str) -> blockstore.MirrorStatus:
+    for entry in mirrors:
+        if entry.name == name:
+            return entry
+    error = NotFound(f"mirror of {name!r}", "mirror", name)
+    error.next_step = "`blockstore mirror status` lists the mirrors."
+    raise error
+
+
+@contextmanager
+def _show_progress() -> Iterator[Callable[[int, int], None]]:
+    line = ProgressLine("", 0, 0)
+
+    def update(n_keys: int, n_bytes: int) -> None:
+        line.verb = f"Copied {format_size(n_bytes)}, keys:"
+        line.advance(n_keys - line.items, 0)
+
+    try:
+        yield update
+    finally:
+        line.end()
+
+
+def _describe_lag(entry: blockstore.MirrorStatus) -> str:
+    if not entry.is_complete:
+        return "first copy"
+    return "unknown" if entry.lag_seconds is None else format_duration(entry.lag_seconds)
+
+
+def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
+    if entry.error:
+        yield f"{entry.name}: the last cycle failed. {entry.error}"
+    if entry.is_one_way:
+        yield f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back."
+    for snapshot in entry.diverged:
+        yield f"{entry.name}: snapshot {snapshot} keeps writes that a forced promotion left behind."
+
+
+def _describe_sync(result: blockstore.MirrorSync) -> str:
+    name = result.name
+    if result.role != "mirror":
+        return f"The role of {name} here is {result.role}, so there is nothing to copy to this site."
+    text = f"{name} is up to date."
+    if result.snapshots:
+        text += f" Changed {format_count(result.changed_keys, 'key')} and copied "
+        text += f"{format_size(result.fetched_bytes)}."
+    if result.diverged:
+        text += f" The peer was promoted by force. The previous state is the held snapshot {result.diverged}."
+    return text
+
+
+def _describe_loss(name: str, role: str, entry: blockstore.MirrorStatus | None) -> str:
+    peer = entry.peer if entry else "the other site"
+    if role == "demoted":
+        missing = f"{name} is demoted. If {peer} was promoted meanwhile, its writes will be missing here."
+    elif entry is None or entry.lag_seconds is None:
+        missing = f"{name} will lose the writes that {peer} accepted since the last completed cycle."
+    else:
+        missing = f"{name} will lose up to the last {format_duration(entry.lag_seconds)} of writes at {peer}."
+    return (
+        f"{missing} They survive only at {peer}, which stays writable until its own mirror reaches this site "
+        "and then keeps them as a snapshot."
+    )
+
+
+def _describe_removal(entry: blockstore.MirrorStatus) -> str:
+    name = entry.name
+    text = f"Stopped mirroring {name} at this site. Its data and snapshots remain"
+    if entry.role == "primary":
+        return f"{text}, and it stays writable. Run `blockstore mirror remove` at {entry.peer} too."
+    if not entry.is_complete:
+        return f"{text}, but its first copy is incomplete. Delete the volume, or add the mirror again."
+    return (
+        f"{text}, and it stays read-only. To make it writable, run `blockstore mirror remove` at "
+        f"{entry.peer} too, and then `blockstore mirror promote {name} --force` here."
+    )
