@@ -13,12 +13,12 @@ from random import Random
 
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.volume.serving.authorization import is_mirroring_snapshot, is_temporary_snapshot
 
 NAME_CHARACTERS_MAX = 128
 
 _CYCLE_NAME = re.compile(r"mirror-[0-9a-f]{12}")
-_OWN_NAME = re.compile(r"mirror-([0-9a-f]{12}|(last|forced)-[0-9a-f]+)(\+[0-9a-f]+)?")
-_TEMPORARY_NAME = re.compile(r"(copying|checking)-[0-9a-f]{16}|backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")
+_BACKUP_NAME = re.compile(r"backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")
 
 
 def new_cycle_name(rng: Random) -> str:
@@ -33,12 +33,15 @@ def is_cycle_snapshot(snapshot: SnapshotRecord) -> bool:
 
 def is_own(snapshot: SnapshotRecord) -> bool:
     """Return True if mirroring took the snapshot. A name such as `mirror-test` belongs to a user."""
-    return _OWN_NAME.fullmatch(snapshot.name) is not None
+    return is_mirroring_snapshot(snapshot.name)
 
 
 def is_named(snapshot: SnapshotRecord) -> bool:
     """Return True if the snapshot is a user's, and therefore travels."""
-    return not (snapshot.scheduled or is_own(snapshot) or _TEMPORARY_NAME.fullmatch(snapshot.name))
+    name = snapshot.name
+    return not (
+        snapshot.scheduled or is_own(snapshot) or is_temporary_snapshot(name) or _BACKUP_NAME.fullmatch(name)
+    )
 
 
 def with_published(snapshots: Sequence[SnapshotRecord], published: int) -> list[SnapshotRecord]:

@@ -15,7 +15,7 @@ from blockstore import aio, config
 from blockstore.client import segment_writer, volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
-from blockstore.codec.messages import ListKeys, SnapshotCreate, SnapshotDelete, VolumeInfo
+from blockstore.codec.messages import ListKeys, Restore, SnapshotCreate, SnapshotDelete, VolumeInfo
 from blockstore.codec.segments import STAGED, is_segmented
 from blockstore.errors import Corrupt, PreconditionFailed, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
@@ -23,6 +23,7 @@ from blockstore.mirroring import copier_driver, plan, transfer_driver
 from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, revert_unpublished, run_cycle
 from blockstore.mirroring.fetcher_driver import EntryRange
 from blockstore.mirroring.window import Window
+from tests.support.processes.rot import flip_stored_byte
 
 SECONDS = 60.0
 NAME = "volume"
@@ -141,17 +142,17 @@ async def test_a_device_keeps_its_size_and_its_holes(stores: tuple[aio.Store, ai
 async def test_a_tree_keeps_inodes_links_and_times(stores: tuple[aio.Store, aio.Store]) -> None:
     tree = await stores[0].create_file_tree(NAME)
     await tree.mkdir("/docs")
-    await tree.write_bytes("/docs/large", noise(2 * MiB + 7))
-    await tree.write_bytes("/small", b"text")
+    await tree.write("/docs/large", noise(2 * MiB + 7))
+    await tree.write("/small", b"text")
     await tree.link("/small", "/docs/linked")
     pair = await connect(stores, "tree")
     await pair.sync()
-    await tree.chmod("/docs/large", 0o600)
+    await tree.set_attributes("/docs/large", mode=0o600)
     assert (await pair.sync()).fetched_bytes == 0
     copy = await pair.far.file_tree(NAME)
     for path in ("/", "/docs", "/docs/large", "/docs/linked", "/small"):
         assert await copy.stat(path) == await tree.stat(path)
-    assert await copy.read_bytes("/docs/large") == noise(2 * MiB + 7)
+    assert await copy.read("/docs/large") == noise(2 * MiB + 7)
 
 
 async def test_an_idle_cycle_writes_nothing(pair: Pair, bucket: aio.Bucket) -> None:
@@ -172,10 +173,10 @@ async def test_an_idle_cycle_writes_nothing(pair: Pair, bucket: aio.Bucket) -> N
 
 async def test_a_restored_object_gets_its_new_etag_without_its_data(pair: Pair, bucket: aio.Bucket) -> None:
     await bucket.put("a", noise(1_000))
-    await bucket.snapshot("before")
+    before = await pair.source.request(SnapshotCreate("before"), SECONDS)
     await pair.sync()
     await bucket.delete("a")
-    await bucket.restore("a", at="before")
+    await pair.source.request(Restore((b"a",), before.sequence), SECONDS)
     assert (await pair.sync()).fetched_bytes == 0
 
 
@@ -285,6 +286,20 @@ async def test_an_unreadable_value_stops_the_cycle_until_it_is_replaced(
         assert await dump(pair.mirror) == before
     await bucket.put("a", b"repaired")
     await pair.sync()
+
+
+async def test_bit_rot_in_a_named_snapshot_is_not_published(tmp_path: Path) -> None:
+    async with aio.open(tmp_path / "near") as near:
+        bucket = await near.create_bucket(NAME)
+        await bucket.put("damaged", bytes(MiB) + b"the end of the value")
+        await bucket.snapshot("monday")
+    flip_stored_byte(tmp_path / "near", b"the end of the value")
+    async with aio.open(tmp_path / "near") as near, aio.open(tmp_path / "far") as far:
+        pair = await connect((near, far), "bucket")
+        with pytest.raises(Corrupt) as raised:
+            await pair.cycle()
+        assert "monday" in raised.value.next_step
+        assert (await names(pair.source), await names(pair.mirror)) == (["monday"], [])
 
 
 async def test_a_value_with_too_many_extents_is_stored_in_segments(
