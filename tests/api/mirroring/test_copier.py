@@ -33,11 +33,11 @@ def noise(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)
 
 
-async def dump(session: VolumeSession, at: int = 0) -> dict[bytes, tuple[int, bytes, bytes | None]]:
+async def dump(session: VolumeSession, at: int = 0) -> dict[bytes, tuple[int, bytes, bytes]]:
     """Return the sequence, metadata and value of every key."""
     page = await session.fetch_page(ListKeys(at=at), SECONDS)
     assert not page.more
-    values = await session.fetch_many([entry.key for entry in page.entries], (), at, SECONDS)
+    values = [(await session.fetch(entry.key, at, 0, -1, SECONDS))[1] for entry in page.entries]
     return {e.key: (e.sequence, e.meta, value) for e, value in zip(page.entries, values, strict=True)}
 
 
