@@ -99,9 +99,8 @@ class ValueFetcher:
             return data, location
         session, pieces = self._session, []
         while start < end:
-            until = min(end, start + self._window.piece_bytes)
-            async with self._reading(until - start):
-                piece = None
+            async with self._reading(end - start, is_divisible=True) as n_bytes:
+                piece, until = None, start + n_bytes
                 if location is None or location.entry.inline >= 0:
                     location, piece = await session.fetch_inline(entry.key, at, start, until, READ_SECONDS)
                     _verify(entry, location.entry.size, location.entry.crc)
@@ -126,16 +125,16 @@ class ValueFetcher:
         return values
 
     @asynccontextmanager
-    async def _reading(self, n_bytes: int) -> AsyncGenerator[None]:
-        """Wait until the window admits a read, and hold its place. The reads ahead of it have deadlines."""
+    async def _reading(self, n_bytes: int, *, is_divisible: bool = False) -> AsyncGenerator[int]:
+        """Hold a place in the window and yield its size. The wait ends, since all reads have deadlines."""
         caller, is_received = self._caller, False
         admitted = caller.new_notifier()
-        ticket = self._window.request(n_bytes, caller.now(), admitted.notify)
+        ticket = self._window.request(n_bytes, caller.now(), admitted.notify, is_divisible=is_divisible)
         try:
             while ticket.start_at is None:
                 await admitted.wait(math.inf)
             await caller.sleep(max(0.0, ticket.start_at - caller.now()))
-            yield
+            yield ticket.n_bytes
             is_received = True
         finally:
             self._window.release(ticket, caller.now(), is_received=is_received)

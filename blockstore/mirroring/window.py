@@ -35,10 +35,10 @@ BURST_SECONDS = 0.25
 class Ticket:
     """One read's place in the window. `start_at` is None until the read is admitted."""
 
-    __slots__ = ("in_flight_bytes", "n_bytes", "on_admitted", "start_at")
+    __slots__ = ("in_flight_bytes", "is_divisible", "n_bytes", "on_admitted", "start_at")
 
-    def __init__(self, n_bytes: int, on_admitted: Callable[[], None]) -> None:
-        self.n_bytes, self.on_admitted = n_bytes, on_admitted
+    def __init__(self, n_bytes: int, on_admitted: Callable[[], None], is_divisible: bool) -> None:
+        self.n_bytes, self.on_admitted, self.is_divisible = n_bytes, on_admitted, is_divisible
         self.start_at: float | None = None
         self.in_flight_bytes = 0  # At admission, including this read.
 
@@ -67,13 +67,15 @@ class Window:
             n_bytes = min(n_bytes, int(self.rate * BURST_SECONDS))
         return max(n_bytes, PIECE_BYTES_MIN)
 
-    def request(self, n_bytes: int, now: float, on_admitted: Callable[[], None]) -> Ticket:
+    def request(
+        self, n_bytes: int, now: float, on_admitted: Callable[[], None], *, is_divisible: bool = False
+    ) -> Ticket:
         """Queue a read, which the caller must end with `release`.
 
         `on_admitted` is called, possibly immediately, once the ticket has its `start_at`. A read that exceeds
-        the bound is admitted alone.
+        the bound is admitted alone. A divisible one is cut to a piece, whose size the ticket then holds.
         """
-        ticket = Ticket(n_bytes, on_admitted)
+        ticket = Ticket(n_bytes, on_admitted, is_divisible)
         self._waiting[ticket] = None
         self._admit(now)
         return ticket
@@ -98,8 +100,10 @@ class Window:
     def _admit(self, now: float) -> None:
         while self._waiting:
             ticket = next(iter(self._waiting))
-            if self.in_flight_bytes and self.in_flight_bytes + ticket.n_bytes > self.limit_bytes:
+            n_bytes = min(ticket.n_bytes, self.piece_bytes) if ticket.is_divisible else ticket.n_bytes
+            if self.in_flight_bytes and self.in_flight_bytes + n_bytes > self.limit_bytes:
                 return
+            ticket.n_bytes = n_bytes
             del self._waiting[ticket]
             self.in_flight_bytes += ticket.n_bytes
             ticket.in_flight_bytes = self.in_flight_bytes
@@ -114,7 +118,8 @@ class Window:
         queue_seconds = seconds - self._base_seconds
         if queue_seconds > QUEUE_SECONDS_HIGH:
             # Derived from the load that this read met, so reads that were late together shrink it only once.
-            fitting = int(ticket.in_flight_bytes * (self._base_seconds + QUEUE_SECONDS_LOW) / seconds)
+            target_seconds = self._base_seconds + (QUEUE_SECONDS_LOW + QUEUE_SECONDS_HIGH) / 2
+            fitting = int(ticket.in_flight_bytes * target_seconds / seconds)
             self.limit_bytes = max(WINDOW_BYTES_MIN, min(self.limit_bytes, fitting))
         elif is_received and queue_seconds < QUEUE_SECONDS_LOW:
             # Only a load that the link has carried justifies a larger bound.

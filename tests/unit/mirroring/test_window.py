@@ -34,7 +34,7 @@ class SimulatedLink:
         while self.now < began + seconds:
             for reader in set(range(self.n_readers)) - self.tickets.keys():
                 on_admitted = partial(self.admitted.append, reader)
-                self.tickets[reader] = self.window.request(self.window.piece_bytes, self.now, on_admitted)
+                self.tickets[reader] = self.window.request(64 * MiB, self.now, on_admitted, is_divisible=True)
             while self.admitted:
                 reader = self.admitted.pop(0)
                 ticket = self.tickets[reader]
