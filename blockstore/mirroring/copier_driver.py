@@ -21,7 +21,7 @@ from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
 from blockstore.mirroring.window import Window
 
-__all__ = ["CycleProgress", "CycleResult", "revert_unpublished", "run_cycle"]
+__all__ = ["CycleProgress", "CycleResult", "run_cycle"]
 
 ATTEMPTS_MAX = 5
 """How often a cycle plans again because another copier overtook it or a snapshot was deleted."""
@@ -58,17 +58,6 @@ async def run_cycle(
         with suppress(PreconditionFailed, NotFound, AlreadyExists):
             return await cycle.run()
     return await cycle.run()
-
-
-async def revert_unpublished(mirror_session: VolumeSession, until: int, name: str) -> None:
-    """Undo all unpublished writes, and publish the unchanged state again as snapshot `name` at `until`.
-
-    `until` is the target that `begin_forced_promotion` returned. The call may be repeated.
-    """
-    role = await fetch_role(mirror_session, REQUEST_SECONDS)
-    if role.published < until:
-        await Transfer(None, mirror_session, role.published, until, Tally()).run()
-    await publish(mirror_session, until, name, 0.0, REQUEST_SECONDS)
 
 
 class _Cycle:

@@ -119,14 +119,12 @@ class _Budget:
 
 
 class Transfer:
-    """The writes that make a mirror equal to the source's snapshot `until`, or to `base` without a source.
+    """The writes that make a mirror equal to the source's snapshot `until`.
 
     The caller begins the transfer at the mirror before `run`, and publishes it afterwards.
     """
 
-    def __init__(
-        self, source: Source | None, mirror: VolumeSession, base: int, until: int, tally: Tally
-    ) -> None:
+    def __init__(self, source: Source, mirror: VolumeSession, base: int, until: int, tally: Tally) -> None:
         self._source, self._mirror, self._tally = source, mirror, tally
         self._base, self._until = base, until
         self._listed, self._values = _Budget(LISTED_BYTES_MAX), _Budget(VALUES_BYTES_MAX)
@@ -159,8 +157,6 @@ class Transfer:
         while theirs.needs_page or ours.needs_page:
             if ours.needs_page:
                 ours.add(await fetch_diff_page(self._mirror, base, until, ours.start))
-            elif self._source is None:
-                theirs.add(ChangePage(()))
             else:
                 theirs.add(await self._source.fetch_page(base, until, theirs.start))
             if steps := list(merge_diffs(theirs, ours, base)):
@@ -182,7 +178,6 @@ class Transfer:
     async def _write_inline(self, batch: Sequence[Step]) -> None:
         values: list[bytes] = []
         if entries := [step.entry for step in batch if step.mutation.size]:
-            assert self._source is not None
             values = await self._source.fetcher.fetch_values(entries, self._until)
         payload = b"".join(values)
         values.clear()
@@ -203,7 +198,6 @@ class Transfer:
 
     async def _stream(self, session: VolumeSession, step: Step) -> None:
         """Copy a value piece by piece, and start over if a takeover at the mirror loses its pieces."""
-        assert self._source is not None
         rejections = RewriteBudget(session, REQUEST_SECONDS)
         while True:
             stream = self._source.fetcher.open_value(step.entry, self._until)

@@ -20,8 +20,9 @@ from blockstore.codec.segments import STAGED, is_segmented
 from blockstore.errors import Corrupt, PreconditionFailed, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring import copier_driver, plan, transfer_driver
-from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, revert_unpublished, run_cycle
+from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, run_cycle
 from blockstore.mirroring.fetcher_driver import EntryRange
+from blockstore.mirroring.pair_driver import force_promote
 from blockstore.mirroring.window import Window
 from tests.support.processes.rot import flip_stored_byte
 
@@ -238,20 +239,21 @@ async def test_an_abandoned_transfer_is_undone(pair: Pair, bucket: aio.Bucket, k
     assert (result.n_keys, result.fetched_bytes, result.is_full) == (2, 2, not keeps_base)
 
 
-@pytest.mark.usefixtures("one_key_at_a_time")
-async def test_unpublished_writes_are_reverted(pair: Pair, bucket: aio.Bucket) -> None:
+async def test_failback_reverts_diverged_keys_by_reference(pair: Pair, bucket: aio.Bucket) -> None:
     for name in ("changed", "deleted"):
         await bucket.put(name, b"old")
     await pair.sync()
-    await bucket.put("added", b"new")
-    await bucket.put("changed", b"new")
+    await bucket.put("added", b"diverged")
+    await bucket.put("changed", b"diverged")
     await bucket.delete("deleted")
-    await pair.interrupt(3)
-    until = (await volume_roles.begin_forced_promotion(pair.mirror, SECONDS)).until
-    for _ in range(2):
-        await revert_unpublished(pair.mirror, until, "mirror-forced-1")
-    values = {key: value for key, (_, _, value) in (await dump(pair.mirror)).items()}
-    assert values == {b"changed": b"old", b"deleted": b"old"}
+    promoted = await force_promote(pair.mirror, SECONDS)
+    await (await pair.far.bucket(NAME)).put("later", b"1")
+    await volume_roles.demote(pair.source, 1, "diverged-1", SECONDS)
+    await volume_roles.follow(pair.source, promoted, SECONDS)
+    assert (await run_cycle(pair.mirror, pair.source, window=Window())).fetched_bytes == 1
+    values = {key: value for key, (_, _, value) in (await dump(pair.source)).items()}
+    assert values == {b"changed": b"old", b"deleted": b"old", b"later": b"1"}
+    assert "diverged-1" in await names(pair.source)
 
 
 @pytest.mark.parametrize("size", [100, 200 * KiB])
