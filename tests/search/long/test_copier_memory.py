@@ -1,6 +1,6 @@
 """The copier's memory does not grow with the number of keys or the size of a value.
 
-The measured process also runs both embedded stores, so the bound covers more than the copier.
+The test's process runs both embedded stores, and the measured process is their client.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 import trio
 
+import blockstore
 from blockstore import aio
 from blockstore.client.volume_roles import enable_mirroring, follow
 from blockstore.codec.checksum import crc32c
@@ -46,7 +47,7 @@ async def fill(directory: Path) -> None:
 
 
 async def copy(directory: Path) -> None:
-    """Make the first copy and print the peak resident memory in bytes."""
+    """Make the first copy, and run an idle cycle."""
     async with aio.open(directory / "near") as near, aio.open(directory / "far") as far:
         await far.create_bucket("data")
         source, mirror = near.session("data"), far.session("data")
@@ -55,17 +56,18 @@ async def copy(directory: Path) -> None:
         assert result.n_keys == N_KEYS + 101
         assert result.fetched_bytes == N_KEYS * len(VALUE) + HUGE_BYTES + 400 * MiB
         assert (await run_cycle(source, mirror, window=Window())).is_idle
-    print(1_024 * int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[0]))
 
 
 @pytest.mark.timeout(900)
 def test_first_copy_of_many_keys_and_a_huge_value(tmp_path: Path) -> None:
     trio.run(fill, tmp_path)
     command = [sys.executable, "-m", "tests.search.long.test_copier_memory", str(tmp_path)]
-    resident_bytes = int(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
+    with blockstore.open(tmp_path / "near"), blockstore.open(tmp_path / "far"):
+        resident_bytes = int(subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout)
     print(f"peak resident memory: {resident_bytes / 1e6:.0f} MB")
     assert resident_bytes < RESIDENT_BYTES_MAX
 
 
 if __name__ == "__main__":
     trio.run(copy, Path(sys.argv[1]))
+    print(1_024 * int(re.findall(r"VmHWM:\s+(\d+)", Path("/proc/self/status").read_text())[0]))
