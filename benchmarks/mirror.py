@@ -21,12 +21,11 @@ import trio
 import blockstore
 import blockstore.aio
 from benchmarks.markdown import section, table
-from blockstore.api.opening import as_cluster, open_connected
+from blockstore.api.volumes.peers import connect_peer
 from blockstore.client.session import VolumeSession
-from blockstore.client.volume_roles import enable_mirroring, follow
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB
-from blockstore.mirroring.copier_driver import run_cycle
+from blockstore.mirroring.pair_driver import form_pair, sync_pair
 from blockstore.mirroring.window import Window
 from tests.support.link_proxy import LinkProxy
 
@@ -94,20 +93,22 @@ def write_objects(site: Site, workload: Workload, numbers: Sequence[int]) -> Non
 
 
 async def run_cycles(source: Site, mirror: Site, workload: Workload, link: LinkProxy) -> Measurement:
-    place = as_cluster(*source)
+    assert source.credentials is not None
+    credential = await trio.Path(source.credentials).read_bytes()
     async with (
-        open_connected(place, TIMEOUT_SECONDS, is_peer=True) as peer,
+        connect_peer("source", source.location, credential, TIMEOUT_SECONDS) as peer,
         blockstore.aio.connect(mirror.location, credentials=mirror.credentials) as store,
     ):
         await store.create_bucket(workload.name)
-        sessions = VolumeSession(peer.cluster, workload.name), store.session(workload.name)
-        await follow(sessions[1], await enable_mirroring(sessions[0], TIMEOUT_SECONDS), TIMEOUT_SECONDS)
+        sessions = VolumeSession(peer, workload.name), store.session(workload.name)
+        await form_pair(*sessions)
         window = Window()
 
         async def measure_cycle(n_keys: int) -> Cost:
             before = link.total_bytes, time.monotonic(), time.thread_time()
-            result = await run_cycle(*sessions, window=window)
+            result = (await sync_pair(*sessions, window=window)).cycle
             after = link.total_bytes, time.monotonic(), time.thread_time()
+            assert result is not None
             assert result.n_keys == n_keys, result
             return Cost(*(end - start for start, end in zip(before, after, strict=True)))
 

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.api.sync.protected import protect_credentials
-from blockstore.client.cluster import BACKOFF_SECONDS_MAX, PEER_PATIENCE_SECONDS, ClusterSession
+from blockstore.client.cluster import BACKOFF_SECONDS_MAX, ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
@@ -160,14 +160,8 @@ async def wait_for_cluster(cluster: ClusterSession, place: ClusterLocation, time
 
 
 @asynccontextmanager
-async def open_connected(
-    place: ClusterLocation, timeout: TimeLimit, *, is_peer: bool = False
-) -> AsyncGenerator[StoreResources]:
-    """Connect to a cluster with trio and yield the store's resources.
-
-    With `is_peer`, the cluster is at another site. Its session waits longer instead of repeating or hedging
-    reads, and uses neither the Unix sockets nor the files of nodes on this machine.
-    """
+async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
+    """Connect to a cluster with trio and yield the store's resources."""
     import trio
 
     from blockstore.daemon.setup.node_directory import host_id
@@ -178,22 +172,18 @@ async def open_connected(
 
     identity = await trio.to_thread.run_sync(load_identity, place)
     clock = RealClock()
-    machine = "" if is_peer else host_id()
     async with RealNetwork(
         clock,
         FrameWire(),
         ssl_context=identity.ssl_context,
-        host_id=machine,
+        host_id=host_id(),
         hello=identity.hello,
         check_server=identity.check_server,
         neighbour=place.neighbour,
     ) as network:
-        caller, local_files = TrioCaller(network, clock), None if is_peer else RealLocalFiles(machine)
+        caller, local_files = TrioCaller(network, clock), RealLocalFiles(host_id())
         trust = identity.trust_callback()
-        patience = PEER_PATIENCE_SECONDS if is_peer else 0.0
-        cluster = ClusterSession(
-            caller, place.seeds, new_rng(), machine, local_files, trust=trust, patience_seconds=patience
-        )
+        cluster = ClusterSession(caller, place.seeds, new_rng(), host_id(), local_files, trust=trust)
         await wait_for_cluster(cluster, place, timeout)
         yield StoreResources(cluster, trio.to_thread.run_sync, place.credentials)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from blockstore.api.location import PathLike, parse_seeds
 from blockstore.api.store_methods.base import StoreBase
@@ -18,6 +19,9 @@ from blockstore.errors import InvalidRequest
 from blockstore.formatting import parse_size
 from blockstore.mirroring.cycle import CycleProgress, OnProgress
 from blockstore.models.bucket import check_volume_name
+
+if TYPE_CHECKING:
+    from blockstore.api.volumes.mirrors import FirstCopy
 
 CopyProgress = Callable[[int, int], None]
 """A callback that receives the numbers of keys and bytes copied so far. It may run in another thread."""
@@ -111,6 +115,18 @@ class MirrorMethods(StoreBase):
             NotFound: The peer or its volume does not exist.
             AlreadyExists: An unrelated local volume with data or snapshots has the name. It is unchanged.
         """
+        return await self._add_mirror(name, peer, remote, every, policy, timeout)
+
+    async def _add_mirror(
+        self,
+        name: str,
+        peer: str,
+        remote: str | None,
+        every: float,
+        policy: str | None,
+        timeout: TimeLimit,
+        first_copy: FirstCopy | None = None,
+    ) -> MirrorStatus:
         from blockstore.api.volumes import mirrors
 
         check_volume_name("volume", name)
@@ -120,7 +136,9 @@ class MirrorMethods(StoreBase):
                 f"The interval of a mirror must be between 1 second and 7 days, not {every!r}."
             )
         access = await mirror_control.fetch_peer_access(self._cluster, peer, timeout)
-        await mirrors.add_mirror(self._cluster, name, access, remote or name, policy or "", every, timeout)
+        await mirrors.add_mirror(
+            self._cluster, name, access, remote or name, policy or "", every, timeout, first_copy
+        )
         record = await mirror_control.fetch_mirror(await self._find_session(name, timeout), timeout)
         if record is None:
             raise mirrors.no_mirror(name)

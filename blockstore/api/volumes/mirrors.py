@@ -6,6 +6,7 @@ Import this module lazily, because it imports trio.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import TypeVar
 
 from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
@@ -18,11 +19,21 @@ from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, MirrorView, PeerAccess, VolumeView
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, kind_words
 from blockstore.mirroring import pair, pair_driver
-from blockstore.mirroring.cycle import OnProgress
+from blockstore.mirroring.cycle import CycleResult, OnProgress
+from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
 from blockstore.mirroring.window import Window
 
 T = TypeVar("T")
+
+
+@dataclass(slots=True)
+class FirstCopy:
+    """A cycle that `add_mirror` runs itself, with a local supply of values, and then its result."""
+
+    open_values: Callable[[VolumeSession], Awaitable[LocalValues]]
+    progress: OnProgress
+    result: CycleResult | None = None
 
 
 async def find_volume(cluster: ClusterSession, name: str, timeout: TimeLimit) -> VolumeView | None:
@@ -61,6 +72,7 @@ async def add_mirror(
     policy: str,
     interval_seconds: float,
     timeout: TimeLimit,
+    first_copy: FirstCopy | None = None,
 ) -> None:
     """Pair a local volume with a peer's, and create the local one if necessary.
 
@@ -69,6 +81,7 @@ async def add_mirror(
 
     async def add(here: ClusterSession, there: ClusterSession) -> None:
         source = await _open_remote(there, access, remote, timeout)
+        values = None if first_copy is None else await first_copy.open_values(source)
         view = await find_volume(here, name, timeout)
         if view is None:
             pair.check_source(source.name, await fetch_role(source, timeout))
@@ -86,6 +99,12 @@ async def add_mirror(
             error.next_step = f"A volume has one mirror. Run `blockstore mirror remove {name}` first."
             raise error
         await pair_driver.form_pair(source, local, timeout)
+        if first_copy is not None:
+            window, progress = Window(access.peer.bytes_per_second), first_copy.progress
+            synced = await pair_driver.sync_pair(
+                source, local, window=window, values=values, progress=progress, timeout=timeout
+            )
+            first_copy.result = synced.cycle
         await mirror_control.add_mirror(
             local, access.peer.name, remote, timeout, interval_seconds=interval_seconds
         )

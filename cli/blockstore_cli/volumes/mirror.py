@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict
+from pathlib import Path
 
 import click
 
 import blockstore
 from blockstore.errors import NotFound
 from blockstore.formatting import format_count, format_duration, format_size
+from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import ProgressLine, confirm, escape_lines, format_table, print_result
 from blockstore_cli.quantities import DURATION
 from blockstore_cli.settings import CommandGroup, example, settings
@@ -38,22 +40,52 @@ def mirror() -> None:
 @click.option("--every", type=DURATION, default="10s", show_default=True, help="Interval between cycles.")
 @click.option("--policy", help="Storage policy of new local volumes. Defaults to this store's policy.")
 @click.option("--remote", metavar="NAME", help="Name of the volume at the peer, if it differs.")
-def add(names: tuple[str, ...], peer: str, every: float, policy: str | None, remote: str | None) -> None:
+@click.option(
+    "--from-backup", metavar="REPOSITORY", help="Make the first copy now, from a backup of the peer."
+)
+@key_option
+def add(
+    names: tuple[str, ...],
+    peer: str,
+    every: float,
+    policy: str | None,
+    remote: str | None,
+    from_backup: str | None,
+    key_file: Path | None,
+) -> None:
     """Mirror volumes of a peer to this store.
 
     Run this first at the site that receives the copies. Then run it at the source, so that the source notices
     a forced promotion and can fail back. An unrelated local volume that holds data is never overwritten.
+
+    With --from-backup, only the listing and the data that the backup lacks cross the link. If that copy is
+    interrupted, repeat the command.
     """
     if remote is not None and len(names) > 1:
         raise click.UsageError("--remote applies to a single volume.")
+    repository = None if from_backup is None else unlock_repository(from_backup, key_file)
     with settings().open() as store:
         for name in names:
-            added = store.add_mirror(name, peer=peer, remote=remote, every=every, policy=policy)
+            counts = {}
+            if repository is None:
+                added = store.add_mirror(name, peer=peer, remote=remote, every=every, policy=policy)
+            else:
+                from blockstore.backup.first_copy import add_mirror_from_backup
+
+                with _show_progress() as progress:
+                    added, counts["backup_bytes"], counts["fetched_bytes"] = add_mirror_from_backup(
+                        store.bridge, repository, name, peer=peer, remote=remote, every=every, policy=policy,
+                        progress=progress,
+                    )  # fmt: skip
             if added.role == "mirror":
                 text = f"{name} mirrors {added.remote} of {peer} every {format_duration(every)}."
             else:
                 text = f"{name} is paired with {added.remote} of {peer}. Its role here is {added.role}."
-            print_result(asdict(added), text)
+            if counts:
+                text += " Copied {} from the backup and {} over the link.".format(
+                    *map(format_size, counts.values())
+                )
+            print_result(asdict(added) | counts, text)
 
 
 @mirror.command(epilog=example("blockstore mirror status", "blockstore mirror status photos --json"))

@@ -8,7 +8,7 @@ from pathlib import Path
 import trio
 
 import blockstore
-from blockstore.api.opening import as_cluster, open_connected
+from blockstore.api.volumes.peers import connect_peer
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys, SnapshotCreate
 from blockstore.config import ATTEMPT_SECONDS
@@ -22,10 +22,8 @@ VALUES = [random.Random(size).randbytes(size) for size in (60_000, 3_000_000, *r
 
 def test_values_cross_a_stalling_link_once(tmp_path: Path) -> None:
     async def fetch_all(cluster: LocalCluster, link: LinkProxy) -> list[bytes]:
-        async with open_connected(
-            as_cluster(cluster.location, cluster.credentials), 60, is_peer=True
-        ) as peer:
-            session = VolumeSession(peer.cluster, "photos")
+        async with connect_peer("peer", cluster.location, credential, 60) as peer:
+            session = VolumeSession(peer, "photos")
             at = (await session.request(SnapshotCreate("copy"), 60)).sequence
             entries = (await session.fetch_page(ListKeys(at=at), 60)).entries
             fetcher, before = ValueFetcher(session, Window()), link.total_bytes
@@ -46,6 +44,7 @@ def test_values_cross_a_stalling_link_once(tmp_path: Path) -> None:
             bucket = store.create_bucket("photos")
             for number, value in enumerate(VALUES):
                 bucket.put(f"{number:03}", value)
+        credential = cluster.credentials.read_bytes()
         with link.carrying(node.address for node in cluster.nodes):
             assert trio.run(fetch_all, cluster, link) == VALUES
         assert 1 < link.total_bytes / sum(map(len, VALUES)) < 1.05
