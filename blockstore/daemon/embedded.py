@@ -23,6 +23,7 @@ from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.embedded_add_disk import add_disks
 from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
+from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.node import open_node
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
@@ -90,6 +91,8 @@ async def run_embedded(
                 background.start_soon(partial(backups.run, BACKUP_DELAY_SECONDS))
                 expiry = ExpiryScheduler(node.control, backend.clock, str(first.path.absolute()), "")
                 background.start_soon(partial(expiry.run, BACKUP_DELAY_SECONDS))
+                mirrors = MirrorScheduler(node.control, backend.clock, str(first.path.absolute()), "")
+                background.start_soon(partial(mirrors.run, BACKUP_DELAY_SECONDS))
             try:
                 async with backend.share():
                     yield backend.program, backend.address

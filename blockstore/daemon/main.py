@@ -22,6 +22,7 @@ from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.disk_set import may_start_without_disks
 from blockstore.daemon.disk_watch_driver import DiskWatcher
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
+from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.network_backend import DaemonBackend
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.online_add_disk import AddDiskService
@@ -158,6 +159,9 @@ async def _run(
             expiry = ExpiryScheduler(
                 node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
             )
+            mirrors = MirrorScheduler(
+                node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
+            )
             new_disks = AddDiskService(node, node_dir)
             node.on_add_disk = new_disks.take
             removals = RemoveDiskService(node, node_dir)
@@ -165,6 +169,7 @@ async def _run(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(backups.run)
                 nursery.start_soon(expiry.run)
+                nursery.start_soon(mirrors.run)
                 nursery.start_soon(node.admission_monitor.run)
                 nursery.start_soon(new_disks.run)
                 nursery.start_soon(removals.run)

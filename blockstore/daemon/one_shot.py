@@ -1,4 +1,4 @@
-"""Whether this process is running a one-shot command, whose embedded store starts no daily expiry pass.
+"""Whether this process is running a one-shot command, whose embedded store starts no expiry pass or copier.
 
 A pass would delete objects and undo snapshots while the user is inspecting or correcting the rules.
 """

@@ -104,8 +104,8 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
             f"Snapshot {report.diverged[0]!r} of volume {name!r} holds writes that peer {peer!r} lacks.",
             0.0,
             "The peer was promoted by force, so these writes are not part of the volume's current state.",
-            "The snapshot is kept until you delete it.",
-            "Copy what you need from the snapshot to the primary, then delete the snapshot.",
+            "The snapshot has a hold, so nothing deletes it.",
+            "Copy what you need from the snapshot to the primary, then release its hold and delete it.",
             subject=name,
         )
     return Fact(

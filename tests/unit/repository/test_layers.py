@@ -36,7 +36,7 @@ LAYERS = (
     "api.datasets", "api",
     "backup",
     "api.blocking", "api.diagnosis_driver", "backup.job",  # The blocking `Store` has a `backup` method.
-    "api.expiry_job",
+    "api.expiry_job", "api.mirror_job",
     "gateway.fuse.cache", "gateway.fuse", "gateway.fsspec",
     "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway",
 )  # fmt: skip

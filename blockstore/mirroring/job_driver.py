@@ -1,0 +1,147 @@
+"""The cycles of all mirrors of one peer, as a daemon's job runs them.
+
+Every mirror has its own task and its own retries, so a volume that fails or hangs does not delay the others.
+The job keeps no state that matters: it can be killed at any moment, and another node's job can continue.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from blockstore.backoff import Backoff
+from blockstore.client import mirror_control
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.history import fetch_snapshots
+from blockstore.client.session import VolumeSession
+from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.messages import MirrorView
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import BlockStoreError
+from blockstore.mirroring.pair_driver import sync_pair
+from blockstore.mirroring.status import MirrorMonitor
+from blockstore.mirroring.window import Window
+
+LIST_SECONDS = 2.0
+"""The interval between checks for mirrors that were added, changed or removed."""
+PROGRESS_SECONDS = 5.0
+"""The interval at which a running cycle checks whether a report is due."""
+RETRY_SECONDS_MIN = 1.0
+RETRY_SECONDS_MAX = 30.0
+CYCLES_MAX = 8
+"""The number of concurrent cycles, which bounds memory."""
+
+FetchPeer = Callable[[], Awaitable[ClusterSession]]
+"""Returns the session with the peer, or raises why there is none."""
+
+
+class PeerJob:
+    """Runs the mirrors of one peer. `wall` returns the Unix time."""
+
+    def __init__(
+        self,
+        cluster: ClusterSession,
+        peer: str,
+        fetch_peer: FetchPeer,
+        window: Window,
+        wall: Callable[[], float],
+    ) -> None:
+        self._cluster, self._peer, self._fetch_peer = cluster, peer, fetch_peer
+        self._window, self._wall = window, wall
+        self._cycles = trio.Semaphore(CYCLES_MAX)
+
+    async def run(self) -> None:
+        """Keep one task running for each mirror of the peer, until cancelled."""
+        running: dict[tuple[object, ...], trio.CancelScope] = {}
+        async with trio.open_nursery() as nursery:
+            while True:
+                with suppress(BlockStoreError):  # Without a leader, the known mirrors continue.
+                    listed = {
+                        (view.volume, view.remote, view.interval_seconds, view.since): view
+                        for view in await mirror_control.fetch_mirrors(self._cluster, OPERATION_SECONDS)
+                        if view.peer == self._peer
+                    }
+                    for key in [key for key in running if key not in listed]:
+                        running.pop(key).cancel()
+                    for key, view in listed.items():
+                        if key not in running:
+                            running[key] = trio.CancelScope()
+                            nursery.start_soon(self._run_mirror, view, running[key])
+                await trio.sleep(LIST_SECONDS)
+
+    async def _run_mirror(self, view: MirrorView, scope: trio.CancelScope) -> None:
+        """Begin a cycle once per interval, and sooner after a failure."""
+        local = VolumeSession(self._cluster, view.name, view.kind, view.volume)
+        monitor = MirrorMonitor(view.report)
+        backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, self._cluster.rng.random)
+        remote: VolumeSession | None = None
+        seen: tuple[str, int] | None = None  # The local role and generation when snapshots were last listed.
+        with scope:
+            while True:
+                next_at = trio.current_time() + view.interval_seconds
+                try:
+                    role = await fetch_role(local, OPERATION_SECONDS)
+                    monitor.on_local_role(role)
+                    state = role.role, role.generation
+                    if state != seen or monitor.report.diverged:  # A listing would wake an idle volume.
+                        monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
+                        seen = state
+                    if remote is None or remote.is_over:
+                        remote = VolumeSession(await self._fetch_peer(), view.remote, view.kind)
+                    await self._run_cycle(remote, local, monitor)
+                except Exception as error:  # Even a bug must affect only its own volume.
+                    monitor.on_cycle_ended(describe_failure(error))
+                    next_at = trio.current_time() + backoff.next()
+                else:
+                    monitor.on_cycle_ended("")
+                    backoff.reset()
+                await self._store_report(local, monitor)
+                await trio.sleep_until(next_at)
+
+    async def _run_cycle(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:
+        """Take the pair's next steps, and observe both sides before and after."""
+
+        async def report_progress() -> None:
+            while True:
+                await trio.sleep(PROGRESS_SECONDS)
+                await self._store_report(local, monitor)
+
+        await self._observe(remote, local, monitor)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(report_progress)
+            async with self._cycles:
+                monitor.on_cycle_begun(self._wall())
+                result = await sync_pair(
+                    remote,
+                    local,
+                    window=self._window,
+                    progress=lambda progress: monitor.on_progress(progress, self._wall()),
+                )
+            nursery.cancel_scope.cancel()
+        if result.diverged:
+            monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
+        await self._observe(remote, local, monitor)
+        monitor.on_peer_mirror(await mirror_control.fetch_mirror(remote, OPERATION_SECONDS))
+
+    async def _observe(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:
+        asked_at = self._wall()
+        roles = await fetch_role(local, OPERATION_SECONDS), await fetch_role(remote, OPERATION_SECONDS)
+        monitor.on_roles(*roles, asked_at)
+
+    async def _store_report(self, local: VolumeSession, monitor: MirrorMonitor) -> None:
+        """Store a report if one is due. If that fails, it stays due."""
+        if (report := monitor.find_due_report(self._wall())) is not None:
+            with suppress(BlockStoreError):
+                await mirror_control.record_report(local, report, OPERATION_SECONDS)
+                monitor.on_stored(report)
+
+
+def describe_failure(error: BaseException) -> str:
+    """Return the text of a report's error. Of concurrent errors, the first one stands for all."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    if isinstance(error, BlockStoreError):
+        return str(error) or type(error).__name__
+    return f"Internal error: {type(error).__name__}: {error}"
