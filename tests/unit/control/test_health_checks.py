@@ -8,8 +8,16 @@ from pathlib import Path
 import pytest
 
 from blockstore import config
-from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord
-from blockstore.codec.messages import ExpiryRun, Fact, NoteBackup, RepairFacts, SetBackupSchedule, SetSchedule
+from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord, MirrorRecord
+from blockstore.codec.messages import (
+    ExpiryRun,
+    Fact,
+    MirrorReport,
+    NoteBackup,
+    RepairFacts,
+    SetBackupSchedule,
+    SetSchedule,
+)
 from blockstore.control.backups import note_backup, set_backup_schedule
 from blockstore.control.decommission import DepartureChanges, change_node, departure_transaction, remove_node
 from blockstore.control.disk_removal import MissingDisk, mark_removing, record_presence
@@ -19,7 +27,7 @@ from blockstore.control.health.safety import NodeReport
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import backup_run_key, expiry_key
+from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key
 from blockstore.ids import DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of
@@ -365,6 +373,25 @@ def test_expiry_rules_that_are_not_applied(code: str, record: ExpiryRecord, deta
     cluster.apply(draft.finish(cluster.requests.next()))
     (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL, wall=3 * 86_400.0), code).values()
     assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("bucket 'v'", detail))
+
+
+@pytest.mark.parametrize(
+    ("code", "report", "detail"),
+    [
+        ("mirror-two-primaries", MirrorReport(5.0, "primary", "primary"), "primary"),
+        ("mirror-failed", MirrorReport(5.0, error="full"), "full"),
+        ("mirror-late", MirrorReport(5.0, equal_at=5.0), "behind"),
+        ("mirror-diverged", MirrorReport(5.0, diverged=("diverged-1",)), "diverged-1"),
+        ("mirror-one-way", MirrorReport(5.0, is_one_way=True), "'remote'"),
+    ],
+)
+def test_mirrors_with_problems(code: str, report: MirrorReport, detail: str) -> None:
+    cluster = five_node_cluster()
+    draft = TransactionBuilder(cluster.views)
+    draft.put(mirror_key(V), MirrorRecord(V, "berlin", "remote", 10.0, 0.0, report))
+    cluster.apply(draft.finish(cluster.requests.next()))
+    (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL, wall=3_600.0), code).values()
+    assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("'berlin'", detail))
 
 
 def test_backups_that_failed_or_are_late() -> None:
