@@ -28,7 +28,7 @@ ROLES: tuple[Role, ...] = get_args(Role)
 EVERYBODY = """
     Ping FetchVitals FetchView ListVolumes ListSchedules FetchStatus FetchDurability FetchEvents ReadFragments
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
-    FetchExpiry FetchMirrors
+    FetchExpiry FetchMirrors FetchRole
     FetchUsage CheckQuota FetchSetting FetchMarks
     Watch FetchBucketSettings
 """
@@ -47,7 +47,9 @@ ADMINS = """
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
 """
-ADMINS_AND_NODES = "Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport"
+ADMINS_AND_NODES = """
+    Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored
+"""
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
     CompareFragments FetchDiskDependents
@@ -59,7 +61,7 @@ RESPONSES = """
     TransactResponse JoinResponse ControlSnapshot Status Events Credentials Durability Vitals Schedules
     UsageResponse SettingValue Marks
     WatchResponse AccessKeyView DiskAdded
-    ExpiryStates Mirrors PeerAccess
+    ExpiryStates Mirrors PeerAccess RoleState
     DiskWarnings CertificateAccess AuditTrail DeleteLogging CredentialRotated
     DiskRemoval DiskDependents BucketSettings Archives
 """
