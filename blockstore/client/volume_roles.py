@@ -35,9 +35,21 @@ async def disable_mirroring(session: OwnerSession, timeout: TimeLimit) -> RoleSt
     return await _change_role(session, ChangeRole("disable"), timeout)
 
 
-async def follow(session: OwnerSession, peer: RoleState, timeout: TimeLimit) -> RoleState:
-    """Make a new, empty volume, a demoted volume or a mirror follow the volume whose role is `peer`."""
-    op = ChangeRole("follow", peer.promoted_at, peer.lineage, peer.generation, was_forced=peer.was_forced)
+async def follow(
+    session: OwnerSession, peer: RoleState, timeout: TimeLimit, *, own_generation: int = 0
+) -> RoleState:
+    """Make a new, empty volume, a demoted volume or a mirror follow the volume whose role is `peer`.
+
+    With `own_generation`, the step fails unless the volume is still in that generation.
+    """
+    op = ChangeRole(
+        "follow",
+        peer.promoted_at,
+        peer.lineage,
+        peer.generation,
+        was_forced=peer.was_forced,
+        own_generation=own_generation,
+    )
     return await _change_role(session, op, timeout)
 
 
@@ -105,6 +117,11 @@ async def promote(session: OwnerSession, published: int, generation: int, timeou
     that the peer is demoted at `published`.
     """
     return await _change_role(session, ChangeRole("promote", published, generation=generation), timeout)
+
+
+async def detach(session: OwnerSession, published: int, timeout: TimeLimit) -> RoleState:
+    """Complete a forced promotion as an ordinary volume, which the former peer never follows."""
+    return await _change_role(session, ChangeRole("detach", published), timeout)
 
 
 async def freeze(session: OwnerSession, timeout: TimeLimit) -> RoleState:

@@ -596,6 +596,7 @@ class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
     name: str = ""  # The snapshot that `publish` or `demote` takes.
     created: float = 0.0  # The snapshot's Unix time, or 0 for now.
     was_forced: bool = False
+    own_generation: int = 0  # For `follow`, the generation that the volume must be in, or 0 for any.
 
 
 class WriteMirrored(ChangeKeys, frozen=True, tag=206):

@@ -148,11 +148,14 @@ async def promote(
     return local
 
 
-async def force_promote(local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS) -> RoleState:
+async def force_promote(
+    local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS, *, detach: bool = False
+) -> RoleState:
     """Make the volume the primary in the state that its readers see, without the peer.
 
     A device gets a new writer token before it becomes writable. No guest can therefore resume on a disk that
-    has lost some of its writes, at either site.
+    has lost some of its writes, at either site. With `detach`, the volume leaves its pair instead of leading
+    it, so the peer's volume stays as it is.
     """
     local = await fetch_role(local_session, timeout)
     if not pair.is_promoted(local_session.name, local):
@@ -162,7 +165,10 @@ async def force_promote(local_session: VolumeSession, timeout: TimeLimit = OPERA
         if local.published < until:
             await _revert_unpublished(local_session, local, timeout)
             await volume_roles.publish(local_session, until, f"mirror-forced-{until:x}", 0.0, timeout)
-        local = await volume_roles.promote(local_session, until, pair.next_generation(local), timeout)
+        if detach:
+            local = await volume_roles.detach(local_session, until, timeout)
+        else:
+            local = await volume_roles.promote(local_session, until, pair.next_generation(local), timeout)
     await remove_copied_locks(local_session, local, timeout)
     return local
 
@@ -200,8 +206,11 @@ async def _keep_diverged(session: VolumeSession, local: RoleState, timeout: Time
 
 
 async def _follow(session: VolumeSession, local: RoleState, peer: RoleState, timeout: TimeLimit) -> None:
-    """Follow the peer, and cross its sequence gap so that a forced promotion here lands beyond it."""
-    local = await volume_roles.follow(session, peer, timeout)
+    """Follow the peer, and cross its sequence gap so that a forced promotion here lands beyond it.
+
+    The step is conditional on `local`, because only that state was checked for diverged writes.
+    """
+    local = await volume_roles.follow(session, peer, timeout, own_generation=local.generation)
     if pair.is_complete(local) and local.until < peer.promoted_at:
         await volume_roles.begin_transfer(session, peer.promoted_at, timeout)
 

@@ -156,7 +156,8 @@ class MirrorMethods(StoreBase):
         """Stop the cycles of a volume at this site.
 
         The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror therefore
-        stays read-only: `promote(name, force=True)` makes it writable, and `add_mirror` resumes it.
+        stays read-only. `add_mirror` resumes it, and `promote(name, force=True)` makes it an ordinary,
+        writable volume without affecting its former primary.
 
         Raises:
             NotFound: The volume does not exist or has no mirror.

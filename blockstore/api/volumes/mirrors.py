@@ -17,6 +17,7 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, MirrorView, PeerAccess, VolumeView
+from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, kind_words
 from blockstore.mirroring import pair, pair_driver
 from blockstore.mirroring.cycle import CycleResult, OnProgress
@@ -128,14 +129,15 @@ async def promote(
     session: VolumeSession, force: bool, progress: OnProgress | None, timeout: TimeLimit
 ) -> None:
     """Make the volume the primary. With `force`, neither the peer nor a mirror record is needed."""
-    if force:
-        await pair_driver.force_promote(session, timeout)
-        return
     role = await fetch_role(session, timeout)
     if pair.is_promoted(session.name, role):
         await pair_driver.remove_copied_locks(session, role, timeout)
         return
     record = await mirror_control.fetch_mirror(session, timeout)
+    if force:
+        detach = record is None and role.role == MIRROR  # Its former primary must not start to follow it.
+        await pair_driver.force_promote(session, timeout, detach=detach)
+        return
     if record is None:
         error = PreconditionFailed(f"Cannot promote {session.name!r} without force, because it has no peer.")
         error.next_step = (

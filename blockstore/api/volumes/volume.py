@@ -168,7 +168,7 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
         return (await self._session.request(VolumeInfo(), timeout)).facts
 
     async def role(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:
-        """Return `"primary"`, `"demoted"` or `"mirror"`, or None if the volume has never been mirrored.
+        """Return `"primary"`, `"demoted"` or `"mirror"`, or None if the volume is not mirrored.
 
         The role is `"frozen"` while the volume is being archived.
         """
@@ -193,7 +193,8 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
 
         Args:
             force: Promote without the peer, in the state that readers see now. The old primary keeps its
-                other writes as a held snapshot when it follows. A block device's writer is fenced.
+                other writes as a held snapshot when it follows. A block device's writer is fenced. After
+                `remove_mirror`, a mirror becomes an ordinary volume instead, which its peer never follows.
 
         Raises:
             PreconditionFailed: The peer is not demoted, or `force` is set and the first copy is incomplete.

@@ -222,6 +222,7 @@ class RoleRecord(_Record, frozen=True, tag=59):
     name: str = ""
     created: float = 0.0
     was_forced: bool = False
+    own_generation: int = 0
 
 
 class JoinRecord(_Record, frozen=True, tag=19):

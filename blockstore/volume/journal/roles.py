@@ -63,6 +63,7 @@ def _follow(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require_role(state, "follow its peer", DEMOTED, MIRROR)
     _require(record.lineage == state.lineage, "The two volumes are not copies of the same volume.")
     _require_not_forcing(state)
+    _require(record.own_generation in (0, state.generation), "The volume changed its role in the meantime.")
     _require(record.generation >= state.generation, "The peer's volume is in an earlier generation.")
     _require(
         state.role == MIRROR or state.published <= record.number,
@@ -113,6 +114,12 @@ def _promote(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     return RoleState(PRIMARY, state.lineage, record.generation, state.is_forcing, promoted_at=record.number)
 
 
+def _detach(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
+    is_ready = state.is_forcing and state.published == state.until == record.number
+    _require(is_ready, "Only a forced promotion that is published can end the pair.")
+    return RoleState(promoted_at=record.number)
+
+
 def _freeze(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require_role(state, "be archived", NO_ROLE, PRIMARY, FROZEN)
     return state if state.role == FROZEN else replace(state, role=FROZEN, published=sequence, until=sequence)
@@ -132,6 +139,7 @@ STEPS: Final[dict[str, Callable[[RoleState, RoleRecord, int], RoleState]]] = {
     "publish": _publish,
     "demote": _demote,
     "promote": _promote,
+    "detach": _detach,
     "freeze": _freeze,
     "thaw": _thaw,
 }

@@ -84,6 +84,7 @@ _ROLE_EVENTS: Final = {
     "demote": "was demoted",
     "promote": "was promoted",
     "freeze": "was made read-only for archiving",
+    "detach": "stopped being a mirror and was made writable",
     "thaw": "was made writable again",
 }
 """The audited steps between roles. The steps of a transfer are routine."""

@@ -131,7 +131,8 @@ def to_record(
             _check_level(level, LEVEL_WITH_VOLUME_ROLES)
             _check_role_step(op)
             step = op.step, op.number, op.lineage, op.generation
-            return RoleRecord(request, settled, *step, op.name, op.created or wall, op.was_forced), None
+            details = op.name, op.created or wall, op.was_forced, op.own_generation
+            return RoleRecord(request, settled, *step, *details), None
         case ChangeKeys():
             _check_change(op, call, payload)
             return ChangeRecord(request, settled, op.mutations, op.conditions, op.bounds), payload

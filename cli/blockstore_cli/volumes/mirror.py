@@ -176,7 +176,9 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
         for name in names:
             with _show_progress() as progress:
                 store.promote(name, force=force, progress=progress)
-            print_result({"name": name, "role": "primary"}, f"{name} is the primary and accepts writes.")
+            new_role = store.role(name)
+            status = "the primary" if new_role else "an ordinary volume"
+            print_result({"name": name, "role": new_role}, f"{name} is {status} and accepts writes.")
 
 
 @mirror.command(epilog=example("blockstore mirror remove photos"))
@@ -184,9 +186,9 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
 def remove(names: tuple[str, ...]) -> None:
     """Stop mirroring at this site, and keep the volume.
 
-    The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror stays read-only
-    until you run `promote --force`, and `add` resumes it. To end a pair, run `remove` at both sites first:
-    otherwise the old primary follows the promoted volume. Then delete the snapshots named mirror-*.
+    The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror stays read-only:
+    `add` resumes it, and `promote --force` makes it an ordinary, writable volume without affecting the
+    primary. To end a pair, run `remove` at both sites and delete the snapshots named mirror-*.
     """
     with settings().open() as store:
         for name in names:
@@ -247,6 +249,11 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
 
 
 def _describe_loss(name: str, role: str, entry: blockstore.MirrorStatus | None) -> str:
+    if entry is None and role == "mirror":
+        return (
+            f"{name} has no peer anymore and will become an ordinary volume. It will lose the writes that it "
+            "has not copied, and can never follow its former primary again."
+        )
     peer = entry.peer if entry else "the other site"
     if role == "demoted":
         missing = f"{name} is demoted. If {peer} was promoted meanwhile, its writes will be missing here."
@@ -267,7 +274,4 @@ def _describe_removal(entry: blockstore.MirrorStatus) -> str:
         return f"{text}, and it stays writable. Run `blockstore mirror remove` at {entry.peer} too."
     if not entry.is_complete:
         return f"{text}, but its first copy is incomplete. Delete the volume, or add the mirror again."
-    return (
-        f"{text}, and it stays read-only. To make it writable, run `blockstore mirror remove` at "
-        f"{entry.peer} too, and then `blockstore mirror promote {name} --force` here."
-    )
+    return f"{text}, and it stays read-only. `blockstore mirror promote {name} --force` makes it writable."

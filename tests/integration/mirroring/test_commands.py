@@ -80,6 +80,7 @@ def test_commands_switch_over_force_and_remove(sites, capsys) -> None:
             copy.put("d", b"3")
         run(munich, "mirror promote photos --force --yes")
         copy.put("d", b"3")
+        assert (copy.role(), source.role()) == (None, "primary")
         run(munich, "peer remove berlin")
         assert here.peers() == here.mirrors() == []
 
