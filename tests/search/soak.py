@@ -108,6 +108,13 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
             seed_option="--first-seed",
         ),
         Proof(
+            "mirrors",
+            ("-m", "tests.search.mirroring"),
+            share=0.05,
+            n_lines=2,
+            seed_option="--first-seed",
+        ),
+        Proof(
             "seeded tests",
             ("-m", "tests.search.seeded_tests"),
             share=0.15,
@@ -117,7 +124,7 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
         Proof(
             "crash states",
             ("-m", "tests.search.crash", "--operations", "3", "--processes", "1"),
-            share=0.45,
+            share=0.4,
             n_lines=8,
             takes_minutes=False,
         ),

@@ -140,18 +140,25 @@ class SimCluster:
         self._n_clients += 1
         return self.world.machine(f"client {self._n_clients}")
 
-    def open_store(self, machine: SimMachine, first: SimNode | None = None) -> Store:
-        """Open the store as a client on `machine`. The client contacts `first` before the other nodes."""
-        return Store(self._opened(machine, first))
+    def open_store(
+        self, machine: SimMachine, first: SimNode | None = None, *, is_remote: bool = False
+    ) -> Store:
+        """Open the store as a client on `machine`. The client contacts `first` before the other nodes.
+
+        A remote client never reads directly from the nodes' disks.
+        """
+        return Store(self._opened(machine, first, is_remote))
 
     @asynccontextmanager
-    async def _opened(self, machine: SimMachine, first: SimNode | None) -> AsyncGenerator[StoreResources]:
+    async def _opened(
+        self, machine: SimMachine, first: SimNode | None, is_remote: bool
+    ) -> AsyncGenerator[StoreResources]:
         nodes = sorted(self.nodes, key=lambda sim_node: sim_node is not first)
         seeds = [Address(sim_node.node_file.host, sim_node.node_file.port) for sim_node in nodes]
         peer = Peer("client", machine.name, "admin")
         async with machine.open_network() as network:
             caller = TrioCaller(network.as_peer(peer, machine.name), machine.clock)
-            near_files = self._local_files(machine.fork())
+            near_files = None if is_remote else self._local_files(machine.fork())
             cluster = ClusterSession(caller, seeds, machine.fork(), local_files=near_files)
             yield StoreResources(cluster, _inline, None, machine.clock.wall)
 

@@ -1,0 +1,48 @@
+"""Two simulated clusters keep the rules of mirroring under cuts, crashes and switchovers.
+
+The rules are checked in `tests/support/simulation/mirroring/`. The assertions here show that they were used.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.simulation.mirroring.pair import SimPair
+from tests.support.simulation.mirroring.seed import run_pair, run_seed
+from tests.support.simulation.mirroring.sweeps import run_sweep
+from tests.support.simulation.mirroring.volumes import MODELS
+
+SEEDS = (1, 2, 3)
+
+
+@pytest.mark.parametrize("kind", MODELS)
+def test_procedures_keep_the_rules(kind: str) -> None:
+    async def script(pair: SimPair) -> None:
+        await pair.check_converges()
+        await pair.primary.write(3)
+        await pair.switch_over([], [])
+        for demotes in (False, True):
+            await pair.check_converges()
+            await pair.interrupt_transfer()
+            await pair.interrupt_transfer()
+            await pair.force_over([], [], demotes=demotes)
+        await pair.cancel_demotion([])
+        await pair.switch_over([], [])
+
+    counts = run_pair(kind, script)
+    assert counts["reads during a transfer"]
+    assert counts["diverged snapshots"]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_random_history_keeps_the_rules(seed: int) -> None:
+    counts = run_seed(seed)
+    assert counts["writes"] > 10
+    assert counts["concurrent processes"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "procedure"), [("tree", "demotion"), ("bucket", "promotion"), ("block", "forced promotion")]
+)
+def test_crash_at_every_step(kind: str, procedure: str) -> None:
+    assert run_sweep(kind, procedure, "crash") >= 4
