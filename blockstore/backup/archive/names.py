@@ -9,12 +9,10 @@ import re
 from collections.abc import Iterable
 
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.mirroring.snapshots import is_named
 from blockstore.models.expiry_undo import is_undo_snapshot
 
 _BACKUP_NAME = re.compile(r".+\.archive-[0-9a-f]{16}")
-_INTERNAL_SNAPSHOT = re.compile(
-    r"backup-[0-9a-f]{16}-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?|(.+\.archive|copying)-[0-9a-f]{16}"
-)
 
 ID_BYTES = 8
 _STEM_CHARS_MAX = 38
@@ -32,13 +30,9 @@ def is_archive_name(name: str) -> bool:
 
 
 def select_named(snapshots: Iterable[SnapshotRecord]) -> list[SnapshotRecord]:
-    """Return the snapshots that users took. Those of schedules, backups and expiry are not archived."""
+    """Return the snapshots that users took. Scheduled and internal ones are not archived."""
     return [
         snapshot
         for snapshot in snapshots
-        if not (
-            snapshot.scheduled
-            or is_undo_snapshot(snapshot.name)
-            or _INTERNAL_SNAPSHOT.fullmatch(snapshot.name)
-        )
+        if is_named(snapshot) and not is_undo_snapshot(snapshot.name) and not is_archive_name(snapshot.name)
     ]

@@ -95,7 +95,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             store, created | restored
         )  # A partly restored bucket gets them too.
         _record_successor(store, files, plan)
-        attach_and_report(store, files)
+        _, has_all_archives = attach_and_report(store, files)
     for backup in full.backups:
         print_notice(
             "The backup schedule was not restored. To recreate it, run: blockstore backup schedule "
@@ -136,7 +136,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         },
         "\n".join(lines),
     )
-    if missing or outdated:
+    if missing or outdated or not has_all_archives:
         click.get_current_context().exit(Corrupt.exit_code)
     if restored_settings.failed:
         click.get_current_context().exit(restored_settings.exit_code)

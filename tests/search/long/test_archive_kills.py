@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import multiprocessing
+import os
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -13,9 +13,8 @@ import blockstore
 from blockstore.backup import key_slots
 from blockstore.backup.locations import parse_repository_location
 from blockstore.backup.repository import create
-from tests.support.backup.archives import KINDS, SECRET, interrupt_every_step
+from tests.support.backup.archives import KINDS, SECRET, interrupt_every_step, run_until_killed
 from tests.support.backup.s3_server import needs_server, s3
-from tests.support.paths import ROOT
 
 __all__ = ["s3"]
 
@@ -32,10 +31,15 @@ def test_data_is_complete_somewhere_after_every_kill(
         request.getfixturevalue("s3")
         place = f"s3://backups/killed-archive-{kind}"
     create(parse_repository_location(place), SECRET)
+    context = multiprocessing.get_context("forkserver")  # It saves the imports of each attempt.
+    context.set_forkserver_preload([__name__, "blockstore.api.shared_bridge", "blockstore.api.blocking"])
 
     def attempt(command: str, n_steps: int) -> bool:
-        arguments = ["-m", "tests.support.backup.archives", tmp_path / "store", command, place, str(n_steps)]
-        code = subprocess.run([sys.executable, *arguments], cwd=ROOT, check=False).returncode
+        arguments = tmp_path / "store", command, place, n_steps, dict(os.environ)
+        process = context.Process(target=run_until_killed, args=arguments)
+        process.start()
+        process.join()
+        code = process.exitcode
         assert code in (0, -signal.SIGKILL)
         return code != 0
 

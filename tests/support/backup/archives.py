@@ -1,7 +1,4 @@
-"""Sample volumes for archives, and interruptions after each step that changes the store or the repository.
-
-Run as a program, it archives, recalls or forgets a volume and kills itself after a given number of steps.
-"""
+"""Sample volumes for archives, and interruptions after each step that changes a store or repository."""
 
 from __future__ import annotations
 
@@ -9,9 +6,9 @@ import itertools
 import os
 import random
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -151,10 +148,11 @@ def interrupt_every_step(
     raise AssertionError
 
 
-if __name__ == "__main__":
-    directory, command, place, count = sys.argv[1:]
+def run_until_killed(directory: Path, command: str, place: str, n_steps: int, env: dict[str, str]) -> None:
+    """Run a command on an embedded store, and kill this process after the given number of steps."""
+    os.environ.update(env)
     with (
-        blockstore.open(directory) as opened,
-        stopped_after(int(count), lambda: os.kill(os.getpid(), signal.SIGKILL)),
+        blockstore.open(directory) as store,
+        stopped_after(n_steps, lambda: os.kill(os.getpid(), signal.SIGKILL)),
     ):
-        run_command(opened, command, "cold", place)
+        run_command(store, command, "cold", place)
