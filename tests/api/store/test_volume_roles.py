@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -15,6 +16,8 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, Delete, KeyMutation, KeyWrite, RoleState, Watch
 from blockstore.codec.segments import staged_prefix
 from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.volume.serving import hibernation_driver
+from blockstore.volume.serving.activity_driver import Phase
 from blockstore.volume.serving.read_leases import ReadLeases
 
 T = 30.0
@@ -89,6 +92,20 @@ def test_unpublished_keys_stay_hidden_after_reopening(tmp_path: Path) -> None:
         Mirror(store)
     with blockstore.open(tmp_path / "store") as store:
         check_first_state(store.bucket("copy"))
+
+
+def test_hibernating_mirror_keeps_its_transfer(mirror: Mirror, monkeypatch: pytest.MonkeyPatch) -> None:
+    bucket = mirror.bucket
+    check_first_state(bucket)
+    activity = bucket._bridge._store._bridge._reader._find_service(bucket._volume).activity
+    with monkeypatch.context() as patch:
+        patch.setattr(hibernation_driver, "HIBERNATE_AFTER_SECONDS", 0.0)
+        while activity.phase is not Phase.HIBERNATING:
+            time.sleep(0.01)
+    assert mirror.run(roles.fetch_role).until == 2_000
+    check_first_state(bucket)
+    mirror.run(roles.publish, 2_000, "second", 6.0)
+    assert bucket.get("a") == b"newer"
 
 
 def test_clone_of_a_mirror_is_writable(mirror: Mirror) -> None:
