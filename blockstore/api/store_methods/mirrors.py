@@ -17,11 +17,11 @@ from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import parse_size
-from blockstore.mirroring.cycle import CycleProgress, OnProgress
 from blockstore.models.bucket import check_volume_name
 
 if TYPE_CHECKING:
     from blockstore.api.volumes.mirrors import FirstCopy
+    from blockstore.mirroring.cycle import CycleProgress, OnProgress
 
 CopyProgress = Callable[[int, int], None]
 """A callback that receives the numbers of keys and bytes copied so far. It may run in another thread."""

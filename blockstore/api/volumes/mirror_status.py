@@ -11,7 +11,6 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import MirrorReport, MirrorView
 from blockstore.errors import BlockStoreError
-from blockstore.mirroring import pair
 from blockstore.public import public
 
 OWNER_SECONDS = 3.0
@@ -102,6 +101,8 @@ class MirrorSync:
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
     """Combine the copier's last report with the volume's current role and snapshots."""
+    from blockstore.mirroring import pair  # Most clients never need this import.
+
     report = record.report or MirrorReport(0.0)
     role, diverged, error = report.role, report.diverged, report.error
     is_complete = record.lag_seconds is not None
