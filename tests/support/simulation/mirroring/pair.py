@@ -183,11 +183,11 @@ class SimPair:
         if demotes:
             await self._finish_promotions()
             await self._demote(())
+        old.must_accept_writes = False  # Its own copier demotes it as soon as it sees the promotion.
         await self._force(new, faults)
         await old.write(self._rng.randrange(3))
         await self.complete(new, sync)  # The new primary must ignore the old one.
         await new.write(self._rng.randrange(3))
-        old.must_accept_writes = False
         async with trio.open_nursery() as nursery:
             nursery.start_soon(old.write, self._rng.randrange(4))
             for fault in sync_faults:
