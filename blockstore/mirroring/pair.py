@@ -15,6 +15,7 @@ from typing import Final
 from blockstore.codec.messages import RoleState, SnapshotRecord
 from blockstore.codec.role_messages import DEMOTED, FROZEN, MIRROR, NO_ROLE, NOTHING_PUBLISHED, PRIMARY
 from blockstore.errors import AlreadyExists, PreconditionFailed, kind_words
+from blockstore.mirroring.snapshots import is_named
 
 _DIVERGED_NAME: Final = re.compile(r"diverged-[0-9]+(\+[0-9a-f]+)?")
 
@@ -84,6 +85,20 @@ def next_generation(local: RoleState) -> int:
 def is_complete(state: RoleState) -> bool:
     """Return False for a mirror whose first copy has not been published."""
     return state.published != NOTHING_PUBLISHED
+
+
+def may_cross_gap(local: RoleState, peer: RoleState, peer_snapshots: Iterable[SnapshotRecord]) -> bool:
+    """Return True if the mirror can skip to the start of the peer's generation.
+
+    A peer that canceled its demotion by force may have earlier named snapshots that the mirror still needs.
+    The next cycle then copies those first, and crosses the gap afterward.
+    """
+    if not is_complete(local) or local.until >= peer.promoted_at:
+        return False
+    return not any(
+        is_named(snapshot) and local.published < snapshot.sequence < peer.promoted_at
+        for snapshot in peer_snapshots
+    )
 
 
 def is_promoted(name: str, local: RoleState) -> bool:

@@ -103,7 +103,7 @@ async def sync_pair(
                 case PairStep.FOLLOW:
                     if pair.has_diverged(local, peer):
                         diverged = await _keep_diverged(local_session, local, timeout)
-                    await _follow(local_session, local, peer, timeout)
+                    await _follow(local_session, local, peer_session, peer, timeout)
                 case PairStep.COPY:
                     cycle = await run_cycle(
                         peer_session, local_session, window=window, values=values, progress=progress
@@ -205,13 +205,16 @@ async def _keep_diverged(session: VolumeSession, local: RoleState, timeout: Time
     return name
 
 
-async def _follow(session: VolumeSession, local: RoleState, peer: RoleState, timeout: TimeLimit) -> None:
+async def _follow(
+    session: VolumeSession, local: RoleState, peer_session: VolumeSession, peer: RoleState, timeout: TimeLimit
+) -> None:
     """Follow the peer, and cross its sequence gap so that a forced promotion here lands beyond it.
 
     The step is conditional on `local`, because only that state was checked for diverged writes.
     """
+    peer_snapshots = await fetch_snapshots(peer_session, timeout)
     local = await volume_roles.follow(session, peer, timeout, own_generation=local.generation)
-    if pair.is_complete(local) and local.until < peer.promoted_at:
+    if pair.may_cross_gap(local, peer, peer_snapshots):
         await volume_roles.begin_transfer(session, peer.promoted_at, timeout)
 
 

@@ -12,7 +12,8 @@ from tests.support.simulation.mirroring.seed import run_pair, run_seed
 from tests.support.simulation.mirroring.sweeps import run_sweep
 from tests.support.simulation.mirroring.volumes import MODELS
 
-SEEDS = (1, 2, 3)
+SEEDS = (2, 3, 28)
+"""One seed for each kind. Seed 28 found a named snapshot that a canceled demotion made the copier skip."""
 
 
 @pytest.mark.parametrize("kind", MODELS)
@@ -26,6 +27,8 @@ def test_procedures_keep_the_rules(kind: str) -> None:
             await pair.interrupt_transfer()
             await pair.interrupt_transfer()
             await pair.force_over([], [], demotes=demotes)
+        await pair.check_converges()
+        await pair.primary.take_snapshot()
         await pair.cancel_demotion([])
         await pair.switch_over([], [])
 

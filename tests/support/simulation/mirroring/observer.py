@@ -103,10 +103,11 @@ class SiteObserver:
                 self.head = index
                 history.counts["writes"] += 1
                 if self.must_accept_writes and self._rng.random() < 0.12:
-                    await self._take_snapshot()
+                    await self.take_snapshot()
                 await trio.sleep(self._rng.choice([0.0, 0.0, 0.05]))
 
-    async def _take_snapshot(self) -> None:
+    async def take_snapshot(self) -> None:
+        """Take a named snapshot of the primary, which must not be written meanwhile."""
         name = f"v{len(self._history.snapshots)}"
         self._history.snapshots[name] = self.head_moment.content
         await self._writer.snapshot(name, timeout=TIMEOUT_SECONDS)

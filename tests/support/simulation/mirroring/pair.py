@@ -9,7 +9,7 @@ import trio
 
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys
-from blockstore.errors import BlockStoreError, Corrupt, ProtocolViolation
+from blockstore.errors import BlockStoreError, Corrupt, ProtocolViolation, Unavailable
 from blockstore.mirroring import pair_driver
 from blockstore.mirroring.cycle import CycleProgress
 from blockstore.mirroring.window import Window
@@ -148,13 +148,11 @@ class SimPair:
         await self.primary.write(3)
 
         async def copy_one_batch(peer: VolumeSession, local: VolumeSession) -> None:
-            with trio.CancelScope() as scope:
+            def stop(progress: CycleProgress) -> None:
+                if progress.n_keys:
+                    raise Unavailable("The simulation interrupts the transfer.")
 
-                def stop(progress: CycleProgress) -> None:
-                    if progress.n_keys:
-                        scope.cancel()
-
-                await pair_driver.sync_pair(peer, local, window=Window(), progress=stop)
+            await pair_driver.sync_pair(peer, local, window=Window(), progress=stop)
 
         await self.attempt(self.mirror, copy_one_batch)
         await self.mirror.check_reader()
