@@ -38,6 +38,9 @@ VALUES_BYTES_MAX = 32 * MiB
 WRITE_BYTES_MIN = 256 * KiB
 """The least that a write counts toward `VALUES_BYTES_MAX`, which bounds the number of concurrent writes."""
 
+COMMITS_MAX = 2
+"""Batches that wait at the mirror's owner. More only make it answer `Busy`, and a batch can then starve."""
+
 LISTED_BYTES_MAX = 16 * MiB
 STEP_BYTES = 400
 """The memory for steps that are listed but not written, and for one step without its keys and metadata."""
@@ -128,6 +131,7 @@ class Transfer:
         self._source, self._mirror, self._tally = source, mirror, tally
         self._base, self._until = base, until
         self._listed, self._values = _Budget(LISTED_BYTES_MAX), _Budget(VALUES_BYTES_MAX)
+        self._commits = trio.Semaphore(COMMITS_MAX)
         self._error: Exception | None = None
 
     async def run(self) -> None:
@@ -181,7 +185,10 @@ class Transfer:
             values = await self._source.fetcher.fetch_values(entries, self._until)
         payload = b"".join(values)
         values.clear()
-        await write_mirrored(self._mirror, self._until, batch, REQUEST_SECONDS, (payload,) if payload else ())
+        async with self._commits:
+            await write_mirrored(
+                self._mirror, self._until, batch, REQUEST_SECONDS, (payload,) if payload else ()
+            )
         self._tally.add(n_keys=len(batch), copied_bytes=len(payload))
 
     async def _write_streamed(self, step: Step) -> None:

@@ -358,6 +358,24 @@ async def test_values_in_flight_stay_within_their_budget(
     assert 1 <= most <= 2
 
 
+async def test_the_mirror_is_not_flooded_with_batches(
+    pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting: list[object] = []
+
+    async def count(*args: Any) -> None:
+        waiting.append(args)
+        assert len(waiting) <= transfer_driver.COMMITS_MAX
+        await volume_roles.write_mirrored(*args)
+        waiting.pop()
+
+    for number in range(10):
+        await bucket.put(f"key{number}", b"")
+    monkeypatch.setattr(plan, "BATCH_BYTES", 1)
+    monkeypatch.setattr(transfer_driver, "write_mirrored", count)
+    assert (await pair.sync()).n_keys == 10
+
+
 async def test_two_copiers_both_succeed(pair: Pair, bucket: aio.Bucket) -> None:
     for round_number in range(3):
         for number in range(3):
