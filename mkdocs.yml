@@ -87,6 +87,7 @@ nav:
       - operating/schedules.md
       - operating/backup.md
       - operating/archives.md
+      - operating/disaster-recovery.md
       - operating/upgrade.md
       - operating/troubleshooting.md
   - Reference:
