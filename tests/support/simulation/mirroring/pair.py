@@ -54,6 +54,7 @@ class SimPair:
         self._is_switching = False
         self._n_switches = 0
         self._was_forced = False
+        self._is_demotion_canceled = False
         self._fork = 0  # The moment from which the last forced promotion continued.
 
     @property
@@ -176,6 +177,8 @@ class SimPair:
     ) -> None:
         """Promote the mirror by force, write at both sites, and let the old primary follow."""
         old, new = self.primary, self.mirror
+        if self._is_demotion_canceled:  # Otherwise both sites are forced, and the earlier promotion may lead.
+            await self.complete(new, sync)
         self._begin_switch()
         self._was_forced = True
         if demotes:
@@ -208,6 +211,7 @@ class SimPair:
         await self._force(site, faults)
         assert site.head_moment.content == expected, "a canceled demotion lost writes"
         self._end_switch(site, "canceled demotions")
+        self._is_demotion_canceled = True
 
     async def _finish_promotions(self) -> None:
         """Finish paused `promote` commands, which would rightly accept the next demotion as their own."""
@@ -219,7 +223,7 @@ class SimPair:
         self._n_switches += 1
 
     def _end_switch(self, primary: SiteObserver, count: str) -> None:
-        self.primary, self._is_switching = primary, False
+        self.primary, self._is_switching, self._is_demotion_canceled = primary, False, False
         self.counts[count] += 1
 
     async def _demote(self, faults: Iterable[Fault]) -> None:
