@@ -186,6 +186,9 @@ After it, the writer seals the chunk and switches to a new one (DESIGN section 5
 ATTEMPT_SECONDS = 1.5
 """The timeout of one client attempt at one node. The client then looks up the owner again."""
 
+MIRROR_INTERVAL_SECONDS = 10.0
+"""The interval between a mirror's cycles when the caller gives none."""
+
 OPERATION_SECONDS = 30.0
 """A client's whole operation, retries included, when the caller gives no timeout."""
 

@@ -27,12 +27,11 @@ from blockstore.codec.messages import (
     PeerView,
     RecordMirrorReport,
 )
+from blockstore.config import MIRROR_INTERVAL_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.ids import NodeId, VolumeId
 
 R = TypeVar("R", bound=WireStruct)
-
-DEFAULT_INTERVAL_SECONDS = 10.0
 
 
 async def add_peer(
@@ -80,7 +79,7 @@ async def add_mirror(
     remote: str,
     timeout: TimeLimit,
     *,
-    interval_seconds: float = DEFAULT_INTERVAL_SECONDS,
+    interval_seconds: float = MIRROR_INTERVAL_SECONDS,
 ) -> None:
     """Pair the local volume with the volume `remote` of a peer, or change the interval of that pair.
 

@@ -32,7 +32,6 @@ from blockstore.client.cluster import (
 )
 from blockstore.client.combined_gets import CombiningSession
 from blockstore.client.lost_data import LossCheck
-from blockstore.client.quota_probe import QuotaProbe
 from blockstore.client.segment_reader import SegmentReader
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.stream_sessions import StreamSessions
@@ -237,6 +236,10 @@ class VolumeSession(CombiningSession):
         self, key: bytes, piece: Buffer, source: ValueSource, value: ExtentCollector, timeout: TimeLimit
     ) -> tuple[int, int]:
         """Write `piece` and the rest of `source` into granted chunks, and return `(size, crc)`."""
+        from blockstore.client.quota_probe import (
+            QuotaProbe,  # Commands that only read never need this import.
+        )
+
         await check_known_size(self, source.known_size, timeout)
         quota = QuotaProbe(self, key, timeout)
         await quota.check(source.known_size)

@@ -62,7 +62,7 @@ def test_stat_imports_no_event_loop_and_no_server(store: blockstore.Store) -> No
     assert not modules & {"trio", "asyncio", "zmq"}
     servers = ("control.state.views", "consensus", "volume.serving", "daemon.embedded", "gateway", "backup")
     assert not modules & {f"blockstore.{name}" for name in servers}
-    assert sum(name.startswith("blockstore") for name in modules) <= 365  # Each costs about 0.5 ms.
+    assert sum(name.startswith("blockstore") for name in modules) <= 350  # Each costs about 0.5 ms.
 
 
 def test_s3_gateway_process_shares_objects_with_the_api(store: blockstore.Store) -> None:

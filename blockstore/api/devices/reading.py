@@ -14,7 +14,6 @@ from blockstore.backoff import Backoff
 from blockstore.chunk.client import ValueRange
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.cluster import may_retry
-from blockstore.client.first_copy import refuse_if_mirror
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -74,6 +73,8 @@ async def fetch_header(session: VolumeSession, at: int, timeout: TimeLimit) -> t
         sequence, value = await session.fetch(block.HEADER_KEY, at, 0, -1, timeout)
     except NotFound as error:
         if is_missing_object(error):
+            from blockstore.client.first_copy import refuse_if_mirror
+
             await refuse_if_mirror(session, describe_device(session.name), timeout)
             raise InvalidRequest(
                 f"The creation of {describe_device(session.name)} was interrupted. Create it again, or "

@@ -10,12 +10,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec.structs import replace
 
 from blockstore import config
-from blockstore.client.quota_probe import QuotaProbe
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
@@ -25,6 +24,9 @@ from blockstore.codec.messages import ANY, Entry, KeyWrite, Put, WriteMany
 from blockstore.errors import BlockStoreError, InvalidRequest, StaleEpoch, Unavailable
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.loop.async_compat import background_tasks
+
+if TYPE_CHECKING:
+    from blockstore.client.quota_probe import QuotaProbe
 
 RETAIN_FIRST_PIECE_SECONDS = 0.1
 """How long the first piece is retained for a retry while waiting for the second.
@@ -80,6 +82,8 @@ async def put_pieces(
         PreconditionFailed: `expected` or one of the conditions does not hold.
         Unavailable: A new owner rejected data that can no longer be resent.
     """
+    from blockstore.client.quota_probe import QuotaProbe  # Commands that only read never need this import.
+
     await check_known_size(session, known_size, timeout)
     quota = QuotaProbe(session, key, timeout)
     await quota.check(known_size)

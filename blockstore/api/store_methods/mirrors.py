@@ -9,12 +9,10 @@ from typing import TYPE_CHECKING
 from blockstore.api.location import PathLike, parse_seeds
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_status
-from blockstore.client import mirror_control
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
-from blockstore.config import OPERATION_SECONDS
+from blockstore.config import MIRROR_INTERVAL_SECONDS, OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import parse_size
 from blockstore.models.bucket import check_volume_name
@@ -55,6 +53,7 @@ class MirrorMethods(StoreBase):
             PermissionDenied: The peer rejected the credential, or the caller is not an administrator.
         """
         from blockstore.api.volumes import mirrors
+        from blockstore.client import mirror_control
         from blockstore.codec.credential import read_bundle
 
         cluster, bytes_per_second = self._cluster, _to_bytes_per_second(rate)
@@ -73,6 +72,8 @@ class MirrorMethods(StoreBase):
 
     async def peers(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Peer]:
         """List all peers, sorted by name. Their credentials are never returned."""
+        from blockstore.client import mirror_control
+
         views = await mirror_control.fetch_peers(self._cluster, timeout)
         return [
             Peer(view.name, view.address, view.bytes_per_second or None, view.has_credential)
@@ -86,6 +87,8 @@ class MirrorMethods(StoreBase):
             NotFound: The peer does not exist.
             InvalidRequest: A mirror still uses the peer.
         """
+        from blockstore.client import mirror_control
+
         await mirror_control.remove_peer(self._cluster, name, timeout)
 
     async def add_mirror(
@@ -94,7 +97,7 @@ class MirrorMethods(StoreBase):
         *,
         peer: str,
         remote: str | None = None,
-        every: float = mirror_control.DEFAULT_INTERVAL_SECONDS,
+        every: float = MIRROR_INTERVAL_SECONDS,
         policy: str | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> MirrorStatus:
@@ -128,6 +131,7 @@ class MirrorMethods(StoreBase):
         first_copy: FirstCopy | None = None,
     ) -> MirrorStatus:
         from blockstore.api.volumes import mirrors
+        from blockstore.client import mirror_control
 
         check_volume_name("volume", name)
         check_volume_name("volume", remote or name)
@@ -146,6 +150,8 @@ class MirrorMethods(StoreBase):
 
     async def mirrors(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[MirrorStatus]:
         """List the status of all mirrors, sorted by name. The peers are not contacted."""
+        from blockstore.client import mirror_control
+
         records = await mirror_control.fetch_mirrors(self._cluster, timeout)
         return [
             await fetch_status(self._cluster, record, timeout)
@@ -163,6 +169,7 @@ class MirrorMethods(StoreBase):
             NotFound: The volume does not exist or has no mirror.
         """
         from blockstore.api.volumes import mirrors
+        from blockstore.client import mirror_control
 
         session = await self._find_session(name, timeout)
         if await mirror_control.fetch_mirror(session, timeout) is None:
@@ -203,6 +210,8 @@ class MirrorMethods(StoreBase):
 
     async def role(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:
         """Return the role of the named volume, as the volume's own `role` method does."""
+        from blockstore.client.volume_roles import fetch_role
+
         return (await fetch_role(await self._find_session(name, timeout), timeout)).role or None
 
     async def demote(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:

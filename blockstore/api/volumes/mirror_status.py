@@ -8,7 +8,6 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import MirrorReport, MirrorView
 from blockstore.errors import BlockStoreError
 from blockstore.public import public
@@ -101,7 +100,8 @@ class MirrorSync:
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
     """Combine the copier's last report with the volume's current role and snapshots."""
-    from blockstore.mirroring import pair  # Most clients never need this import.
+    from blockstore.client.volume_roles import fetch_role  # Most clients never need these imports.
+    from blockstore.mirroring import pair
 
     report = record.report or MirrorReport(0.0)
     role, diverged, error = report.role, report.diverged, report.error

@@ -6,10 +6,8 @@ from dataclasses import dataclass
 
 from blockstore.api.volumes.volume import SnapshotT, VolumeBase
 from blockstore.client.timeouts import TimeLimit
-from blockstore.client.volume_settings import change_setting
 from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
-from blockstore.codec.quota import encode_quota
 from blockstore.config import OPERATION_SECONDS
 from blockstore.public import public
 
@@ -54,6 +52,9 @@ class QuotaVolume(VolumeBase[SnapshotT]):
             PermissionDenied: The credential does not have the role `admin`. Nothing was changed.
             Unavailable: The timeout expired. The quota may or may not have changed.
         """
+        from blockstore.client.volume_settings import change_setting
+        from blockstore.codec.quota import encode_quota
+
         value = encode_quota(bytes, objects, is_tree=self.view.kind == "tree")
         await change_setting(self._session, QUOTA_SETTING, value, timeout)
 

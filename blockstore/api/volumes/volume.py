@@ -11,7 +11,6 @@ from blockstore.api.volumes.cloning import Sharing, fetch_sharing, flatten
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import SnapshotDelete, SnapshotHold, SnapshotRecord, VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, SnapshotHeld, kind_words
@@ -172,6 +171,8 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
 
         The role is `"frozen"` while the volume is being archived.
         """
+        from blockstore.client.volume_roles import fetch_role
+
         return (await fetch_role(self._session, timeout)).role or None
 
     async def demote(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:

@@ -23,7 +23,6 @@ from blockstore_cli.output import ProgressLine, confirm, format_table, print_res
 from blockstore_cli.settings import CliSettings, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_snapshot_or_time
 from blockstore_cli.trees.dispatch import ObjectCommand
-from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
 
 @click.command(cls=ObjectCommand, epilog=example("blockstore log docs:2026/report.pdf"))
@@ -99,6 +98,8 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
         compared.end()
         n_changes = preview.added + preview.changed + preview.removed
         if preview.added or preview.changed:
+            from blockstore_cli.volumes.expiry_notice import warn_of_expiry
+
             warn_of_expiry(bucket, (prefix or place.name) if to is None else to, is_prefix=recursive)
         if dry_run or not n_changes:
             print_result(

@@ -9,7 +9,6 @@ instead of at some later point in their work.
 from __future__ import annotations
 
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, try_commit
-from blockstore.client.first_copy import refuse_if_mirror
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SET
@@ -35,6 +34,8 @@ async def fetch_version(session: VolumeSession, timeout: TimeLimit) -> int:
     """
     [looked] = await session.look_up_many([TREE_KEY], [(0, 0)], 0, timeout, 1, want_meta=True)
     if looked is None:
+        from blockstore.client.first_copy import refuse_if_mirror
+
         await refuse_if_mirror(session, f"file tree {session.name!r}", timeout)
         raise InvalidRequest(
             f"The creation of file tree {session.name!r} was interrupted. Create it again, or delete it."
