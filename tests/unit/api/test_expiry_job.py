@@ -105,3 +105,23 @@ def test_a_demoted_bucket_is_left_alone_without_a_warning(job: JobHarness, days:
     job.store.bridge.run(lambda opened: volume_pair.demote(opened, "logs"))
     assert (job.visit().last_run.n_objects, job.codes()) == (0, [])
     assert job.bucket.get("a") == b"12"
+
+
+def test_a_mirror_expires_nothing_until_it_is_promoted(job: JobHarness, days: Days, tmp_path: Path) -> None:
+    job.store.delete_bucket("logs")
+    job.store.create_bucket("source").put("a", b"12")
+    for step in (volume_pair.create_mirror, volume_pair.copy):
+        volume_pair.run(tmp_path / "store", step, "source", "logs")
+    mirror = job.store.bucket("logs")
+    mirror.set_rules([blockstore.Expiry(days=1)])
+    [job.volume] = [view.volume for view in job.store.status().volumes if view.name == "logs"]
+    snapshots = [snapshot.name for snapshot in mirror.snapshots()]
+
+    days.advance(4)
+    run = job.visit().last_run
+    assert (run.n_objects, bool(run.error), job.codes()) == (0, False, [])
+    assert (mirror.get("a"), [snapshot.name for snapshot in mirror.snapshots()]) == (b"12", snapshots)
+
+    volume_pair.run(tmp_path / "store", volume_pair.switch_over, "source", "logs")
+    days.advance(4)
+    assert job.visit().last_run.n_objects == 1
