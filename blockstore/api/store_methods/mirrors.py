@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from blockstore.api.location import PathLike, parse_seeds
@@ -44,8 +45,9 @@ class MirrorMethods(StoreBase):
         Args:
             name: The name by which mirrors refer to the peer.
             address: The addresses of its nodes, as `tcp://host:port[,host:port...]`.
-            credentials: The path of a credential that the peer issued, normally with the role `mirror`. Its
-                content is stored in this store. Omit it if the peer does not use TLS.
+            credentials: The path of a credential that the peer issued, normally with the role `mirror`. It
+                is stored in this store, without the certificate authority's key if it contains one. Omit it
+                if the peer does not use TLS.
             rate: The limit for copying from the peer, in bytes per second or in a form such as `"50MB/s"`.
 
         Raises:
@@ -63,12 +65,12 @@ class MirrorMethods(StoreBase):
         credential = b""
         if credentials is not None:
             bundle = await self._ready.offload(lambda: read_bundle(os.path.expanduser(credentials)))
-            credential = bundle.to_pem().encode()
-        await mirrors.check_peer(cluster, name, address, credential, timeout)
+            credential = replace(bundle, ca_key="").to_pem().encode()
+        role = await mirrors.check_peer(cluster, name, address, credential, timeout)
         await mirror_control.add_peer(
             cluster, name, address, credential, timeout, bytes_per_second=bytes_per_second
         )
-        return Peer(name, address, bytes_per_second or None, bool(credential))
+        return Peer(name, address, bytes_per_second or None, bool(credential), role)
 
     async def peers(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Peer]:
         """List all peers, sorted by name. Their credentials are never returned."""

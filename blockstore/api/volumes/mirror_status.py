@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.history import fetch_snapshots
@@ -26,12 +26,15 @@ class Peer:
         address: The addresses of its nodes, as `tcp://host:port[,host:port...]`.
         rate: The limit for copying from it, in bytes per second, or None.
         has_credential: Whether the connection uses TLS with a stored credential.
+        credential_role: The credential's role at the peer, which should be `"mirror"`. Only `add_peer` asks
+            the peer, so it is None in a listing, and without TLS.
     """
 
     name: str
     address: str
     rate: int | None
     has_credential: bool
+    credential_role: str | None = field(default=None, compare=False)
 
 
 @public("blockstore")

@@ -15,10 +15,18 @@ from blockstore.client.cluster import ClusterSession, require_volume
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
-from blockstore.codec.messages import CreateVolume, MirrorView, PeerAccess, VolumeView
+from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
 from blockstore.codec.role_messages import MIRROR
-from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, kind_words
+from blockstore.errors import (
+    AlreadyExists,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    kind_words,
+)
 from blockstore.mirroring import pair, pair_driver
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
@@ -48,10 +56,13 @@ async def find_volume(cluster: ClusterSession, name: str, timeout: TimeLimit) ->
 
 async def check_peer(
     cluster: ClusterSession, name: str, address: str, credential: bytes, timeout: TimeLimit
-) -> None:
-    """Raise an error unless the address and the credential lead to another cluster that can mirror."""
+) -> str | None:
+    """Raise an error unless the address and the credential lead to another cluster that can mirror.
 
-    async def check(peer: ClusterSession) -> None:
+    Return the credential's role at the peer, or None without a credential.
+    """
+
+    async def check(peer: ClusterSession) -> str | None:
         if peer.cluster_id == cluster.cluster_id:
             raise InvalidRequest(f"{address} belongs to this cluster. A peer must be another cluster.")
         if not await peer.supports_level(LEVEL_WITH_MIRRORS, timeout):
@@ -59,10 +70,26 @@ async def check_peer(
                 f"A node of peer {name!r} runs an older release that does not support mirroring. Upgrade "
                 "all its nodes first."
             )
+        if not credential:
+            return None
+        return await _fetch_credential_role(peer, parse_bundle(credential, f"of peer {name}"), timeout)
 
-    await run_under_trio(
+    return await run_under_trio(
         cluster, lambda _: run_inside(connect_peer(name, address, credential, timeout), check)
     )
+
+
+async def _fetch_credential_role(peer: ClusterSession, bundle: Bundle, timeout: TimeLimit) -> str:
+    """Return the role of the credential with which `peer` is connected. A certificate does not state it."""
+    kind, name = bundle.identity
+    if kind == "node":
+        return "node"
+    deadline = peer.caller.now() + seconds(timeout)
+    try:
+        return (await peer.control(FetchAdmission(bundle.fingerprint, name), deadline)).role
+    except PermissionDenied:  # Only the roles `mirror` and `join` may not ask.
+        await mirror_control.fetch_peers(peer, timeout)  # This refuses `join`, which cannot copy.
+        return "mirror"
 
 
 async def add_mirror(

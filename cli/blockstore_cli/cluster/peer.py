@@ -7,7 +7,7 @@ from dataclasses import asdict
 import click
 
 from blockstore.formatting import format_size
-from blockstore_cli.output import format_table, print_result
+from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, example, settings
 
 _ADD = "blockstore peer add berlin tcp://b1:7440,b2:7440 --peer-credentials munich.pem --rate 50MB/s"
@@ -35,6 +35,13 @@ def add(name: str, address: str, peer_credentials: str | None, rate: str | None)
     """
     with settings().open(create=True) as store:
         added = store.add_peer(name, address, credentials=peer_credentials, rate=rate)
+    if added.credential_role not in (None, "mirror"):
+        print_notice(
+            f"Warning: the credential has the role {added.credential_role} at peer {name}, but mirroring "
+            "needs the role mirror, which can copy volumes and cannot change their data. At the peer, run "
+            "`blockstore credential create NAME --role mirror --out NAME.pem`. Then repeat this command with "
+            "that file."
+        )
     print_result(
         asdict(added),
         f"Added peer {name}. To copy a volume from it, run `blockstore mirror add VOLUME --peer {name}`.",
@@ -56,7 +63,10 @@ def list_peers() -> None:
         for entry in peers
     ]
     table = format_table(("NAME", "ADDRESS", "RATE", "TLS"), rows)
-    print_result([asdict(entry) for entry in peers], table or "There are no peers.")
+    report = [asdict(entry) for entry in peers]
+    for fields in report:
+        del fields["credential_role"]  # A listing does not contact the peers.
+    print_result(report, table or "There are no peers.")
 
 
 @peer.command(epilog=example("blockstore peer remove berlin"))

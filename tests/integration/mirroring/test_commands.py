@@ -11,6 +11,8 @@ from collections.abc import Iterator
 import pytest
 
 import blockstore
+from blockstore.client import mirror_control
+from blockstore.codec.credential import parse_bundle, read_bundle
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, ReadOnlyVolume
 from blockstore_cli import main
@@ -104,3 +106,25 @@ async def test_embedded_store_mirrors_a_cluster(sites, tmp_path, api) -> None:
             copy = await store.bucket("copy")
             await copy.promote()
             assert (await copy.get("b"), await store.role("copy")) == (b"2", "primary")
+
+
+@pytest.mark.parametrize("role", ["admin", "read", "mirror"])
+def test_peer_add_stores_no_ca_key_and_warns_of_other_roles(sites, tmp_path, capsys, role) -> None:
+    berlin, path, location = sites[0], tmp_path / "peer.pem", tmp_path / "store"
+    with connect(berlin) as there:
+        there.create_credential(f"peer-{role}", role, path)
+    issued = read_bundle(str(path))
+    assert bool(issued.ca_key) == (role == "admin")
+
+    command = ["peer", "add", "berlin", berlin.location, "--peer-credentials", str(path)]
+    assert main.run([*command, "--store", str(location), "--json"]) == 0
+    output = capsys.readouterr()
+    assert json.loads(output.out)["credential_role"] == role
+    assert ("credential create NAME --role mirror" in output.err) == (role != "mirror")
+
+    with blockstore.open(location) as store:
+        access = store.bridge.run(
+            lambda opened: mirror_control.fetch_peer_access(opened.cluster_session(), "berlin", 60)
+        )
+    stored = parse_bundle(access.credential, "of the peer")
+    assert (stored.key, stored.ca_key) == (issued.key, "")
