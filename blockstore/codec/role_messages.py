@@ -35,7 +35,7 @@ class RoleState(WireStruct, frozen=True, tag=204):
     published: int = 0  # The sequence that readers see, or 0 if the volume is writable.
     until: int = 0  # The target of the transfer in progress. Equals `published` if there is none.
     changed: int = 0  # No key that readers see has changed after this sequence. Set only in responses.
-    promoted_at: int = 0  # The sequence after which this generation began, if it began on this volume.
+    promoted_at: int = 0  # The sequence after which this generation began, at either site.
     is_forcing: bool = False  # A forced promotion has begun and is not complete.
     n_keys: int = 0  # The number of keys at `published`.
     n_bytes: int = -1  # The usage at `published`, or -1 if it had not been counted.
@@ -50,8 +50,9 @@ class RoleState(WireStruct, frozen=True, tag=204):
         """The target of a forced promotion.
 
         A demoted volume skips twice as far as a mirror, so that the sequences of the two sites stay distinct
-        even if both are promoted by force.
+        even if both are promoted by force. The gap starts no lower than the generation, which a mirror may
+        follow before it has copied any of it.
         """
         if self.is_forcing:
             return self.until
-        return self.until + FORCE_GAP * (2 if self.role == DEMOTED else 1)
+        return max(self.until, self.promoted_at) + FORCE_GAP * (2 if self.role == DEMOTED else 1)

@@ -70,9 +70,8 @@ def _follow(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
         "The volume cannot follow its peer, because both may have used the same sequence numbers. Mirror "
         "the peer's volume into a new volume instead.",
     )
-    return replace(
-        state, role=MIRROR, generation=record.generation, was_forced=record.was_forced, promoted_at=0
-    )
+    state = replace(state, role=MIRROR, generation=record.generation, was_forced=record.was_forced)
+    return replace(state, promoted_at=record.number)
 
 
 def _begin(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:

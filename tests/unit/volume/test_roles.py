@@ -244,6 +244,13 @@ def test_forced_promotion_skips_the_gap_and_stops_following(mirror: Volume, demo
     assert mirror.put(b"b") > floor
 
 
+def test_forced_promotion_lands_beyond_a_generation_that_was_only_followed(mirror: Volume) -> None:
+    start = 100 + 2 * FORCE_GAP
+    mirror.step("follow", start, generation=3)
+    mirror.reload()
+    assert mirror.state.role.forced_until == start + FORCE_GAP
+
+
 def test_only_an_empty_volume_or_a_copy_follows(mirror: Volume, demoted: Volume) -> None:
     used, primary = Volume(), Volume()
     used.put(b"a")
