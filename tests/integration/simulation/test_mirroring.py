@@ -12,8 +12,11 @@ from tests.support.simulation.mirroring.seed import run_pair, run_seed
 from tests.support.simulation.mirroring.sweeps import run_sweep
 from tests.support.simulation.mirroring.volumes import MODELS
 
-SEEDS = (2, 3, 28)
-"""One seed for each kind. Seed 28 found a named snapshot that a canceled demotion made the copier skip."""
+SEEDS = (2, 3, 28, 108, 111)
+"""Seeds for each kind. Seed 28 found a named snapshot that a canceled demotion made the copier skip.
+
+Seeds 108 and 111 force a mirror right after its peer has canceled a demotion.
+"""
 
 
 @pytest.mark.parametrize("kind", MODELS)
@@ -35,6 +38,17 @@ def test_procedures_keep_the_rules(kind: str) -> None:
     counts = run_pair(kind, script)
     assert counts["reads during a transfer"]
     assert counts["diverged snapshots"]
+
+
+@pytest.mark.parametrize("demotes", [False, True])
+def test_outranked_promotion_keeps_its_writes(demotes: bool) -> None:
+    async def script(pair: SimPair) -> None:
+        await pair.check_converges()
+        await pair.cancel_demotion([])
+        await pair.force_over([], [], demotes=demotes)
+
+    counts = run_pair("bucket", script)
+    assert (counts["outranked promotions"], counts["diverged snapshots"]) == (1, 1)
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -73,10 +73,10 @@ class SiteObserver:
 
     # --- Writing
 
-    async def start_writing(self, head: int) -> None:
+    async def start_writing(self, head: int, *, must_accept_writes: bool = True) -> None:
         """Continue from the moment `head` as the primary."""
         async with self.writing:
-            self.head, self.must_accept_writes = head, True
+            self.head, self.must_accept_writes = head, must_accept_writes
             self._writer = await self._model.open(self.store, writable=True)
 
     async def stop_writing(self) -> None:

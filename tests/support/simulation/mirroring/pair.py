@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterable
+from contextlib import suppress
 
 import trio
 
+from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys
-from blockstore.errors import BlockStoreError, Corrupt, ProtocolViolation, Unavailable
+from blockstore.errors import BlockStoreError, Corrupt, ProtocolViolation, ReadOnlyVolume, Unavailable
 from blockstore.mirroring import pair_driver
 from blockstore.mirroring.cycle import CycleProgress
 from blockstore.mirroring.window import Window
@@ -54,7 +56,6 @@ class SimPair:
         self._is_switching = False
         self._n_switches = 0
         self._was_forced = False
-        self._is_demotion_canceled = False
         self._fork = 0  # The moment from which the last forced promotion continued.
 
     @property
@@ -165,39 +166,54 @@ class SimPair:
         self._begin_switch()
         await self._demote(demote_faults)
         await self.check_promotion_is_refused(old)
-        await self.complete(new, promote, promote_faults)
-        content = await new.read()
-        assert content == old.head_moment.content, f"a planned switchover lost writes: {summarize(content)}"
-        await new.start_writing(old.head)
+        await self._take_over(promote_faults)
         self._end_switch(new, "planned switchovers")
         await self.check_one_primary()
 
     async def force_over(
         self, faults: Iterable[Fault], sync_faults: Iterable[Fault], *, demotes: bool
     ) -> None:
-        """Promote the mirror by force, write at both sites, and let the old primary follow."""
+        """Promote the mirror by force, write at both sites, and let the lower generation follow."""
         old, new = self.primary, self.mirror
-        if self._is_demotion_canceled:  # Otherwise both sites are forced, and the earlier promotion may lead.
-            await self.complete(new, sync)
         self._begin_switch()
         self._was_forced = True
         if demotes:
             await self._finish_promotions()
             await self._demote(())
         old.must_accept_writes = False  # Its own copier demotes it as soon as it sees the promotion.
-        await self._force(new, faults)
+        if not await self._force(new, faults):
+            await self._step_down_again(sync_faults, is_peer_demoted=demotes)
+            return
         await old.write(self._rng.randrange(3))
         await self.complete(new, sync)  # The new primary must ignore the old one.
         await new.write(self._rng.randrange(3))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(old.write, self._rng.randrange(4))
-            for fault in sync_faults:
-                await self.attempt(old, sync, fault)
-            if (await old.fetch_role()).role != "mirror":
-                await self.complete(old, sync)
-        await self._keep_diverged_writes(old)
+        await self._step_down(old, sync_faults)
         new.expected_snapshots &= (await new.fetch_snapshots()).keys()
         self._end_switch(new, "forced switchovers")
+        await self.check_one_primary()
+
+    async def _step_down(self, site: SiteObserver, faults: Iterable[Fault]) -> None:
+        """Let the site of the lower generation follow during writes, and check that it keeps them."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(site.write, self._rng.randrange(4))
+            for fault in faults:
+                await self.attempt(site, sync, fault)
+            if (await site.fetch_role()).role != "mirror":
+                await self.complete(site, sync)
+        await self._keep_diverged_writes(site)
+
+    async def _step_down_again(self, faults: Iterable[Fault], *, is_peer_demoted: bool) -> None:
+        """Check a forced mirror that had missed a forced promotion of its peer, which therefore leads."""
+        leader, forced = self.primary, self.mirror
+        leader.must_accept_writes = not is_peer_demoted
+        await forced.write(self._rng.randint(1, 3))
+        await self.complete(leader, sync)  # The leader must ignore the lower generation.
+        await leader.write(self._rng.randrange(3))
+        await self._step_down(forced, faults)
+        forced.expected_snapshots &= (await forced.fetch_snapshots()).keys()
+        if is_peer_demoted:  # Neither site is writable now.
+            await self._take_over(())
+        self._end_switch(forced if is_peer_demoted else leader, "outranked promotions")
         await self.check_one_primary()
 
     async def cancel_demotion(self, faults: Iterable[Fault]) -> None:
@@ -211,7 +227,6 @@ class SimPair:
         await self._force(site, faults)
         assert site.head_moment.content == expected, "a canceled demotion lost writes"
         self._end_switch(site, "canceled demotions")
-        self._is_demotion_canceled = True
 
     async def _finish_promotions(self) -> None:
         """Finish paused `promote` commands, which would rightly accept the next demotion as their own."""
@@ -223,7 +238,7 @@ class SimPair:
         self._n_switches += 1
 
     def _end_switch(self, primary: SiteObserver, count: str) -> None:
-        self.primary, self._is_switching, self._is_demotion_canceled = primary, False, False
+        self.primary, self._is_switching = primary, False
         self.counts[count] += 1
 
     async def _demote(self, faults: Iterable[Fault]) -> None:
@@ -235,7 +250,15 @@ class SimPair:
         await site.stop_writing()
         await site.check_read_only()
 
-    async def _force(self, site: SiteObserver, faults: Iterable[Fault]) -> None:
+    async def _take_over(self, faults: Iterable[Fault]) -> None:
+        old, new = self.primary, self.mirror
+        await self.complete(new, promote, faults)
+        content = await new.read()
+        assert content == old.head_moment.content, f"a planned switchover lost writes: {summarize(content)}"
+        await new.start_writing(old.head)
+
+    async def _force(self, site: SiteObserver, faults: Iterable[Fault]) -> bool:
+        """Promote a site by force, and return True if it leads the pair."""
         is_alone = not set(self._running) - set(self._paused)
         before = await site.read()
         await self.complete(site, force, faults)
@@ -243,7 +266,15 @@ class SimPair:
         head = self._history.find(content, f"{site.site.name} after a forced promotion")
         assert content == before or not is_alone, "a forced promotion changed what readers saw"
         self._fork = head
-        await site.start_writing(head)
+        ours, theirs = await site.fetch_role(), await site.peer.fetch_role()
+        if ours.role == "primary" and ours.generation >= theirs.generation:
+            await site.start_writing(head)
+            return True
+        assert site is self.mirror, "a canceled demotion does not lead"
+        assert theirs.was_forced, "a forced promotion yields to a generation that was not forced"
+        with suppress(ReadOnlyVolume):  # Its own copier may have demoted it already.
+            await site.start_writing(head, must_accept_writes=False)
+        return False
 
     async def _keep_diverged_writes(self, old: SiteObserver) -> None:
         """Check that the old primary's last state is in a snapshot, and expect that snapshot from now on."""
@@ -253,6 +284,8 @@ class SimPair:
             return
         for name in await old.fetch_snapshots():
             if name.startswith("diverged-") and await old.read_snapshot(name) == expected:
+                records = await fetch_snapshots(old.session, TIMEOUT_SECONDS)
+                assert any(record.name == name and record.held for record in records), f"{name} is not held"
                 self._history.snapshots[name] = expected
                 old.expected_snapshots.add(name)
                 self.counts["diverged snapshots"] += 1
