@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import errno
 import io
 import pickle
 from typing import NoReturn
@@ -30,6 +31,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
     known_to_released_clients = {
         errors.FileRefused: errors.DiskFailed,
         errors.QuotaExceeded: errors.NoSpace,
+        errors.ReadOnlyVolume: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
     }
@@ -70,7 +72,9 @@ def test_an_error_has_its_built_in_relatives(
 def test_os_errors_have_matching_errno() -> None:
     for relative in (FileNotFoundError, FileExistsError, PermissionError, TimeoutError, BlockingIOError):
         for kind in kinds():
-            if issubclass(kind, relative):
+            if kind is errors.ReadOnlyVolume:  # Python has no class for EROFS.
+                assert kind("what").errno == errno.EROFS
+            elif issubclass(kind, relative):
                 number = kind("what").errno  # type: ignore[attr-defined]
                 assert isinstance(OSError(number, ""), relative), kind
     numbers = {kind("what").errno for kind in kinds() if issubclass(kind, OSError)}  # type: ignore[attr-defined]

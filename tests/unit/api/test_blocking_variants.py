@@ -31,12 +31,14 @@ ASYNC_CLASSES = {
     blockstore.FileTree: aio.FileTree,
 }
 OWN = {
-    blockstore.Store: {"backup", "close"},
+    blockstore.Store: {
+        "add_mirror_from_backup", "archive", "attach_archives", "backup", "close", "forget_archive", "recall"
+    },
     blockstore.Snapshot: {"dataset"},
     blockstore.CachedSnapshot: {"dataset"},
     blockstore.FileTree: {"chmod", "dataset", "listdir", "open", "path", "walk"},
     aio.FileTree: {"lock", "open_file", "renew", "unlock"},
-}
+}  # fmt: skip
 """Methods that exist in only one variant."""
 ELSEWHERE = {
     "open", "list", "diff", "samples", "cached", "batch", "commit", "locked", "copy_in", "copy_out"

@@ -179,7 +179,7 @@ def test_copying_needs_a_bucket(capsys: pytest.CaptureFixture[str]) -> None:
 @pytest.mark.parametrize(
     ("line", "meant"),
     [
-        ("status", "`blockstore cluster status`"),
+        ("status", "`blockstore cluster status` or `blockstore mirror status`"),
         ("scrub --wait", "`blockstore cluster scrub`"),
         ("bucket ls", "`blockstore bucket list`"),
         ("block snapshot rm d s", "`blockstore block snapshot delete`"),
