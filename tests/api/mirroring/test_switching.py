@@ -111,6 +111,35 @@ async def test_sites_that_are_forced_in_turn_always_converge(store: aio.Store) -
     assert (await source.get("key"), await (await source.at("diverged-3")).get("key")) == (b"b", b"a")
 
 
+async def test_failback_after_force_between_follow_and_transfer(store: aio.Store) -> None:
+    source = await store.create_bucket("a")
+    a, b = await mirror(store, "bucket")
+    await demote(a)
+    await force_promote(a)
+    await source.put("key", b"a")
+    await volume_roles.follow(b, await volume_roles.fetch_role(a, SECONDS), SECONDS)
+    await force_promote(b)
+    await (await store.bucket("b")).put("key", b"b")
+    await sync(b, a)
+    assert (await source.get("key"), await (await source.at("diverged-3")).get("key")) == (b"b", b"a")
+
+
+async def test_demoted_sites_that_are_both_forced_keep_their_writes(store: aio.Store) -> None:
+    source = await store.create_bucket("a")
+    a, b = await mirror(store, "bucket")
+    await demote(a)
+    await promote(a, b)
+    await demote(b)
+    for session in (b, a):
+        await force_promote(session)
+        for _ in range(20):  # Both sites skip the same gap, so their sequences overlap.
+            await (await store.bucket(session.name)).put("key", session.name.encode())
+    with pytest.raises(PreconditionFailed):
+        await sync(b, a)
+    assert await held(a) == ["diverged-3"]
+    assert (await source.get("key"), await (await store.bucket("b")).get("key")) == (b"a", b"b")
+
+
 async def test_delayed_follow_keeps_newer_diverged_writes(store: aio.Store, monkeypatch) -> None:
     await store.create_bucket("a")
     a, b = await mirror(store, "bucket")
