@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from blockstore.api.location import PathLike, parse_seeds
 from blockstore.api.store_methods.base import StoreBase
-from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_status
+from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_renamed, fetch_status
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
@@ -208,6 +208,7 @@ class MirrorMethods(StoreBase):
             cycle.n_keys if cycle else 0,
             cycle.fetched_bytes if cycle else 0,
             result.diverged or None,
+            await fetch_renamed(session, timeout) if cycle else (),
         )
 
     async def role(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:

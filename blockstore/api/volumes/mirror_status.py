@@ -57,7 +57,7 @@ class MirrorStatus:
         bytes_per_second: The rate of the current or last transfer.
         error: Why the last cycle failed, or None.
         is_one_way: The peer has not added the mirror, so it would not notice a forced promotion.
-        diverged: The local snapshots that keep writes which a forced promotion left behind.
+        diverged: The local snapshots that keep the state from before the peer's forced promotion.
     """
 
     name: str
@@ -89,7 +89,9 @@ class MirrorSync:
         snapshots: The snapshots that the cycle published, oldest first. Empty if nothing had changed.
         changed_keys: The number of keys that were written, deleted or reverted.
         fetched_bytes: The bytes of values that were read from the peer.
-        diverged: The held snapshot in which this cycle kept diverged writes, or None.
+        diverged: The held snapshot in which this cycle kept the previous state, or None.
+        renamed: For each of the peer's snapshots whose name an older local snapshot has, its name at the
+            peer and its name here. This includes snapshots that earlier cycles copied.
     """
 
     name: str
@@ -99,6 +101,24 @@ class MirrorSync:
     changed_keys: int = 0
     fetched_bytes: int = 0
     diverged: str | None = None
+    renamed: tuple[tuple[str, str], ...] = ()
+
+
+async def fetch_renamed(session: VolumeSession, timeout: TimeLimit) -> tuple[tuple[str, str], ...]:
+    """Fetch the value of `MirrorSync.renamed` for a mirror."""
+    from msgspec.structs import replace
+
+    from blockstore.mirroring import pair, snapshots
+
+    records = await fetch_snapshots(session, timeout)
+    return tuple(
+        (older.name, record.name)
+        for record in records
+        if "+" in record.name and not pair.find_diverged([record])
+        for older in records
+        if older.sequence < record.sequence
+        and snapshots.choose_name(replace(record, name=older.name), [older]) == record.name
+    )
 
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:

@@ -5,9 +5,13 @@ Import this module lazily, because it imports trio.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
+
+import trio
+from msgspec.structs import replace
 
 from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
 from blockstore.client import mirror_control
@@ -18,9 +22,10 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.role_messages import MIRROR, PRIMARY
 from blockstore.errors import (
     AlreadyExists,
+    BlockStoreError,
     InvalidRequest,
     NotFound,
     PermissionDenied,
@@ -34,6 +39,9 @@ from blockstore.mirroring.pair_driver import PairResult
 from blockstore.mirroring.window import Window
 
 T = TypeVar("T")
+
+PROBE_SECONDS = 3.0
+"""How long `find_live_primaries` waits for each peer."""
 
 
 @dataclass(slots=True)
@@ -147,9 +155,57 @@ async def sync_mirror(session: VolumeSession, progress: OnProgress | None, timeo
         raise no_mirror(session.name)
 
     async def sync(peer: VolumeSession, local: VolumeSession, window: Window) -> PairResult:
-        return await pair_driver.sync_pair(peer, local, window=window, progress=progress, timeout=timeout)
+        result = await pair_driver.sync_pair(peer, local, window=window, progress=progress, timeout=timeout)
+        with suppress(BlockStoreError):  # The job corrects the report in its next cycle.
+            await _clear_one_way(peer, local, timeout)
+        return result
 
     return await _run_with_pair(session, record, sync, timeout)
+
+
+async def _clear_one_way(peer: VolumeSession, local: VolumeSession, timeout: TimeLimit) -> None:
+    """Correct a report that is older than the peer's mirror record."""
+    record = await mirror_control.fetch_mirror(local, timeout)
+    report = record.report if record else None
+    if report and report.is_one_way and await mirror_control.fetch_mirror(peer, timeout):
+        await mirror_control.record_report(local, replace(report, is_one_way=False), timeout)
+
+
+async def find_live_primaries(cluster: ClusterSession, names: Sequence[str]) -> set[str]:
+    """Return the named volumes whose peer responds as a primary that a forced promotion would depose.
+
+    The result is only a warning. A peer that fails or does not respond within `PROBE_SECONDS` is left out,
+    so that it never prevents a promotion.
+    """
+    live: set[str] = set()
+
+    async def probe(here: ClusterSession, peer_name: str, records: list[MirrorView]) -> None:
+        async def compare(there: ClusterSession) -> None:
+            for record in records:
+                with suppress(BlockStoreError):
+                    remote = VolumeSession(there, record.remote, record.kind)
+                    session = VolumeSession(here, record.name, record.kind, record.volume)
+                    peer = await fetch_role(remote, PROBE_SECONDS)
+                    local = await fetch_role(session, PROBE_SECONDS)
+                    is_live = peer.role == PRIMARY and peer.lineage == local.lineage
+                    if is_live and peer.generation < pair.next_generation(local):
+                        live.add(record.name)
+
+        with trio.move_on_after(PROBE_SECONDS), suppress(BlockStoreError):
+            access = await mirror_control.fetch_peer_access(here, peer_name, PROBE_SECONDS)
+            opening = connect_peer(peer_name, access.peer.address, access.credential, PROBE_SECONDS)
+            await run_inside(opening, compare)
+
+    async def probe_all(here: ClusterSession) -> None:
+        records = [
+            view for view in await mirror_control.fetch_mirrors(here, PROBE_SECONDS) if view.name in names
+        ]
+        for peer_name in {record.peer for record in records}:
+            await probe(here, peer_name, [record for record in records if record.peer == peer_name])
+
+    with suppress(BlockStoreError):
+        await run_under_trio(cluster, probe_all)
+    return live
 
 
 async def promote(

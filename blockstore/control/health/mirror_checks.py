@@ -101,9 +101,9 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
         return Fact(
             "mirror-diverged",
             "warning",
-            f"Snapshot {report.diverged[0]!r} of volume {name!r} holds writes that peer {peer!r} lacks.",
+            f"Snapshot {report.diverged[0]!r} of volume {name!r} may hold writes that peer {peer!r} lacks.",
             0.0,
-            "The peer was promoted by force, so these writes are not part of the volume's current state.",
+            "The peer was promoted by force, so uncopied writes, if any, are only in this snapshot.",
             "The snapshot has a hold, so nothing deletes it.",
             "Copy what you need from the snapshot to the primary, then release its hold and delete it.",
             subject=name,
@@ -116,7 +116,8 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
         "After a forced promotion here, the peer would keep accepting writes and would never follow.",
         "This site's side of the mirror keeps running.",
         f"At the peer, add this cluster with `blockstore peer add` and run "
-        f"`blockstore mirror add {record.remote}`.",
+        f"`blockstore mirror add {record.remote}`. The warning then clears at the next cycle, or when you "
+        f"run `blockstore mirror sync {name}` here.",
         subject=name,
     )
 

@@ -13,7 +13,14 @@ import blockstore
 from blockstore.errors import NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
-from blockstore_cli.output import ProgressLine, confirm, escape_lines, format_table, print_result
+from blockstore_cli.output import (
+    ProgressLine,
+    confirm,
+    escape_lines,
+    format_table,
+    print_notice,
+    print_result,
+)
 from blockstore_cli.quantities import DURATION
 from blockstore_cli.settings import CommandGroup, example, settings
 
@@ -158,9 +165,10 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
 
     The peer's volume must be demoted. Its last writes are copied first, so nothing is lost.
 
-    With --force, the peer is not contacted, and the volume becomes writable in the state that it shows now.
-    When the old primary reaches this site again, it becomes the mirror and keeps its own state as the held
-    snapshot diverged-N. To rehearse a disaster, use a clone instead.
+    With --force, the peer is not needed, and the volume becomes writable in the state that it shows now. The
+    command warns if the peer responds within 3 seconds and is a primary. When the old primary reaches this
+    site again, it becomes the mirror and keeps its own state as the held snapshot diverged-N. To rehearse a
+    disaster, use a clone instead.
     """
     with settings().open() as store:
         if force:
@@ -172,7 +180,15 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
                 if role in ("mirror", "demoted")
             ]
             if losses:
-                confirm("\n".join([*losses, f"Promote {', '.join(names)} by force"]), yes)
+                warnings = [
+                    _describe_live_primary(mirrors[name])
+                    for name in _find_live_primaries(store, roles)
+                    if name in mirrors
+                ]
+                if yes:
+                    for warning in warnings:
+                        print_notice(warning)
+                confirm("\n".join([*losses, *warnings, f"Promote {', '.join(names)} by force"]), yes)
         for name in names:
             with _show_progress() as progress:
                 store.promote(name, force=force, progress=progress)
@@ -206,6 +222,13 @@ def _select(mirrors: list[blockstore.MirrorStatus], name: str) -> blockstore.Mir
     raise error
 
 
+def _find_live_primaries(store: blockstore.Store, roles: dict[str, str | None]) -> list[str]:
+    from blockstore.api.volumes.mirrors import find_live_primaries
+
+    names = [name for name, role in roles.items() if role in ("mirror", "demoted")]
+    return sorted(store.bridge.run(lambda opened: find_live_primaries(opened.cluster_session(), names)))
+
+
 @contextmanager
 def _show_progress() -> Iterator[Callable[[int, int], None]]:
     line = ProgressLine("", 0, 0)
@@ -230,9 +253,12 @@ def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
     if entry.error:
         yield f"{entry.name}: the last cycle failed. {entry.error}"
     if entry.is_one_way:
-        yield f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back."
+        yield (
+            f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back. This "
+            "note then clears at the next cycle or `blockstore mirror sync`."
+        )
     for snapshot in entry.diverged:
-        yield f"{entry.name}: snapshot {snapshot} keeps writes that a forced promotion left behind."
+        yield f"{entry.name}: snapshot {snapshot} keeps the state from before a forced promotion."
 
 
 def _describe_sync(result: blockstore.MirrorSync) -> str:
@@ -245,7 +271,20 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
         text += f"{format_size(result.fetched_bytes)}."
     if result.diverged:
         text += f" The peer was promoted by force. The previous state is the held snapshot {result.diverged}."
+    for original, local in result.renamed:
+        text += (
+            f"\nThe peer reused the snapshot name {original}. Here, {name}@{original} still has the older "
+            f"data, and the newer snapshot is {name}@{local}."
+        )
     return text
+
+
+def _describe_live_primary(entry: blockstore.MirrorStatus) -> str:
+    return (
+        f"Warning: {entry.peer} is reachable, and {entry.remote} is a primary there. It will become the "
+        f"mirror, and its new writes will move to a `diverged` snapshot at {entry.peer}. To switch without "
+        "loss, demote it there and promote without --force."
+    )
 
 
 def _describe_loss(name: str, role: str, entry: blockstore.MirrorStatus | None) -> str:

@@ -11,9 +11,12 @@ from collections.abc import Iterator
 import pytest
 
 import blockstore
+from blockstore.api.volumes import mirrors
 from blockstore.client import mirror_control
 from blockstore.codec.credential import parse_bundle, read_bundle
+from blockstore.codec.messages import MirrorReport
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.daemon.one_shot import one_shot_command
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, ReadOnlyVolume
 from blockstore_cli import main
 from tests.support.store.variants import StoreVariant
@@ -128,3 +131,94 @@ def test_peer_add_stores_no_ca_key_and_warns_of_other_roles(sites, tmp_path, cap
         )
     stored = parse_bundle(access.credential, "of the peer")
     assert (stored.key, stored.ca_key) == (issued.key, "")
+
+
+@pytest.fixture
+def run_local(sites, tmp_path, capsys):
+    """Return a function that runs a command on an embedded store, where no job runs between commands."""
+
+    def run(command: str, code: int = 0):
+        capsys.readouterr()
+        assert main.run([*command.split(), "--store", str(tmp_path / "store")]) == code, capsys.readouterr()
+        return capsys.readouterr()
+
+    run(f"peer add berlin {sites[0].location} --peer-credentials {sites[0].credentials}")
+    return run
+
+
+def test_forced_promotion_warns_of_a_live_primary(sites, capsys, monkeypatch) -> None:
+    berlin, munich = sites
+    monkeypatch.setattr(mirrors, "PROBE_SECONDS", 60.0)
+    options = ["--store", berlin.location, "--credentials", str(berlin.credentials)]
+
+    def warns(flags: str, code: int) -> bool:
+        assert main.run(["mirror", "promote", "live", "--force", *flags.split(), *options]) == code
+        return "is a primary there" in capsys.readouterr().err
+
+    with connect(berlin) as old, connect(munich) as new:
+        old.create_bucket("live")
+        for store, peer in ((new, berlin), (old, munich)):
+            store.add_peer("other", peer.location, credentials=peer.credentials)
+            store.add_mirror("live", peer="other", every=3_600)
+        old.demote("live")
+        assert not warns("", InvalidRequest.exit_code)
+        new.promote("live")
+        assert warns("", InvalidRequest.exit_code)
+        assert warns("--yes", 0)
+        assert old.role("live") == "primary"
+        for store in (old, new):
+            store.remove_mirror("live")
+            store.remove_peer("other")
+
+
+def test_forced_promotion_does_not_need_the_peer(tmp_path, capsys, monkeypatch) -> None:
+    monkeypatch.setattr(mirrors, "PROBE_SECONDS", 0.2)
+    with LocalCluster.create(tmp_path / "lost", 1, security="tls") as lost, connect(lost) as there:
+        there.create_bucket("photos")
+        with blockstore.open(tmp_path / "store") as store:
+            store.add_peer("lost", lost.location, credentials=lost.credentials)
+            store.add_mirror("photos", peer="lost")
+            store.sync_mirror("photos")
+    assert (
+        main.run(["mirror", "promote", "photos", "--force", "--yes", "--store", str(tmp_path / "store")]) == 0
+    )
+    assert "is a primary there" not in capsys.readouterr().err
+
+
+def test_sync_reports_a_reused_snapshot_name(sites, run_local) -> None:
+    with connect(sites[0]) as there:
+        source = there.create_bucket("reused")
+        source.snapshot("pre")
+        run_local("mirror add reused --peer berlin")
+        assert json.loads(run_local("mirror sync reused --json").out)["renamed"] == []
+        source.delete_snapshot("pre")
+        source.put("key", b"new")
+        source.snapshot("pre")
+        [(original, local)] = json.loads(run_local("mirror sync reused --json").out)["renamed"]
+        assert (original, run_local(f"cat reused@{local}:key").out) == ("pre", "new")
+        assert f"reused@{local}" in run_local("mirror sync reused").out
+
+
+def test_sync_clears_one_way_once_the_peer_has_the_mirror(sites, run_local, tmp_path) -> None:
+    async def report_one_way(opened) -> None:
+        report = MirrorReport(1.0, "mirror", is_one_way=True)
+        await mirror_control.record_report(await opened._find_session("both", 60), report, 60)
+
+    async def add_record(opened) -> None:
+        await mirror_control.add_peer(opened.cluster_session(), "back", sites[1].location, b"", 60)
+        await mirror_control.add_mirror(await opened._find_session("both", 60), "back", "both", 60)
+
+    def is_one_way_after_sync() -> bool:
+        run_local("mirror sync both")
+        return json.loads(run_local("mirror status both --json").out)[0]["is_one_way"]
+
+    with connect(sites[0]) as there:
+        there.create_bucket("both")
+        run_local("mirror add both --peer berlin --every 1h")
+        with one_shot_command(), blockstore.open(tmp_path / "store") as store:
+            store.bridge.run(report_one_way)
+        assert is_one_way_after_sync()
+        there.bridge.run(add_record)
+        assert not is_one_way_after_sync()
+        there.remove_mirror("both")
+        there.remove_peer("back")
