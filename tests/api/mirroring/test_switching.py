@@ -89,6 +89,20 @@ async def test_failback_sends_differences_and_keeps_diverged_writes(store: aio.S
     assert await (await old.at("diverged-1")).get("diverged") == b"only here"
 
 
+async def test_force_without_new_writes_leaves_snapshots_at_the_old_site(store: aio.Store) -> None:
+    old = await store.create_bucket("a")
+    a, b = await mirror(store, "bucket")
+    await old.snapshot("late")
+    await force_promote(b)
+    await sync(b, a)
+    await demote(b)
+    await promote(b, a)
+    await sync(a, b)
+    assert await held(a) == ["diverged-1"]
+    assert "late" in [record.name for record in await fetch_snapshots(a, SECONDS)]
+    assert "late" not in [record.name for record in await fetch_snapshots(b, SECONDS)]
+
+
 async def test_sites_that_are_forced_in_turn_always_converge(store: aio.Store) -> None:
     source = await store.create_bucket("a")
     a, b = await mirror(store, "bucket")
