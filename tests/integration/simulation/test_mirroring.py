@@ -12,10 +12,10 @@ from tests.support.simulation.mirroring.seed import run_pair, run_seed
 from tests.support.simulation.mirroring.sweeps import run_sweep
 from tests.support.simulation.mirroring.volumes import MODELS
 
-SEEDS = (2, 3, 28, 108, 111)
+SEEDS = (2, 3, 28, 99, 108, 111, 121, 130, 131, 132)
 """Seeds for each kind. Seed 28 found a named snapshot that a canceled demotion made the copier skip.
 
-Seeds 108 and 111 force a mirror right after its peer has canceled a demotion.
+The seeds from 99 on failed when a mirror was forced after its peer had canceled a demotion.
 """
 
 
