@@ -79,6 +79,11 @@ class SharedBridge:
         return "" if self._store is None else str(self._store.location)
 
     @property
+    def directories(self) -> tuple[str, ...]:
+        """The directories of the store."""
+        return () if self._store is None else tuple(map(str, self._store.location.paths))
+
+    @property
     def is_closed(self) -> bool:
         return self._store is None or self._store.is_closed
 

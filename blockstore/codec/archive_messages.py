@@ -26,6 +26,8 @@ class ArchiveView(WireStruct, frozen=True):
         size: The logical size of the volume's last state, in bytes.
         snapshots: The number of named snapshots in the archive.
         created: When the archive was completed, as a Unix timestamp, or 0.
+        is_attached: Whether the archive was found in a repository, so that another store may also list it.
+        recalled_volume: The ID of the volume that the last recall created, or 0.
     """
 
     name: str
@@ -39,6 +41,8 @@ class ArchiveView(WireStruct, frozen=True):
     size: int = 0
     snapshots: int = 0
     created: float = 0.0
+    is_attached: bool = False
+    recalled_volume: VolumeId = BY_NAME
 
 
 class Archives(WireStruct, frozen=True, tag=248):

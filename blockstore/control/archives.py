@@ -110,7 +110,7 @@ def _add(draft: TransactionBuilder, views: Views, request: ArchiveView, *, is_co
     draft.rely_on(name_key(request.name))
     if is_complete:
         state = "archived" if views.volume_by_name(request.name) is None else "recalled"
-        return replace(request, state=state, volume=BY_NAME)
+        return replace(request, state=state, volume=BY_NAME, is_attached=True)
     _find_source(draft, views, request)
     return replace(request, state="archiving", manifest="")
 
@@ -174,4 +174,5 @@ def _open(
     if settings.logs_deletes:
         draft.put(delete_logging_key(volume.volume), DeleteLoggingRecord(volume.volume))
     is_name_used = settings.name == archive.name or views.volume_by_name(archive.name) is not None
-    return replace(archive, state="recalled" if is_name_used else "archived", volume=BY_NAME)
+    state = "recalled" if is_name_used else "archived"
+    return replace(archive, state=state, volume=BY_NAME, recalled_volume=volume.volume)

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from blockstore.api.devices.guards import check_unclaimed
+from blockstore.backup.archive.location import check_location
 from blockstore.backup.archive.names import ID_BYTES, make_backup_name, select_named
 from blockstore.backup.archive.records import (
     ArchiveSource,
@@ -33,7 +34,7 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.run import BackupRun
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.verify import record_damage_in
-from blockstore.backup.volume import BackupVolume
+from blockstore.backup.volume import PAGE_KEYS, BackupVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
@@ -46,7 +47,7 @@ from blockstore.codec.files.backup_file import (
     SavedSetting,
     VersionRecord,
 )
-from blockstore.codec.messages import ArchiveView, SnapshotRecord
+from blockstore.codec.messages import ArchiveView, ListKeys, SnapshotRecord
 from blockstore.codec.role_messages import DEMOTED, MIRROR
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
@@ -59,6 +60,7 @@ from blockstore.errors import (
     UnknownFormat,
     data_of,
 )
+from blockstore.models.multipart import UPLOADS, FileUploadKeys, uploads_of
 
 T = TypeVar("T")
 
@@ -115,11 +117,30 @@ def _fetch_named_snapshots(volume: BackupVolume) -> list[SnapshotRecord]:
     return select_named(snapshots)
 
 
+def count_unfinished_uploads(volume: BackupVolume) -> int:
+    """Count the multipart uploads and the uploads of open files, which an archive does not store."""
+
+    async def count(session: VolumeSession) -> int:
+        n_uploads = 0
+        for prefix in (UPLOADS, FileUploadKeys.uploads_prefix):
+            op = ListKeys(prefix=uploads_of(volume.view.volume, prefix), limit=PAGE_KEYS)
+            while True:
+                page = await session.fetch_page(op, OPERATION_SECONDS)
+                n_uploads += len(page.entries)
+                if not page.more:
+                    break
+                op = replace(op, start=page.next)
+        return n_uploads
+
+    return volume.run(count) if volume.view.kind == "bucket" else 0
+
+
 def create_archive(
     store: ArchiveSource, volume: BackupVolume, repository: Repository, on_stage: OnStage = ignore_stage
 ) -> ArchiveView:
     """Move a volume from `open_source` into the repository, or resume that, and return the archive."""
     view = volume.view
+    check_location(store, view, repository)
     archive = next((entry for entry in store.archives() if entry.name == view.name), None)
     if archive is None:
         backup_name = make_backup_name(view.name, secrets.token_bytes(ID_BYTES))

@@ -34,7 +34,15 @@ from blockstore.codec.files.backup_file import DELETED, ArchiveManifest, Version
 from blockstore.codec.messages import ArchiveView, RecallSettings, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.state.archive_names import staging_name
-from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, PermissionDenied, data_of
+from blockstore.errors import (
+    AlreadyExists,
+    BlockStoreError,
+    Corrupt,
+    InvalidRequest,
+    NotFound,
+    PermissionDenied,
+    data_of,
+)
 
 
 def recall_archive(
@@ -52,7 +60,7 @@ def recall_archive(
         raise InvalidRequest(
             f"Cannot recall {archive.name!r} because `blockstore archive {command}` has not finished."
         )
-    manifest = repository.read_manifest(archive.manifest)
+    manifest = _read_manifest(archive, repository)
     if QUOTA in manifest.volume_settings and store.bridge.run(_fetch_client_role) in ("write", "edit"):
         raise PermissionDenied(f"{archive.name!r} has a quota, so recalling it requires the role admin.")
     schedule = manifest.schedule
@@ -60,7 +68,12 @@ def recall_archive(
         name, policy or manifest.policy, 0 if policy else manifest.target, not policy,
         None if schedule is None else (schedule.keep, schedule.zone, schedule.minute), manifest.logs_deletes,
     )  # fmt: skip
-    started = change_record(store.bridge, "recall", replace(archive, repository=locate(repository)), settings)
+    relocated = replace(archive, repository=locate(repository))
+    try:
+        started = change_record(store.bridge, "recall", relocated, settings)
+    except AlreadyExists as error:
+        error.next_step = "Recall the archive under another name with --as NAME (in Python, `to=`)."
+        raise
     try:
         volume = BackupVolume(store.bridge, _fetch_staging_view(store, started))
         _restore(volume, repository, manifest, on_stage("recalled"))
@@ -69,6 +82,19 @@ def recall_archive(
         raise
     change_record(store.bridge, "open", started, settings)
     return manifest
+
+
+def _read_manifest(archive: ArchiveView, repository: Repository) -> ArchiveManifest:
+    try:
+        return repository.read_manifest(archive.manifest)
+    except NotFound:
+        error = NotFound(f"archive of {archive.name!r} in {locate(repository)}", "archive", archive.name)
+        error.next_step = (
+            "It was deleted from the repository, for example by `archive forget` in another store, or this "
+            "copy of the repository is older than the archive. If another copy has it, pass that with "
+            f"--repository. Otherwise, run `blockstore archive forget {archive.name} --keep-data`."
+        )
+        raise error from None
 
 
 async def _fetch_client_role(store: Store) -> str:

@@ -49,6 +49,40 @@ def fetch_volume_view(store: ArchiveSource, name: str) -> VolumeView | None:
     return next((view for view in views if view.name == name), None)
 
 
+def fetch_recalled_view(store: ArchiveSource, archive: ArchiveView) -> VolumeView | None:
+    """Fetch the view of the volume that the last recall created, or None. A matching name proves nothing."""
+    views = (*store.buckets(), *store.block_devices(), *store.file_trees())
+    return next((view for view in views if view.volume == archive.recalled_volume), None)
+
+
+def open_repository_of(
+    archive: ArchiveView, location: str | None, unlock: Callable[[str], Repository]
+) -> Repository:
+    """Open the archive's repository at `location`, or else at the recorded one."""
+    try:
+        return unlock(location or archive.repository)
+    except NotFound as error:
+        if error.kind == "backup repository":
+            error.next_step = (
+                "If the repository has moved, pass its current location with --repository (in Python, "
+                "`repository=`). If it is on another disk, mount that disk."
+            )
+        raise
+
+
+def check_may_delete(archive: ArchiveView, delete_data: bool) -> None:
+    """Raise InvalidRequest if another store may need the data and the user has not asked to delete it."""
+    if archive.is_attached and not delete_data:
+        error = InvalidRequest(
+            f"The archive of {archive.name!r} was attached, so another store may rely on it as its only copy."
+        )
+        error.next_step = (
+            "Pass --keep-data to remove it from this store only, or --delete-data to delete it for all "
+            "stores (in Python, `keep_data=True` or `delete_data=True`). Nothing was changed."
+        )
+        raise error
+
+
 def change_record(
     bridge: Bridge, action: str, archive: ArchiveView, recall: RecallSettings | None = None
 ) -> ArchiveView:

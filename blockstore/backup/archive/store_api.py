@@ -8,6 +8,7 @@ from blockstore.backup.archive import records
 from blockstore.backup.archive.create import create_archive, open_source
 from blockstore.backup.archive.recall import recall_archive
 from blockstore.backup.archive.records import ArchiveSource
+from blockstore.backup.repository import Repository
 from blockstore.backup.store_backup import open_with_key
 from blockstore.codec.messages import ArchiveView
 from blockstore.errors import InvalidRequest
@@ -30,19 +31,33 @@ def recall(
 ) -> None:
     """Implement `Store.recall`."""
     record = records.fetch_archive(store, name)
-    files = open_with_key(os.fspath(repository or record.repository), key)
-    recall_archive(store, record, files, name if to is None else to, policy)
+    recall_archive(store, record, _open(record, repository, key), name if to is None else to, policy)
+
+
+def _open(record: ArchiveView, repository: PathLike | None, key: PathLike) -> Repository:
+    location = None if repository is None else os.fspath(repository)
+    return records.open_repository_of(record, location, lambda text: open_with_key(text, key))
 
 
 def forget(
-    store: ArchiveSource, name: str, key: PathLike | None, repository: PathLike | None, keep_data: bool
+    store: ArchiveSource,
+    name: str,
+    key: PathLike | None,
+    repository: PathLike | None,
+    keep_data: bool,
+    delete_data: bool,
 ) -> None:
     """Implement `Store.forget_archive`."""
+    if keep_data and delete_data:
+        raise InvalidRequest("Pass either `keep_data` or `delete_data`, not both.")
     if key is None and not keep_data:
         raise InvalidRequest("Pass the repository's `key`, or `keep_data=True` to leave the data there.")
     record = records.fetch_archive(store, name)
-    location = os.fspath(repository or record.repository)
-    records.forget_archive(store, record, None if key is None or keep_data else open_with_key(location, key))
+    if not keep_data:
+        records.check_may_delete(record, delete_data)
+    records.forget_archive(
+        store, record, None if key is None or keep_data else _open(record, repository, key)
+    )
 
 
 def attach(store: ArchiveSource, repository: PathLike, key: PathLike) -> list[ArchiveView]:

@@ -2,8 +2,8 @@
 
 Every volume gets its newest readable version, whether a full run or a run with names wrote it. The newest
 set (the record of a full run) adds what versions cannot tell: schedules, credentials, volumes whose versions
-are all lost, and volumes that were deleted. A volume is left out only if a set proves that it was deleted.
-Whatever else cannot be restored is reported.
+are all lost, and volumes that were deleted. A volume is left out only if a set proves that it was deleted, or
+if it has a newer archive. Whatever else cannot be restored is reported.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from blockstore.backup.rebuild.lineage import choose_lineage, histories_of
 from blockstore.backup.rebuild.sets import is_lost_version, may_be_newer, was_deleted
 from blockstore.backup.repository import Repository, taken_of
 from blockstore.codec.files.backup_file import SuccessorCluster, VersionSet
-from blockstore.errors import NotFound
+from blockstore.errors import Corrupt, NotFound, UnknownFormat
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +41,8 @@ class RebuildPlan:
     """Volumes whose newest version is lost, with the path of that version."""
     deleted: list[str] = field(default_factory=list)
     """Volumes that have versions, but that the store no longer had at the full backup."""
+    archived: list[str] = field(default_factory=list)
+    """Volumes whose archive is newer than their newest version."""
 
 
 def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str = "") -> RebuildPlan:
@@ -107,7 +109,30 @@ def plan_rebuild(repository: Repository, until: float = math.inf, cluster: str =
         if repository.read_manifests({}):
             error.next_step = "The repository holds archives. List them with `blockstore archive attach`."
         raise error
+    _skip_archived(plan, repository, set(lineage.clusters), until)
     return plan
+
+
+def _skip_archived(plan: RebuildPlan, repository: Repository, clusters: Set[str], until: float) -> None:
+    """Leave out the volumes that this store archived after their backup and no later than `until`."""
+    for manifest in repository.read_manifests({}).values():  # Attaching reports the unreadable ones.
+        name = manifest.name
+        if name not in plan.volumes or name in plan.outdated:
+            continue
+        backup = plan.volumes[name][0].version
+        try:
+            archive = repository.read_version(manifest.version)
+        except (Corrupt, NotFound, UnknownFormat):
+            if backup.taken < manifest.created <= until:
+                plan.outdated[name] = manifest.version
+            continue
+        if (archive.cluster, archive.volume) == (backup.cluster, backup.volume):
+            is_newer = archive.sequence >= backup.sequence
+        else:
+            is_newer = archive.cluster in {*clusters, backup.cluster} and archive.taken > backup.taken
+        if is_newer and archive.taken <= until:
+            del plan.volumes[name]
+            plan.archived.append(name)
 
 
 def _report_damaged_versions(

@@ -60,11 +60,25 @@ def file_system_type(path: str | os.PathLike[str]) -> str:
         return ""
 
 
+def mounted_tree_name(path: str | os.PathLike[str]) -> str:
+    """Return the name of the file tree whose mount holds the path, or ""."""
+    try:
+        mount = _find_mount(os.stat(path).st_dev, MOUNTS.read_text(errors="surrogateescape").splitlines())
+    except OSError:
+        return ""
+    return mount[1] if mount[0] == "fuse.blockstore" else ""
+
+
 def find_mount_type(device: int, mounts: Iterable[str]) -> str:
     """Find a device's file system type in the lines of `mountinfo` (proc(5)), or return ""."""
+    return _find_mount(device, mounts)[0]
+
+
+def _find_mount(device: int, mounts: Iterable[str]) -> list[str]:
+    """Find the type, source and options of a device's mount. They are empty if it has none."""
     device_id = f"{os.major(device)}:{os.minor(device)}"
     for line in mounts:
         before, _, after = line.partition(" - ")
         if before.split(" ")[2] == device_id:
-            return after.split(" ")[0]
-    return ""
+            return after.split(" ")
+    return ["", "", ""]

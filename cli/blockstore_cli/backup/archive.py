@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import click
 from msgspec.structs import asdict
 
 from blockstore import ArchiveView
-from blockstore.backup.archive.create import create_archive, open_source
+from blockstore.backup.archive.create import count_unfinished_uploads, create_archive, open_source
+from blockstore.backup.archive.location import check_location
 from blockstore.backup.archive.names import select_named
 from blockstore.backup.archive.recall import recall_archive
 from blockstore.backup.archive.records import (
     ArchiveSource,
     OnStage,
     attach_archives,
+    check_may_delete,
     fetch_archive,
+    fetch_recalled_view,
     forget_archive,
+    locate,
+    open_repository_of,
 )
 from blockstore.backup.repository import Repository
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.volume_settings import RULES
-from blockstore.errors import Corrupt, kind_words
+from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, kind_words
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
@@ -61,7 +66,8 @@ def _show_stages() -> Iterator[OnStage]:
 
 
 def _report(record: ArchiveView) -> dict[str, object]:
-    return {field: value for field, value in asdict(record).items() if field not in ("volume", "manifest")}
+    internal = "volume", "manifest", "recalled_volume"
+    return {field: value for field, value in asdict(record).items() if field not in internal}
 
 
 @archive.command(cls=StoreCommand, epilog=example("blockstore archive create photos s3://vault/cold"))
@@ -81,9 +87,12 @@ def create(name: str, repository: str, yes: bool, key_file: Path | None) -> None
     with settings().open() as store:
         volume = open_source(store, name)
         files = unlock_repository(repository, key_file)
+        check_location(store, volume.view, files)
         snapshots = volume.snapshots()
         n_scheduled = sum(snapshot.scheduled for snapshot in snapshots)
-        lost = f"Its scheduled snapshots ({n_scheduled:,}) will be lost. " if n_scheduled else ""
+        counts = {"scheduled snapshots": n_scheduled, "unfinished uploads": count_unfinished_uploads(volume)}
+        discarded = " and ".join(f"{what} ({count:,})" for what, count in counts.items() if count)
+        lost = f"Its {discarded} will be discarded. " if discarded else ""
         confirm(
             f"The only copy of {kind_words(volume.view.kind)} {name} and its named snapshots "
             f"({len(select_named(snapshots)):,}) will be in {repository}. {lost}Archive it",
@@ -135,8 +144,12 @@ def recall(
     target = name if new_name is None else new_name
     with settings().open() as store, _show_stages() as on_stage:
         record = fetch_archive(store, name)
-        files = unlock_repository(repository or record.repository, key_file)
-        manifest = recall_archive(store, record, files, target, policy, on_stage)
+        files = open_repository_of(record, repository, lambda text: unlock_repository(text, key_file))
+        try:
+            manifest = recall_archive(store, record, files, target, policy, on_stage)
+        finally:
+            if repository:
+                _report_new_location(store, record)
     if RULES in manifest.volume_settings:
         print_notice(
             f"The expiry rules are disabled. Review them with `blockstore bucket rules {target}`, then add "
@@ -151,32 +164,61 @@ def recall(
     )
 
 
+def _report_new_location(store: ArchiveSource, old: ArchiveView) -> None:
+    """Print a notice if a recall has changed the archive's location, which even a failed one may do."""
+    with suppress(BlockStoreError):  # This must not hide the recall's own error.
+        if (location := fetch_archive(store, old.name).repository) != old.repository:
+            print_notice(
+                f"The store now lists the archive of {old.name} in {location} instead of {old.repository}. "
+                "`archive recall` and `archive forget` will use that location unless you pass --repository."
+            )
+
+
+def _forget_question(store: ArchiveSource, record: ArchiveView, files: Repository | None) -> str:
+    name = record.name
+    if record.state == "archiving":
+        return f"Cancel the archiving of {name} and make it writable again"
+    if files is None:
+        return f"Remove {name} from this store's archives and leave its data in {record.repository}"
+    if (view := fetch_recalled_view(store, record)) is None:
+        warning = f"The archive may be the only copy of {name}."
+    else:
+        warning = f"The archive was recalled as {view.name}, which may have changed since then."
+    if record.is_attached:
+        warning += " Other stores that list this archive will lose it too."
+    return f"{warning} Permanently delete the archive from {locate(files)}"
+
+
 @archive.command(cls=StoreCommand, epilog=example("blockstore archive forget photos"))
 @click.argument("name")
 @click.option("--keep-data", is_flag=True, help="Leave the repository untouched. No key is needed.")
+@click.option("--delete-data", is_flag=True, help="Delete an attached archive, which other stores may need.")
 @moved_option
 @yes_option
 @key_option
-def forget(name: str, keep_data: bool, repository: str | None, yes: bool, key_file: Path | None) -> None:
+def forget(
+    name: str, keep_data: bool, delete_data: bool, repository: str | None, yes: bool, key_file: Path | None
+) -> None:
     """Delete an archive, or cancel an unfinished one.
 
     This frees the archive's name and deletes its versions from the repository. `backup prune` then frees
     their space. The volume of an unfinished archive becomes writable again.
+
+    An archive that `archive attach` or `backup rebuild` listed needs --keep-data or --delete-data, because
+    another store may rely on it.
     """
+    if keep_data and delete_data:
+        raise InvalidRequest("Pass either --keep-data or --delete-data, not both.")
     with settings().open() as store:
         record = fetch_archive(store, name)
-        files = None if keep_data else unlock_repository(repository or record.repository, key_file)
-        if record.state == "archiving":
-            question = f"Cancel the archiving of {name} and make it writable again"
-        elif keep_data:
-            question = f"Remove {name} from this store's archives and leave its data in {record.repository}"
-        elif record.state == "recalled":
-            question = f"Delete the archived copy of {name} from {record.repository}"
-        else:
-            question = f"The archive may be the only copy of {name}. Delete it permanently"
-        confirm(question, yes)
+        files = None
+        if not keep_data:
+            check_may_delete(record, delete_data)
+            files = open_repository_of(record, repository, lambda text: unlock_repository(text, key_file))
+        confirm(_forget_question(store, record, files), yes)
         forget_archive(store, record, files)
-    print_result({"name": name, "kept_data": keep_data}, f"Forgot the archive of {name}.")
+    deleted = "" if files is None else f" and deleted it from {locate(files)}"
+    print_result({"name": name, "kept_data": keep_data}, f"Forgot the archive of {name}{deleted}.")
 
 
 @archive.command(cls=StoreCommand, epilog=example("blockstore archive attach s3://vault/cold"))
@@ -203,6 +245,10 @@ def attach_and_report(store: ArchiveSource, files: Repository) -> tuple[list[Arc
     records = attach_archives(store, files, problems)
     for record in records:
         option = " --as NAME" if record.state == "recalled" else ""
+        if option:
+            print_notice(
+                f"The volume {record.name} was not recalled from its archive, and may lack its data."
+            )
         print_notice(
             f"{record.name} has an archive of {format_timestamp(record.created)}. To bring it back, run: "
             f"blockstore archive recall {record.name}{option}"

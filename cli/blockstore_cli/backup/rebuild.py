@@ -114,6 +114,8 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         )
     if not missing and not outdated:
         lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
+    if plan.archived:
+        lines.append(f"These volumes are archived and must be recalled: {', '.join(plan.archived)}.")
     if restored_settings.disabled:
         lines.append(f"These buckets have a disabled policy or ACL: {', '.join(restored_settings.disabled)}.")
     if restored_settings.unconfirmed:
@@ -129,6 +131,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             "incomplete": sorted(missing),
             "outdated": outdated,
             "deleted": plan.deleted,
+            "archived": plan.archived,
             "versions": {name: version.name for name, version in restored.items()},
             "disabled_settings": restored_settings.disabled,
             "unconfirmed_rules": restored_settings.unconfirmed,
@@ -159,6 +162,8 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
         print_notice(f"{name} cannot be restored: {reason}.")
     for name, path in plan.outdated.items():
         print_notice(f"Version {path} of {name} is missing or damaged.")
+    for name in plan.archived:
+        print_notice(f"Skipped the backup of {name} because its archive is newer.")
     for name in plan.deleted:
         print_notice(
             f"Skipped {name} because it was deleted before the last full backup. To restore it, run: "

@@ -270,5 +270,5 @@ def test_commands_and_rebuild(site: BackupSite) -> None:
     run("archive", "forget", "cold", "--keep-data", "--yes", *old)
     assert len(json.loads(run("archive", "attach", site.path, "--json", *old).out)["archives"]) == 1
     run("archive", "forget", "cold", *old, code=64)
-    run("archive", "forget", "cold", "--yes", *old)
+    run("archive", "forget", "cold", "--delete-data", "--yes", *old)
     assert not site.repository.held()
