@@ -10,14 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from blockstore.client.history import fetch_snapshots
+from blockstore.client.history import fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import begin_transfer, fetch_role, publish
-from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord
+from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord, VolumeInfo
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFailed, SnapshotHeld
-from blockstore.mirroring import snapshots
+from blockstore.mirroring import continuity, snapshots
 from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress, check_pair
 from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
+from blockstore.mirroring.plan import DiffCursor
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
 from blockstore.mirroring.window import Window
 
@@ -48,7 +49,8 @@ async def run_cycle(
         progress: Called whenever keys were listed or written.
 
     Raises:
-        PreconditionFailed: The volumes do not have these roles, or other copiers kept overtaking this one.
+        PreconditionFailed: The volumes do not have these roles, the source has gone back in time, or other
+            copiers kept overtaking this one.
         Corrupt: A value of the source is unreadable. The state that contains it is not published.
         Unavailable: One side did not respond in time.
     """
@@ -67,6 +69,7 @@ class _Cycle:
         self._source, self._mirror, self._tally = source, mirror, tally
         self._role = RoleState()  # Of the mirror.
         self._published_names: list[str] = []
+        self._common: set[int] = set()  # The sequences of the snapshots that both sides have.
         self._is_full = False
 
     async def run(self) -> CycleResult:
@@ -76,6 +79,10 @@ class _Cycle:
         role = await fetch_role(session, REQUEST_SECONDS)
         check_pair(session.name, role, self._mirror.name, self._role)
         records = snapshots.with_published(await fetch_snapshots(session, REQUEST_SECONDS), role.published)
+        local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
+        self._common = snapshots.find_common(records, local)
+        if continuity.needs_evidence(role, self._role) and self._role.published not in self._common:
+            await self._check_continuity(records, local, role)
         await self._copy_snapshots(records, role.published)
         if not role.is_read_only and not await self._is_current(records, role.changed):
             name = snapshots.new_cycle_name(session.cluster.rng)
@@ -98,10 +105,44 @@ class _Cycle:
             self._is_full,
         )
 
+    async def _check_continuity(
+        self, records: Sequence[SnapshotRecord], local: Sequence[SnapshotRecord], role: RoleState
+    ) -> None:
+        """Refuse a source that lacks the published snapshot, or else keep that state at the mirror."""
+        published = self._role.published
+        if (await fetch_role(self._mirror, REQUEST_SECONDS)).published != published:
+            raise PreconditionFailed("Another copier has published a later snapshot.")
+        sign = continuity.find_snapshot_sign(records, local, role.promoted_at)
+        kept = continuity.kept_name(published)
+        if not sign and all(record.name != kept for record in local):  # A resumed cycle need not list again.
+            sign = await self._fetch_sequence_sign(role)
+        if sign:
+            raise continuity.went_back(sign)
+        if not any(record.sequence == published and snapshots.is_named(record) for record in local):
+            await take_snapshot(self._mirror, kept, REQUEST_SECONDS, exist_ok=True)
+
+    async def _fetch_sequence_sign(self, role: RoleState) -> str:
+        """Return how its sequences show that the source went back in time, or "" if they do not."""
+        published = self._role.published
+        info = await self._source.session.request(VolumeInfo(), REQUEST_SECONDS)
+        if (role.published or int(info.facts["sequence"])) < published:
+            return "the source's sequence number is below the one that was copied last"
+        theirs, ours = DiffCursor(), DiffCursor()
+        while theirs.needs_page or ours.needs_page:
+            if ours.needs_page:
+                ours.add(await fetch_diff_page(self._mirror, 0, published, ours.start))
+            else:
+                theirs.add(await self._source.fetch_page(0, 0, theirs.start))
+            if continuity.has_reused_sequence(theirs, ours):
+                return "the source has used the sequence number of a copied write for another write"
+        return ""
+
     async def _is_current(self, records: Sequence[SnapshotRecord], changed: int) -> bool:
         """Return True if the mirror shows one of the copier's snapshots, and no key has changed since."""
         published = self._role.published
         if not any(record.sequence == published and snapshots.is_own(record) for record in records):
+            return False
+        if published not in self._common:
             return False
         start = b""
         while changed > published:  # A takeover or a refused write also advances `changed`.
@@ -115,14 +156,14 @@ class _Cycle:
         """Copy those of the source's snapshots that the mirror still needs."""
         for target in snapshots.choose_targets(records, self._role.published, self._role.until, last):
             local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
-            retained = snapshots.with_published(local, self._role.published)
-            await self._transfer(target, snapshots.choose_base(records, retained, target.sequence))
+            await self._transfer(target, snapshots.choose_base(records, local, target.sequence))
             for record in snapshots.find_names(target, records):
                 name = snapshots.choose_name(record, local)
                 self._role = await publish(
                     self._mirror, target.sequence, name, record.created, REQUEST_SECONDS
                 )
                 self._published_names.append(name)
+            self._common.add(target.sequence)
             if snapshots.is_own(target):
                 await _delete_snapshots(self._mirror, snapshots.find_obsolete(local, target.sequence))
                 await _delete_snapshots(

@@ -9,7 +9,7 @@ merges the source's diff from the base with the mirror's own diff from it:
     both               nothing if both have the same version, otherwise as for the source's diff
 
 This one rule covers the first copy, resuming, an abandoned transfer and failback. Without a base, the diffs
-are complete listings. A version is identified by its sequence, because equal checksums prove nothing.
+are complete listings. Two versions are the same only if sequence, metadata, size and checksum are all equal.
 """
 
 from __future__ import annotations

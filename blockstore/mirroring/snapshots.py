@@ -1,8 +1,8 @@
 """Which snapshots a cycle copies, from which base, under which name, and which it deletes afterwards.
 
-This module is pure. A sequence names the same state on both sides of a pair, so snapshots are matched by
-sequence and never by name. Every cycle that copies anything ends with one of the copier's own snapshots,
-which is the base of the next cycle.
+This module is pure. Snapshots are matched by sequence and creation time, because a name can differ between
+the sides, and a source that was restored from a copy of its disks reuses sequences. Every cycle that copies
+anything ends with one of the copier's own snapshots, which is the base of the next cycle.
 """
 
 from __future__ import annotations
@@ -80,9 +80,15 @@ def choose_targets(
     return list(targets.values())
 
 
+def find_common(source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord]) -> set[int]:
+    """Return the sequences of the snapshots that both sides have. A state without a time proves nothing."""
+    theirs = {(snapshot.sequence, snapshot.created) for snapshot in source if snapshot.created}
+    return {snapshot.sequence for snapshot in mirror if (snapshot.sequence, snapshot.created) in theirs}
+
+
 def choose_base(source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord], until: int) -> int:
     """Return the newest sequence before `until` that both sides retain, or 0 if there is none."""
-    common = {snapshot.sequence for snapshot in source} & {snapshot.sequence for snapshot in mirror}
+    common = find_common(source, mirror)
     return max((sequence for sequence in common if sequence < until), default=0)
 
 

@@ -106,7 +106,7 @@ def test_batches_fit_one_request() -> None:
 def snapshots(*names: str) -> list[SnapshotRecord]:
     """Return snapshots with the sequences 10, 20 and so on."""
     return [
-        SnapshotRecord(name, 10 * number, 0.0, held=name.endswith("f"), scheduled=name == "hourly")
+        SnapshotRecord(name, 10 * number, 1.0, held=name.endswith("f"), scheduled=name == "hourly")
         for number, name in enumerate(names, 1)
     ]
 
@@ -127,9 +127,9 @@ def test_named_snapshots_and_the_newest_own_one_are_copied() -> None:
     assert names(90, 90) == []
 
 
-def test_the_base_is_matched_by_sequence() -> None:
+def test_the_base_is_matched_by_sequence_and_time() -> None:
     source = snapshots("a", "b", "c")
-    mirror = [SnapshotRecord("other", 10, 0.0), SnapshotRecord("b", 15, 0.0), SnapshotRecord("c", 30, 0.0)]
+    mirror = [SnapshotRecord("other", 10, 1.0), SnapshotRecord("b", 20, 2.0), SnapshotRecord("c", 30, 1.0)]
     assert [choose_base(source, mirror, until) for until in (10, 30, 40)] == [0, 10, 30]
 
 

@@ -1,0 +1,72 @@
+"""Signs that a source no longer continues the state that its mirror has published. This module is pure.
+
+A source that restarts from an older copy of its disks reuses sequences, and the mirror may then hold the only
+copy of the writes in between. A snapshot of the published state on both sides proves that this has not
+happened. Without one, the source has either gone back in time or only lost the snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from blockstore.codec.messages import Entry, RoleState, SnapshotRecord
+from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.errors import PreconditionFailed
+from blockstore.mirroring.plan import DiffCursor
+from blockstore.mirroring.snapshots import find_common, is_own
+
+
+def needs_evidence(source: RoleState, mirror: RoleState) -> bool:
+    """Return True if the mirror shows a state of the source's generation.
+
+    An earlier state may differ from the source by design, and `pair.has_diverged` decides whether it is kept.
+    """
+    return mirror.published > max(NOTHING_PUBLISHED, source.promoted_at)
+
+
+def find_snapshot_sign(
+    source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord], promoted_at: int
+) -> str:
+    """Return how the snapshots show that the source went back in time, or "" if they do not."""
+    newest = max((snapshot.sequence for snapshot in mirror if is_own(snapshot)), default=0)
+    if newest <= promoted_at or newest in find_common(source, mirror):
+        return ""
+    for snapshot in filter(is_own, source):
+        if snapshot.sequence == newest and snapshot.created:
+            return f"the source's snapshot {snapshot.name!r} reuses a sequence number"
+        if snapshot.sequence < newest and not snapshot.held:  # The copier has deleted these.
+            return f"the source has the old snapshot {snapshot.name!r}, not the latest"
+    return ""
+
+
+def has_reused_sequence(source: DiffCursor, mirror: DiffCursor) -> bool:
+    """Consume two listings until one runs out. Return True if one sequence names two versions of a key."""
+    theirs, ours = source.changes, mirror.changes
+    while theirs and ours:
+        if theirs[0].key != ours[0].key:
+            (theirs if theirs[0].key < ours[0].key else ours).popleft()
+        elif _is_conflict(theirs.popleft().new, ours.popleft().new):
+            return True
+    return False
+
+
+def _is_conflict(theirs: Entry | None, ours: Entry | None) -> bool:
+    if theirs is None or ours is None or theirs.sequence != ours.sequence:
+        return False
+    return (theirs.meta, theirs.size, theirs.crc) != (ours.meta, ours.size, ours.crc)
+
+
+def went_back(sign: str) -> PreconditionFailed:
+    """Return the refusal. Status shows only the start of the message, so the ways out precede the sign."""
+    error = PreconditionFailed(
+        "The source seems to have been restored from an older copy of its disks, so nothing was copied. To "
+        "keep the mirror's data, run `mirror promote --force` there, or clone a snapshot of it. To discard "
+        f"it, run `mirror remove` there, delete the volume, and add the mirror again. Evidence: {sign}."
+    )
+    error.next_step = "Compare the two sides, and choose the one whose data should continue."
+    return error
+
+
+def kept_name(published: int) -> str:
+    """Return the name of the snapshot that keeps a state which the source is not known to continue."""
+    return f"unverified-{published:x}"

@@ -1,0 +1,111 @@
+"""A source that restarts from an older copy of its directory, and one that only lost its snapshots."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from blockstore import aio
+from blockstore.codec.messages import SnapshotDelete
+from blockstore.errors import PreconditionFailed
+from blockstore.mirroring.pair_driver import demote, force_promote, form_pair, promote, sync_pair
+from blockstore.mirroring.window import Window
+from tests.api.mirroring.test_copier import NAME, SECONDS, Pair, connect, dump, names
+
+
+def pair_of(near: aio.Store, far: aio.Store) -> Pair:
+    return Pair(near, far, near.session(NAME, "bucket"), far.session(NAME, "bucket"))
+
+
+async def delete_source_snapshots(pair: Pair) -> None:
+    for name in await names(pair.source):
+        await pair.source.request(SnapshotDelete(name), SECONDS)
+
+
+@pytest.fixture
+async def pair(tmp_path: Path) -> AsyncIterator[Pair]:
+    """Return a pair whose source was restored, so that only the mirror has the object `precious`."""
+    directory, image = tmp_path / "near", tmp_path / "image"
+    async with aio.open(tmp_path / "far") as far:
+        async with aio.open(directory) as near:
+            await (await near.create_bucket(NAME)).put("base", b"base")
+            await (await connect((near, far), "bucket")).sync()
+        shutil.copytree(directory, image)
+        async with aio.open(directory) as near:
+            await (await near.bucket(NAME)).put("precious", b"only copy")
+            await pair_of(near, far).sync()
+        shutil.rmtree(directory)
+        image.rename(directory)
+        async with aio.open(directory) as near:
+            yield pair_of(near, far)
+
+
+async def write(pair: Pair, *keys: str) -> None:
+    for key in keys:
+        await (await pair.near.bucket(NAME)).put(key, b"after")
+
+
+async def check_refused(pair: Pair, sign: str) -> None:
+    before = await dump(pair.mirror), await names(pair.mirror), await names(pair.source)
+    with pytest.raises(PreconditionFailed, match=f"older copy.*--force.*mirror remove.*{sign}"):
+        await pair.cycle()
+    assert (await dump(pair.mirror), await names(pair.mirror), await names(pair.source)) == before
+
+
+async def test_a_restored_source_is_refused_until_the_mirror_is_copied_anew(pair: Pair) -> None:
+    for number in range(6):
+        await check_refused(pair, "old snapshot")
+        await write(pair, f"after{number}")
+    await demote(pair.source)
+    with pytest.raises(PreconditionFailed, match="older copy"):
+        await promote(pair.source, pair.mirror, window=Window())
+    await pair.far.create_bucket("anew")
+    anew = pair.far.session("anew", "bucket")
+    await form_pair(pair.source, anew)
+    await sync_pair(pair.source, anew, window=Window())
+    assert await dump(anew) == await dump(pair.source)
+
+
+async def test_sequences_reveal_a_restored_source_without_snapshots(pair: Pair) -> None:
+    await write(pair, "precious")
+    await delete_source_snapshots(pair)
+    await write(pair, "a", "b", "c", "d")
+    await check_refused(pair, "another write")
+
+
+async def test_a_source_behind_its_mirror_is_refused(pair: Pair) -> None:
+    await delete_source_snapshots(pair)
+    await check_refused(pair, "below")
+
+
+async def test_the_published_state_is_kept_if_nothing_reveals_the_restore(pair: Pair) -> None:
+    await delete_source_snapshots(pair)
+    await write(pair, "a", "b", "c", "d", "e")
+    published = await dump(pair.mirror)
+    assert (await pair.cycle()).is_full
+    await write(pair, "f")
+    assert not (await pair.cycle()).is_full
+    assert (await dump(pair.mirror)).keys() == (await dump(pair.source)).keys()
+    [kept] = [name for name in await names(pair.mirror) if name.startswith("unverified-")]
+    assert await dump(pair.mirror, int(kept.removeprefix("unverified-"), 16)) == published
+
+
+@pytest.mark.parametrize("n_writes", [1, 2])
+async def test_a_forced_promotion_keeps_the_writes_of_both_sides(pair: Pair, n_writes: int) -> None:
+    """With one write, the source's last snapshot reuses the sequence of the mirror's."""
+    await write(pair, *["after"] * n_writes)
+    await check_refused(pair, "old snapshot")
+    await force_promote(pair.mirror)
+    result = await sync_pair(pair.mirror, pair.source, window=Window())
+    assert result.diverged
+    values = {key: value for key, (_, _, value) in (await dump(pair.source)).items()}
+    assert values == {b"base": b"base", b"precious": b"only copy"}
+    await demote(pair.mirror)
+    await promote(pair.mirror, pair.source, window=Window())
+    await write(pair, "later")
+    await sync_pair(pair.source, pair.mirror, window=Window())
+    assert (await dump(pair.mirror)).keys() == {b"base", b"precious", b"later"}
+    assert not [name for name in await names(pair.mirror) if name.startswith("unverified-")]
