@@ -102,4 +102,6 @@ def wait_until_serving(machine: NspawnMachine, unit: str) -> None:
 def outdated_processes(machine: NspawnMachine) -> list[str]:
     """Return the blockstore subcommand of each process that `blockstore-outdated` lists."""
     lines = machine.type("blockstore-outdated").splitlines()
-    return sorted(re.search(r"(?:/blockstore|blockstore_cli\.main) (\w+)", line)[1] for line in lines)
+    command = re.compile(r"(?:/blockstore|blockstore_cli\.main) (\w+)")
+    # A process that is exiting has no command line.
+    return sorted(match[1] if (match := command.search(line)) else line for line in lines)

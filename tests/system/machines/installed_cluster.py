@@ -128,6 +128,8 @@ def prometheus_finds_every_metric(cluster: MachineCluster) -> str:
         metrics = {
             metric for expression in (*alerts, *panels) for metric in prometheus.METRIC.findall(expression)
         }
+        with cluster.connect() as store:  # Only a volume with a quota exports the quota metrics.
+            store.bucket("site").set_quota(bytes=1 << 40, objects=1_000_000)
         last = cluster.machines[-1]
         last.type(f"systemctl stop {UNITS[1]}")  # a healthy cluster exports no `blockstore_health_fact`
         for expression in (*sorted(metrics), *panels):
