@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 
-import blockstore
 from blockstore.errors import ReadOnlyVolume
 from blockstore.ids import KiB, MiB
 from tests.support.doc_examples import BLOCK
@@ -131,7 +130,7 @@ def wait_for_contents(site: Site, expected: Contents) -> None:
     def try_read() -> Contents | None:
         try:
             return read_contents(site)
-        except blockstore.errors.NotFound:  # A publication deleted it after the listing.
+        except FileNotFoundError:  # A publication deleted an object or file after the listing.
             return None
 
     wait_for(try_read, lambda contents: contents == expected)
