@@ -49,6 +49,7 @@ async def serve(
     is_alone: bool = False,
     allow_other: bool = False,
     stored_by_fsync: bool = False,
+    export: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
     on_busy: Callable[[], None] = lambda: None,
 ) -> None:
@@ -57,7 +58,7 @@ async def serve(
     SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
     `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
     itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
-    is not the primary is mounted read-only.
+    is not the primary is mounted read-only. `export` is the state directory that keeps file handles valid.
 
     Raises:
         Unavailable: Buffered writes or acknowledged changes could not be stored.
@@ -85,7 +86,9 @@ async def serve(
     is_mirror = not tree._at and (await fetch_role(tree._session, OPERATION_SECONDS)).is_read_only
     is_fixed = bool(tree._at or flags & READ_ONLY or is_mirror)
     is_alone &= not is_mirror  # publications change a mirror like another writer
-    mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
+    mounted = MountState(
+        tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync, export=export
+    )
     mounted.has_local_locks |= is_mirror
     if not tree._at:
         mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)

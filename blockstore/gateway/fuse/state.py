@@ -9,6 +9,7 @@ import stat
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from blockstore.api.file_tree import FileTree
 from blockstore.api.trees.storage import is_stored_at
@@ -76,14 +77,22 @@ class FuseFileHandle:
 
 class MountState:
     def __init__(
-        self, tree: FileTree, *, is_alone: bool = False, is_fixed: bool = False, stored_by_fsync: bool = False
+        self,
+        tree: FileTree,
+        *,
+        is_alone: bool = False,
+        is_fixed: bool = False,
+        stored_by_fsync: bool = False,
+        export: Path | None = None,
     ) -> None:
         """Create the state of a mount.
 
         `is_alone` means that no other client may write. `is_fixed` means that this mount is read-only, even
         if `remount` tells the kernel otherwise. `stored_by_fsync` lets small changes be stored in batches.
+        `export` is the state directory of a mount whose node IDs outlive this process.
         """
         self.tree, self.is_alone, self.is_fixed = tree, is_alone, is_fixed
+        self.export = export
         self.has_local_locks = is_alone
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, stored_by_fsync=stored_by_fsync)

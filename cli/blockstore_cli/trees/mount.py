@@ -46,6 +46,12 @@ from blockstore_cli.timestamps import check_unambiguous, parse_times
 )
 @click.option("--allow-other", is_flag=True, help="Allow access by other users, subject to file permissions.")
 @click.option(
+    "--export",
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="STATE_DIR",
+    help="Keep file handles valid across restarts, as NFS requires. STATE_DIR is a local directory.",
+)
+@click.option(
     "--options",
     "-o",
     default="",
@@ -63,6 +69,7 @@ def mount(
     alone: bool,
     stored_by_fsync: bool,
     allow_other: bool,
+    export: Path | None,
     options: str,
     background: bool,
     detached: bool,
@@ -90,8 +97,11 @@ def mount(
         return
     blockstore.keep_freed_memory()
     trio.run(
-        partial(_mount, settings(), name, directory, at, alone, stored_by_fsync, allow_other, flags, detached)
-    )
+        partial(
+            _mount, settings(), name, directory, at, alone, stored_by_fsync, allow_other, export, flags,
+            detached,
+        )
+    )  # fmt: skip
     print_result({"directory": str(directory), "mounted": False}, f"Unmounted {escape_name(str(directory))}.")
 
 
@@ -121,6 +131,7 @@ async def _mount(
     alone: bool,
     stored_by_fsync: bool,
     allow_other: bool,
+    export: Path | None,
     flags: int,
     detached: bool,
 ) -> None:
@@ -152,7 +163,7 @@ async def _mount(
 
         await serve(
             store, tree, directory, flags=flags, is_alone=alone, allow_other=allow_other,
-            stored_by_fsync=stored_by_fsync, on_ready=announce,
+            stored_by_fsync=stored_by_fsync, export=export, on_ready=announce,
             on_busy=lambda: print_notice(
 "The mount is still in use. All files that were closed have been stored."
 ),
