@@ -16,10 +16,12 @@ from blockstore.gateway.fuse.attributes import AttributeHandlers
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
 from blockstore.gateway.fuse.directories import DirectoryHandlers
 from blockstore.gateway.fuse.files import FileHandlers
+from blockstore.gateway.fuse.listing import ListingHandlers
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.seek_and_copy import SeekAndCopyHandlers
+from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
 from blockstore.models.tree import (
     NAME_BYTES_MAX,
@@ -35,13 +37,15 @@ class FuseDispatcher:
         self._state, self._space = mounted, space
         self._cached_space = (float("-inf"), 0, 0)
         names = NamespaceHandlers(mounted)
+        snapshots = SnapshotDirectories(mounted)
         self.locks = LockHandlers(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
         self._handlers: HandlerTable = {
             FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._sync_directory,
             FuseOp.STATFS: self._statfs, **names.handlers, **self._files.handlers,
-            **DirectoryHandlers(mounted).handlers,
+            **DirectoryHandlers(mounted, snapshots).handlers,
+            **ListingHandlers(mounted, snapshots).handlers,
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
         }  # fmt: skip

@@ -43,21 +43,6 @@ FOREVER_SECONDS = 86_400
 """How long the kernel may cache the contents of a snapshot."""
 
 
-class DirectoryHandle:
-    """An open directory and the entries fetched for it so far."""
-
-    def __init__(self, node: FuseNode) -> None:
-        self.node = node
-        self.names: list[tuple[bytes, Inode, bytes]] = []  # name, inode and inode key
-        self.deferred: dict[bytes, OpenFile[FuseNode]] = {}  # files whose creation is deferred
-        self.at, self.start, self.is_begun = 0, b"", False
-
-    @property
-    def is_complete(self) -> bool:
-        """Whether the last page of the listing has been fetched."""
-        return self.is_begun and not self.start
-
-
 class FuseFileHandle:
     """An open file description."""
 
@@ -104,7 +89,7 @@ class MountState:
         self.small_files = SmallFileReadAhead(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
         """Files whose creation is deferred until their first flush, by directory and name."""
-        self.handles: dict[int, FuseFileHandle | DirectoryHandle] = {}
+        self.handles: dict[int, FuseFileHandle] = {}
         self.mounted_at_ns = time.time_ns()
         self._next_handle = 1
         self.invalidate_data: Callable[[int], Awaitable[None]] = _nothing
@@ -285,10 +270,14 @@ class MountState:
         self.access.batches.check()
         return node
 
-    def add_handle(self, handle: FuseFileHandle | DirectoryHandle) -> int:
-        """Register an open file or directory and return its new handle number."""
-        number = self._next_handle
+    def allocate_handle_number(self) -> int:
+        """Return an unused number for the handle of an open file or directory."""
         self._next_handle += 1
+        return self._next_handle - 1
+
+    def add_handle(self, handle: FuseFileHandle) -> int:
+        """Register an open file and return its new handle number."""
+        number = self.allocate_handle_number()
         self.handles[number] = handle
         return number
 
