@@ -5,6 +5,7 @@ from __future__ import annotations
 from tests.support.fuzz.arguments import ARGUMENTS
 from tests.support.fuzz.backup import BACKUP
 from tests.support.fuzz.certificates import CERTIFICATES
+from tests.support.fuzz.csi import CSI
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.devices import DEVICES
 from tests.support.fuzz.disk import DISK_FILES
@@ -27,6 +28,7 @@ DECODERS: dict[str, FuzzTarget] = {
     **BACKUP,
     **S3,
     **NBD,
+    **CSI,
     **ARGUMENTS,
     **TREES,
 }

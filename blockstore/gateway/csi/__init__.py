@@ -1,0 +1,1 @@
+"""A Container Storage Interface (CSI) driver that offers file trees as Kubernetes volumes."""

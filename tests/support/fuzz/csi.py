@@ -1,0 +1,62 @@
+"""Fuzz targets for the requests and IDs that the CSI driver receives."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from blockstore.gateway.csi import messages
+from blockstore.gateway.csi.errors import CsiError
+from blockstore.gateway.csi.names import VolumeHandle, parse_handle
+from blockstore.gateway.csi.wire import Message, decode_message, encode_message
+from tests.support.fuzz.decoder import FuzzTarget
+from tests.support.fuzz.mutator import TEXT
+
+_TOKENS = [
+    b"\x00",
+    b"\x08",
+    b"\x0a",
+    b"\x0b",
+    b"\x12",
+    b"\x1a",
+    b"\x22",
+    b"\x79",
+    b"\x7d",
+    b"\x80",
+    b"\xff" * 9,
+]
+_CAPABILITY = messages.VolumeCapability(
+    mount=messages.MountVolume("", ("noatime",), "1000"), access_mode=messages.EnumValue(5)
+)
+_CREATE = messages.CreateVolumeRequest(
+    "pvc-1",
+    messages.CapacityRange(1 << 40, -1),
+    (_CAPABILITY, messages.VolumeCapability(block=Message())),
+    {"policy": "ec(4,2)"},
+    messages.VolumeContentSource(messages.SnapshotSource("a@b")),
+)
+_PUBLISH = messages.NodePublishVolumeRequest("a", "/stage", "/target", _CAPABILITY, True, {"a": "b"})
+
+
+def _round_trip(message_type: type[Message], data: bytes) -> Message:
+    message = decode_message(message_type, data)
+    assert decode_message(message_type, encode_message(message)) == message
+    return message
+
+
+def _handle(data: bytes) -> VolumeHandle | None:
+    text = data.decode(errors="replace")
+    try:
+        handle = parse_handle(text)
+    except CsiError:
+        return None
+    assert str(handle) == text
+    return handle
+
+
+CSI = {
+    "csi-create": FuzzTarget(partial(_round_trip, type(_CREATE)), [encode_message(_CREATE)], None, _TOKENS),
+    "csi-publish": FuzzTarget(
+        partial(_round_trip, type(_PUBLISH)), [encode_message(_PUBLISH)], None, _TOKENS
+    ),
+    "csi-handle": FuzzTarget(_handle, [b"images", b"images@v3"], None, TEXT),
+}
