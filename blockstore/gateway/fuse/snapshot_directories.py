@@ -1,4 +1,8 @@
-"""The virtual `.snapshots` directories: looking up and listing the snapshots of a tree."""
+"""The virtual `.snapshots` directories: looking up and listing the snapshots of a tree.
+
+Each contains `.by-time`, which names the same snapshots by their time. It can be looked up but is not listed,
+so that programs that walk `.snapshots` see each snapshot once.
+"""
 
 from __future__ import annotations
 
@@ -8,11 +12,10 @@ import stat
 from blockstore.api.file_tree import FileTree
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.cache.nodes import FuseNode, SnapshotRoot
+from blockstore.gateway.fuse.cache.nodes import BY_TIME, FuseNode, SnapshotRoot
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, TreeAccess
-from blockstore.gateway.fuse.state import (
-    MountState,
-)
+from blockstore.gateway.fuse.snapshot_times import SnapshotTimes
+from blockstore.gateway.fuse.state import MountState, snapshot_list_inode
 from blockstore.models.tree import (
     Inode,
     inode_key,
@@ -30,15 +33,18 @@ class SnapshotDirectories:
     def __init__(self, mounted: MountState) -> None:
         self._state = mounted
         self._snapshots: dict[int, TreeAccess] = {}
+        self._times = SnapshotTimes()
 
     async def look_up(self, parent: FuseNode, name: bytes) -> bytes:
         """Return the entry for the parent directory as it is in the snapshot `name`."""
-        for record in await self._fetch_snapshots():
-            if record.name.encode() == name:
-                access = self._as_of(record)
-                [seen] = await access.fetch([inode_key(parent.ino)])
-                if seen is None:
-                    break  # the snapshot does not contain the directory
+        if name == BY_TIME and not parent.is_time_list:
+            node = self._state.nodes.note_snapshot_list(parent)
+            return p.encode_entry(snapshot_list_inode(node, self._state.mounted_at_ns), node.id, 0)
+        record = (await self._fetch_named_snapshots(parent)).get(name)
+        if record is not None:
+            access = self._as_of(record)
+            [seen] = await access.fetch([inode_key(parent.ino)])
+            if seen is not None:  # the snapshot contains the directory
                 via = SnapshotRoot(parent.ino, name)
                 node = self._state.nodes.note(access, seen.inode, inode_key(parent.ino), via)
                 # The kernel must not cache this name: the snapshot may be deleted and its name reused.
@@ -48,18 +54,25 @@ class SnapshotDirectories:
     async def list_entries(self, node: FuseNode) -> list[tuple[bytes, Inode, bytes]]:
         """Return the name, inode and inode key of each entry of a `.snapshots` directory."""
         entries: list[tuple[bytes, Inode, bytes]] = []
-        records = await self._fetch_snapshots()
-        for record in records:
+        records = await self._fetch_named_snapshots(node)
+        for name, record in records.items():
             if len(records) <= SNAPSHOTS_CHECKED_MAX:
                 [seen] = await self._as_of(record).fetch([inode_key(node.ino)])
                 if seen is None:
                     continue  # the snapshot does not contain the directory
-            name, snapshot_inode = record.name.encode(), Inode(node.ino, stat.S_IFDIR | 0o555, links=2)
+            snapshot_inode = Inode(node.ino, stat.S_IFDIR | 0o555, links=2)
             number = self._state.nodes.number_of(
                 self._as_of(record), snapshot_inode, SnapshotRoot(node.ino, name)
             )
             entries.append((name, snapshot_inode._replace(ino=number), b""))  # the number that `stat` reports
         return entries
+
+    async def _fetch_named_snapshots(self, directory: FuseNode) -> dict[bytes, SnapshotRecord]:
+        """Return all snapshots by their names in a `.snapshots` or `.by-time` directory."""
+        records = await self._fetch_snapshots()
+        if directory.is_time_list:
+            return self._times.assign_names(records)
+        return {record.name.encode(): record for record in records}
 
     async def _fetch_snapshots(self) -> list[SnapshotRecord]:
         snapshots = await self._state.tree.snapshots(timeout=TIMEOUT_SECONDS)

@@ -24,6 +24,8 @@ ROOT_ID = 1
 """The kernel's fixed node ID for the root."""
 
 SNAPSHOTS = b".snapshots"
+BY_TIME = b".by-time"
+"""The hidden directory in `.snapshots` that names the snapshots by their time."""
 _FIRST_VIRTUAL_ID = 1 << 62
 """The first node ID that is not an inode number."""
 
@@ -37,7 +39,10 @@ def content_stamp(inode: Inode) -> tuple[int, int]:
 
 
 class SnapshotRoot(NamedTuple):
-    """The path `DIRECTORY/.snapshots/NAME`."""
+    """The path `DIRECTORY/.snapshots/NAME`, or `DIRECTORY/.snapshots/.by-time/NAME`.
+
+    Only the names in `.by-time` start with "@". The `.by-time` directory itself has the name `BY_TIME`.
+    """
 
     directory_ino: int
     name: bytes
@@ -67,6 +72,11 @@ class FuseNode:
         self.cached: tuple[int, int] | None = None  # the `content_stamp` of the kernel's cached pages
         self.file: OpenFile[FuseNode] | None = None
         self.removed_inode: Inode | None = None  # the last inode of a directory that this mount removed
+
+    @property
+    def is_time_list(self) -> bool:
+        """Whether this is a `.snapshots/.by-time`, which also counts as a snapshot list."""
+        return self.is_snapshot_list and self.via is not None
 
 
 class FuseNodeTable:
@@ -107,11 +117,13 @@ class FuseNodeTable:
         return self._number(access.at, inode.ino, via if inode.is_directory else None, is_list=False)
 
     def note_snapshot_list(self, directory: FuseNode) -> FuseNode:
-        """Return the `.snapshots` node of a directory, and count one kernel lookup."""
-        number = self._number(directory.access.at, directory.ino, None, is_list=True)
+        """Return the `.snapshots` of a directory or the `.by-time` of a `.snapshots`, and count a lookup."""
+        via = SnapshotRoot(directory.ino, BY_TIME) if directory.is_snapshot_list else None
+        number = self._number(directory.access.at, directory.ino, via, is_list=True)
         node = self._nodes.get(number)
         if node is None:
             node = FuseNode(number, directory.access, directory.ino, b"", is_list=True)
+            node.via = via
             self._nodes[number] = node
         node.n_lookups += 1
         return node
