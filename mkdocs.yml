@@ -67,6 +67,7 @@ nav:
       - guides/fsspec.md
       - guides/file-trees.md
       - guides/mounts.md
+      - guides/shares.md
       - guides/block-devices.md
       - guides/s3.md
       - guides/s3-access.md

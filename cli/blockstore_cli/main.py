@@ -44,6 +44,9 @@ COMMANDS = {
     "fs": CommandEntry("trees.fs:fs", "Manage file trees and the files in them."),
     "mount": CommandEntry("trees.mount:mount", "Mount a file tree on a local directory."),
     "umount": CommandEntry("trees.mount:umount", "Unmount a file tree."),
+    "share": CommandEntry(
+        "trees.share:share", "Print the configuration that shares a mounted tree over SMB or NFS."
+    ),
     "s3": CommandEntry("gateways.s3:s3", "Serve the S3 API and the web UI."),
     "nbd": CommandEntry("gateways.nbd:nbd", "Serve block devices to virtual machines and other NBD clients."),
     "csi": CommandEntry("gateways.csi:csi", "Provide file trees as Kubernetes volumes."),
@@ -89,7 +92,7 @@ COMMANDS = {
 TOPICS = {
     "Getting started": ("demo", "dev"),
     "Buckets and objects": ("bucket", "put", "get", "cat", "stat", "ls", "du", "cp", "mv", "rm", "import"),
-    "File trees": ("fs", "find", "mount", "umount"),
+    "File trees": ("fs", "find", "mount", "umount", "share"),
     "Block devices": ("block",),
     "Gateways": ("s3", "nbd", "csi"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),

@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
+import msgspec
+
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.codec.messages import SET
 from blockstore.errors import BlockStoreError
@@ -19,6 +21,7 @@ from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
 from blockstore.gateway.fuse.files import FileHandlers
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, MountDescription
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
@@ -28,6 +31,7 @@ from blockstore.models.tree import (
     GID,
     MODE,
     MTIME,
+    ROOT,
     UID,
     Inode,
 )
@@ -142,11 +146,15 @@ class AttributeHandlers:
 
     def read_xattrs_now(self, r: FuseRequest) -> bytes | None:
         """Reply to GETXATTR or LISTXATTR from the cache, or return None on a cache miss."""
+        if _asks_for_description(r):
+            return self._describe_mount(r)
         inode = self._state.find_cached_inode(self._state.nodes.find(r.node))
         return None if inode is None or _asks_for_lost_writes(r) else _encode_xattrs(r, inode)
 
     async def _read_xattrs(self, r: FuseRequest) -> bytes:
         """Reply with the value of one extended attribute or with the list of names."""
+        if _asks_for_description(r):
+            return self._describe_mount(r)
         if _asks_for_lost_writes(r):
             for file in list(self._state.files):
                 if not file.n_open:  # wait for the outcome of its RELEASE
@@ -154,6 +162,23 @@ class AttributeHandlers:
                         await file.flush()
             refuse(self._state.lost_writes.code or errno.ENODATA, "it")
         return _encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
+
+    def _describe_mount(self, r: FuseRequest) -> bytes:
+        state, node = self._state, self._state.nodes.find(r.node)
+        view, record = state.tree.view, state.tree.record
+        # The creation times tell apart volumes and snapshots whose numbers were reused after a recovery.
+        identity = f"{state.tree._session.cluster.cluster_id} {view.volume} {view.created!r}"
+        description = MountDescription(
+            tree=state.tree.name,
+            snapshot=record.name if record else "",
+            identity=f"{identity} {record.sequence} {record.created!r}" if record else identity,
+            is_read_only=state.is_fixed,
+            is_exported=state.export is not None,
+            stored_by_fsync=state.access.stored_by_fsync,
+            is_root=node.ino == ROOT,
+            is_in_snapshots=node.is_snapshot_list or node.access is not state.access,
+        )
+        return _fit_xattr_reply(msgspec.json.encode(description), p.GETXATTR_IN.unpack_from(r.body)[0])
 
     async def _set_xattr(self, r: FuseRequest) -> bytes:
         n_bytes, flags = p.SETXATTR_IN.unpack_from(r.body)
@@ -189,6 +214,10 @@ class AttributeHandlers:
             return inode._replace(xattrs=xattrs, ctime=time.time_ns())
 
         await self._change_inode(node, become)
+
+
+def _asks_for_description(r: FuseRequest) -> bool:
+    return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == DESCRIPTION_XATTR
 
 
 def _asks_for_lost_writes(r: FuseRequest) -> bool:

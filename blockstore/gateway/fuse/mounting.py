@@ -17,6 +17,7 @@ import stat
 import subprocess
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse.mount_options import REMOUNT, format_flags
@@ -27,6 +28,14 @@ ALLOW_OTHER = ",default_permissions,allow_other"
 READ_AHEAD_KIB = 512
 """Size of the kernel's read-ahead for sequential reads. Its default is a quarter of this."""
 _LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+class MountEntry(NamedTuple):
+    """A line of the mount table. `options` are those of both the mount and its file system."""
+
+    device: str = ""
+    type: str = ""
+    options: frozenset[str] = frozenset()
 
 
 def mount(directory: Path, name: str, flags: int, *, allow_other: bool) -> int:
@@ -63,7 +72,7 @@ def remount(directory: Path, flags: int) -> None:
 
 def _set_read_ahead(mount_point: str) -> None:
     """Try to raise the kernel's read-ahead size. This needs root and fails in some containers."""
-    device, _ = _read_mounts().get(mount_point, ("", ""))
+    device = read_mounts().get(mount_point, MountEntry()).device
     with suppress(OSError):
         Path(f"/sys/class/bdi/{device}/read_ahead_kb").write_text(str(READ_AHEAD_KIB))
 
@@ -88,20 +97,22 @@ def unmount(directory: Path, *, lazily: bool = False) -> None:
 
 def is_tree_mounted(directory: Path) -> bool:
     """Return True if a file tree is mounted on `directory`, even if its process has died."""
-    mounts = _read_mounts()
+    mounts = read_mounts()
     for resolve in (os.path.abspath, os.path.realpath):  # realpath may block on the mount's process
-        if mounts.get(resolve(directory), ("", ""))[1] == TYPE:
+        if mounts.get(resolve(directory), MountEntry()).type == TYPE:
             return True
     return False
 
 
-def _read_mounts() -> dict[str, tuple[str, str]]:
-    """Return the device and file system type of the topmost mount on each mount point."""
-    mounts: dict[str, tuple[str, str]] = {}
+def read_mounts() -> dict[str, MountEntry]:
+    """Return the topmost mount on each mount point."""
+    mounts: dict[str, MountEntry] = {}
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         fields = line.split()
         mount_point = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), fields[4])
-        mounts[os.fsdecode(mount_point)] = fields[2].decode(), fields[fields.index(b"-") + 1].decode()
+        options = frozenset(os.fsdecode(fields[5] + b"," + fields[-1]).split(","))
+        file_system = fields[fields.index(b"-") + 1].decode()
+        mounts[os.fsdecode(mount_point)] = MountEntry(fields[2].decode(), file_system, options)
     return mounts
 
 

@@ -37,7 +37,7 @@ LAYERS = (
     "backup",
     "api.blocking", "api.diagnosis_driver", "backup.job",  # The blocking `Store` has a `backup` method.
     "api.expiry_job", "api.mirror_job",
-    "gateway.fuse.cache", "gateway.fuse", "gateway.fsspec",
+    "gateway.fuse.cache", "gateway.fuse", "gateway.shares", "gateway.fsspec",
     "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway.csi", "gateway",
 )  # fmt: skip
 """Folders and single modules, lowest first: a module imports from its own folder and from those before it."""

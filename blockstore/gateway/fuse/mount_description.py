@@ -1,0 +1,32 @@
+"""What a running mount tells local programs about itself, through an extended attribute."""
+
+from __future__ import annotations
+
+import msgspec
+
+DESCRIPTION_XATTR = b"system.blockstore.mount"
+"""An unlisted attribute of every file and directory. Its value is a `MountDescription` in JSON."""
+
+
+class MountDescription(msgspec.Struct, frozen=True):
+    """A mount, and the place in it whose attribute was read.
+
+    Attributes:
+        tree: The tree's name.
+        snapshot: The name of the snapshot that was mounted with `--at`, or "".
+        identity: A text that is the same for all mounts of this tree or snapshot, and for no others.
+        is_read_only: The mount refuses all changes, whatever its flags are.
+        is_exported: The mount has `--export`.
+        stored_by_fsync: The mount has `--stored-by-fsync`.
+        is_root: The place is the root directory of the tree.
+        is_in_snapshots: The place is a `.snapshots` directory or is below one.
+    """
+
+    tree: str
+    snapshot: str
+    identity: str
+    is_read_only: bool
+    is_exported: bool
+    stored_by_fsync: bool
+    is_root: bool
+    is_in_snapshots: bool
