@@ -37,6 +37,8 @@ SETTINGS = {
     },
 }
 """The image configuration. `make containers` checks that the Dockerfile matches it."""
+PLACEHOLDER_REGISTRY = "registry.invalid"
+"""The registry in the Kubernetes manifests. It cannot exist, so a node never pulls someone else's image."""
 OCI = "application/vnd.oci.image"
 
 
@@ -90,14 +92,15 @@ def image_files(layer: bytes, release: str, architecture: str) -> dict[str, byte
         }
     )
     tag = f"blockstore:{release}"
-    index_entry = describe(manifest, "manifest.v1+json")
-    index_entry["annotations"] = {
-        "org.opencontainers.image.ref.name": tag,
-        "io.containerd.image.name": f"docker.io/library/{tag}",  # Kubernetes looks up the qualified name
-    }
+    # containerd needs fully qualified names. Compose uses the first, and the Kubernetes manifests the second.
+    names = [
+        {"org.opencontainers.image.ref.name": tag, "io.containerd.image.name": f"docker.io/library/{tag}"},
+        {"io.containerd.image.name": f"{PLACEHOLDER_REGISTRY}/{tag}"},
+    ]
+    index = [describe(manifest, "manifest.v1+json") | {"annotations": annotations} for annotations in names]
     return {
         "oci-layout": to_json({"imageLayoutVersion": "1.0.0"}),
-        "index.json": to_json({"schemaVersion": 2, "manifests": [index_entry]}),
+        "index.json": to_json({"schemaVersion": 2, "manifests": index}),
         "manifest.json": to_json(
             [{"Config": blob_path(config), "RepoTags": [tag], "Layers": [blob_path(packed)]}]
         ),
