@@ -1,4 +1,4 @@
-# Not tested on Kubernetes: `make containers` tests these pod settings with runc. See docs/operating/containers.md.
+# A store of three nodes. See docs/operating/containers.md.
 apiVersion: v1
 kind: Service
 metadata:
@@ -55,7 +55,7 @@ spec:
                 matchLabels: { app: blockstore }
       containers:
         - name: node
-          image: registry.invalid/blockstore:0.3.0  # replace with the image in your registry
+          image: registry.invalid/blockstore:0.3.0  # import the image on each node, or name your registry
           env:
             - { name: POD, valueFrom: { fieldRef: { fieldPath: metadata.name } } }
             - { name: NAMESPACE, valueFrom: { fieldRef: { fieldPath: metadata.namespace } } }

@@ -12,17 +12,17 @@ import json
 import os
 import re
 import shlex
-import time
-import traceback
 from contextlib import closing
 from dataclasses import replace
 from email.utils import formatdate
+from functools import partial
 
 import yaml
 
 from tests.support.bare_debian import run
 from tests.support.paths import ROOT
 from tests.system.containers.engine import Container, ContainerEngine, ContainerSettings, wait_until
+from tests.system.containers.scenarios import run_scenario, summarize
 
 PAGE = (ROOT / "docs/operating/containers.md").read_text()
 COMPOSE = yaml.safe_load((ROOT / "packaging/container/compose.yaml").read_text())
@@ -106,7 +106,7 @@ class ImageChecks(ContainerScenario):
 
     def check_it_has_no_shell_and_trusts_public_authorities(self):
         assert not (self.engine.root / "usr/bin/sh").exists()
-        program = "import ctypes, obstore, ssl; print(len(ssl.create_default_context().get_ca_certs()))"
+        program = "import ctypes, grpc, obstore, ssl; print(len(ssl.create_default_context().get_ca_certs()))"
         container = self.engine.start(
             ContainerSettings("a", {}, {}, [], ["/opt/blockstore/bin/python", "-c", program])
         )
@@ -347,27 +347,14 @@ class PodChecks(ContainerScenario):
 
 
 def check_all(engine: ContainerEngine) -> bool:
-    """Return True if all checks pass. After a failure, the rest of that scenario counts as failed."""
+    """Return True if all checks pass."""
     outcomes = []
     for kind in (ImageChecks, S3ServerChecks, ComposeChecks, PodChecks):
-        scenario, is_passing, n_earlier = kind(engine), True, len(engine.containers)
-        for name in (name for name in vars(kind) if name.startswith("check_")):
-            began, verdict = time.monotonic(), "not run"
-            if is_passing:
-                try:
-                    getattr(scenario, name)()
-                    verdict = "ok"
-                except Exception:
-                    is_passing, verdict = False, "FAILED"
-                    for container in engine.containers[n_earlier:]:
-                        print(
-                            f"--- {container.settings.host} at "
-                            f"{container.address}\n{container.log()[-3_000:]}"
-                        )
-                    print(traceback.format_exc())
-            title = name.removeprefix("check_").replace("_", " ")
-            print(f"{verdict:7} {time.monotonic() - began:3.0f} s  {kind.__name__}: {title}", flush=True)
-            outcomes.append(is_passing)
+        outcomes += run_scenario(kind(engine), partial(print_logs, engine, len(engine.containers)))
         engine.kill_all()
-    print(f"{outcomes.count(True)} passed, {outcomes.count(False)} failed", flush=True)
-    return all(outcomes)
+    return summarize(outcomes)
+
+
+def print_logs(engine: ContainerEngine, first_container: int) -> None:
+    for container in engine.containers[first_container:]:
+        print(f"--- {container.settings.host} at {container.address}\n{container.log()[-3_000:]}")
