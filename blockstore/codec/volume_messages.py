@@ -244,6 +244,7 @@ class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
     start: bytes = b""
     with_extents: bool = False  # Include extents, except for values with more than 1,000 or segments.
     end: bytes = b""
+    without_view: bool = False  # No later page will pass `at`, so the owner need not retain this state.
 
 
 class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):

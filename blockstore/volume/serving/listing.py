@@ -41,7 +41,7 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
     at = op.at
     if at:
         state.extend_view(at, now + VIEW_SECONDS)
-    elif rest and not op.prefix.startswith(HIDDEN):
+    elif rest and not op.without_view and not op.prefix.startswith(HIDDEN):
         at = state.open_view(now + VIEW_SECONDS)
     placements = state.chunks.placements_of(extent for entry in entries for extent in entry.extents)
     return KeyPage(tuple(entries), bool(rest), at, rest, placements)

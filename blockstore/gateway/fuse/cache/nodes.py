@@ -116,6 +116,10 @@ class FuseNodeTable:
             return inode.ino
         return self._number(access.at, inode.ino, via if inode.is_directory else None, is_list=False)
 
+    def number_of_snapshot_list(self, ino: int, *, is_time_list: bool) -> int:
+        """Return the node ID of the `.snapshots`, or its `.by-time`, of a directory in the live tree."""
+        return self._number(0, ino, SnapshotRoot(ino, BY_TIME) if is_time_list else None, is_list=True)
+
     def note_snapshot_list(self, directory: FuseNode) -> FuseNode:
         """Return the `.snapshots` of a directory or the `.by-time` of a `.snapshots`, and count a lookup."""
         via = SnapshotRoot(directory.ino, BY_TIME) if directory.is_snapshot_list else None

@@ -45,6 +45,7 @@ TIMEOUT_SECONDS = 300.0
 UNREACHABLE_ERRORS = (Busy, QuorumLost, Unavailable)
 """Errors that mean the store stayed unreachable. All other errors concern the request itself."""
 LOOKUP_BATCH_KEYS = 250
+PAGE_NAMES = 1_000
 CONFIRMED_SECONDS = 5.0
 """Changes are batched only this long after a successful commit, which shows that the mount has its lock."""
 
@@ -204,9 +205,11 @@ class TreeAccess:
         return results
 
     async def list_names(
-        self, directory: int, at: int, start: bytes
+        self, directory: int, at: int, start: bytes, *, limit: int = PAGE_NAMES, without_view: bool = False
     ) -> tuple[list[tuple[bytes, Inode, bytes]], int, bytes]:
         """Fetch one page of a directory.
+
+        `without_view` means that the caller will not continue at the returned sequence.
 
         Returns:
             The entries as (name, inode, inode key), the sequence at which they were read, and the start of
@@ -218,9 +221,8 @@ class TreeAccess:
         load = self.inode_cache.begin(at)
         seen: list[tuple[bytes, VersionedInode]] = []
         try:
-            page = await self.session.fetch_page(
-                ListKeys(prefix=prefix, at=at or self.at, start=start), TIMEOUT_SECONDS
-            )
+            request = ListKeys(prefix, limit=limit, at=at or self.at, start=start, without_view=without_view)
+            page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
             seen = [
                 (entry.key, VersionedInode(decode_inode(entry.meta, "a directory entry"), entry.sequence))
                 for entry in page.entries
@@ -228,15 +230,28 @@ class TreeAccess:
         finally:
             # Later pages show the past, and a batched change must not be built on an outdated version.
             self.inode_cache.end(load, () if at and self.stored_by_fsync else seen)
+        return await self._fetch_listed_inodes(prefix, seen), page.at, page.next if page.more else b""
+
+    async def _fetch_listed_inodes(
+        self, prefix: bytes, seen: Sequence[tuple[bytes, VersionedInode]]
+    ) -> list[tuple[bytes, Inode, bytes]]:
+        """Return the name, inode and inode key of the listed directory entries that still exist."""
         inode_keys = [inode_key(entry.inode.ino) for _, entry in seen if entry.inode.is_elsewhere]
         inodes = dict(zip(inode_keys, await self.fetch(inode_keys) if inode_keys else (), strict=True))
         entries: list[tuple[bytes, Inode, bytes]] = []
+        outdated: dict[bytes, int] = {}
         for key, entry in seen:
             home = inode_key(entry.inode.ino) if entry.inode.is_elsewhere else key
             resolved = inodes.get(home) if entry.inode.is_elsewhere else entry
-            if resolved is not None:  # otherwise it was deleted meanwhile
+            if resolved is None:
+                outdated[key] = entry.inode.ino
+            else:
                 entries.append((key[len(prefix) :], resolved.inode, home))
-        return entries, page.at, page.next if page.more else b""
+        if outdated:  # the inode was deleted meanwhile, but a rename may have given its name to another
+            current = zip(outdated, await self.fetch(list(outdated)), strict=True)
+            replaced = [(key, entry) for key, entry in current if entry and entry.inode.ino != outdated[key]]
+            entries += await self._fetch_listed_inodes(prefix, replaced)
+        return entries
 
     # --- changes
 

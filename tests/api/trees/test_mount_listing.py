@@ -1,0 +1,56 @@
+"""The pages from which a mount lists a directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+import blockstore.aio
+from blockstore.gateway.fuse.cache.tree_access import TreeAccess
+from blockstore.models.tree import ROOT
+from blockstore.volume.journal.state import VIEWS_MAX
+
+
+def test_name_that_is_replaced_while_it_is_listed_is_not_missed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def check() -> None:
+        async with blockstore.aio.open(tmp_path / "store") as store:
+            tree = await store.create_file_tree("home")
+            for path in ("/removed", "/replaced", "/z", "/z/successor"):
+                await tree.mkdir(path)
+            successor, access = await tree.stat("/z/successor"), TreeAccess(tree)
+
+            async def change_then_fetch(keys):
+                monkeypatch.undo()
+                await tree.rmdir("/removed")
+                await tree.rename("/z/successor", "/replaced")
+                return await access.fetch(keys)
+
+            monkeypatch.setattr(access, "fetch", change_then_fetch)
+            entries, _, _ = await access.list_names(ROOT, 0, b"")
+            numbers = {name: inode.ino for name, inode, _ in entries}
+            assert numbers == {b"replaced": successor.st_ino, b"z": (await tree.stat("/z")).st_ino}
+
+    trio.run(check)
+
+
+def test_pages_without_a_view_do_not_break_another_listing(tmp_path: Path) -> None:
+    """The owner retains only `VIEWS_MAX` states, and `rm -r` over NFS lists each page from a new state."""
+
+    async def check() -> None:
+        async with blockstore.aio.open(tmp_path / "store") as store:
+            tree = await store.create_file_tree("home")
+            for path in ("/a", "/b"):
+                await tree.write(path, b"")
+            access = TreeAccess(tree)
+            _, at, start = await access.list_names(ROOT, 0, b"", limit=1)
+            for number in range(VIEWS_MAX + 1):
+                await tree.write(f"/c{number}", b"")
+                await access.list_names(ROOT, 0, b"", limit=1, without_view=True)
+            entries, _, _ = await access.list_names(ROOT, at, start)
+            assert [name for name, _, _ in entries] == [b"b"]
+
+    trio.run(check)
