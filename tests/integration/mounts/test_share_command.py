@@ -76,7 +76,7 @@ def test_identity_is_that_of_the_tree_or_snapshot(home, store, place: str, mount
     store.file_tree("home").snapshot("base")
     store.file_tree("home").clone("base", "copy")
     identities = [read_identity(home), identify(place, "home", "--at", "base"), identify(place, "copy")]
-    store.delete_file_tree("copy", force=True)
+    store.delete_file_tree("copy")
     store.create_file_tree("copy")
     with blockstore.open(tmp_path / "other") as other:
         other.create_file_tree("home")
