@@ -52,6 +52,7 @@ class FuseConnection:
                 nursery.start_soon(self._background.flush_old)
                 nursery.start_soon(self._background.drop_stale_pages)
                 nursery.start_soon(self._operations.locks.renew)
+                nursery.start_soon(self._operations.maintain)
                 nursery.start_soon(self._callers.monitor)
                 n_handled = 0
                 while True:

@@ -37,7 +37,7 @@ class FuseDispatcher:
         self._state, self._space = mounted, space
         self._cached_space = (float("-inf"), 0, 0)
         names = NamespaceHandlers(mounted)
-        snapshots = SnapshotDirectories(mounted)
+        snapshots = self._snapshots = SnapshotDirectories(mounted)
         self.locks = LockHandlers(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
@@ -49,6 +49,9 @@ class FuseDispatcher:
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
         }  # fmt: skip
+
+    async def maintain(self) -> None:
+        """Run the dispatcher's background work until cancelled. Only an exported mount has any."""
 
     def handle_now(self, r: FuseRequest) -> Reply | None:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
@@ -146,6 +149,8 @@ class FuseDispatcher:
             p.ASYNC_READ | p.ATOMIC_O_TRUNC | p.BIG_WRITES | p.READDIRPLUS | p.READDIRPLUS_AUTO
             | p.PARALLEL_DIROPS | p.MAX_PAGES | p.HANDLE_KILLPRIV_V2 | p.ASYNC_DIO
         )  # fmt: skip
+        if self._state.export is not None:
+            features |= p.EXPORT_SUPPORT
         if self._state.access.at:
             features |= p.CACHE_SYMLINKS
         elif not self._state.has_local_locks:

@@ -113,7 +113,7 @@ NAME_OUT = Struct("=QQII")  # inode number, next offset, name length, type
 
 ASYNC_READ, POSIX_LOCKS, ATOMIC_O_TRUNC, BIG_WRITES, FLOCK_LOCKS = 1 << 0, 1 << 1, 1 << 3, 1 << 5, 1 << 10
 READDIRPLUS, READDIRPLUS_AUTO, ASYNC_DIO, PARALLEL_DIROPS = 1 << 13, 1 << 14, 1 << 15, 1 << 18
-INIT_EXT = 1 << 30
+EXPORT_SUPPORT, INIT_EXT = 1 << 4, 1 << 30
 DIRECT_IO_ALLOW_MMAP = 1 << 4
 """An extended flag (Linux 6.6) that lets processes map files that they opened for appending."""
 MAX_PAGES, CACHE_SYMLINKS, HANDLE_KILLPRIV_V2 = 1 << 22, 1 << 23, 1 << 28

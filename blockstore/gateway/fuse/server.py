@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -38,6 +38,15 @@ def changes_lost(message: str) -> Unavailable:
         "A mount that runs in the foreground logs the paths."
     )
     return error
+
+
+def create_dispatcher(mounted: MountState, space: Callable[[], Awaitable[tuple[int, int]]]) -> FuseDispatcher:
+    """Return the dispatcher for a mount. Only an exported mount imports SQLite."""
+    if mounted.export is None:
+        return FuseDispatcher(mounted, space)
+    from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
+
+    return ExportDispatcher(mounted, space)
 
 
 async def serve(
@@ -94,7 +103,7 @@ async def serve(
         mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)
     batches = mounted.access.batches
     background = MountBackgroundTasks(mounted)
-    operations = FuseDispatcher(mounted, space)
+    operations = create_dispatcher(mounted, space)
     if not is_fixed:
         await operations.locks.enter()
     try:

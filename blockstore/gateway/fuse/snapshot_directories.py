@@ -67,6 +67,13 @@ class SnapshotDirectories:
             entries.append((name, snapshot_inode._replace(ino=number), b""))  # the number that `stat` reports
         return entries
 
+    async def fetch_access(self, sequence: int) -> TreeAccess | None:
+        """Return the `TreeAccess` of the snapshot with this sequence, or None if it was deleted."""
+        if sequence in self._snapshots:  # reading from it fails if it was deleted
+            return self._snapshots[sequence]
+        records = [record for record in await self._fetch_snapshots() if record.sequence == sequence]
+        return self._as_of(records[0]) if records else None
+
     async def _fetch_named_snapshots(self, directory: FuseNode) -> dict[bytes, SnapshotRecord]:
         """Return all snapshots by their names in a `.snapshots` or `.by-time` directory."""
         records = await self._fetch_snapshots()

@@ -82,7 +82,7 @@ class MountState:
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, stored_by_fsync=stored_by_fsync)
         self.access.batches.on_stored = self._resolve_versions
-        self.nodes = FuseNodeTable(self.access)
+        self.nodes = _create_node_table(self.access, export)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.lost_writes = LostWrites()
         self.read_ahead = FileReadAhead()
@@ -145,6 +145,10 @@ class MountState:
         return p.encode_entry(
             inode, node.id, self.seconds(access), self.entry_cache_seconds(inode), nanoseconds
         )
+
+    async def resolve(self, number: int) -> FuseNode:
+        """Return the node with an ID that a predecessor or a file handle may have kept, or raise ESTALE."""
+        return await self.nodes.resolve(number)
 
     async def inode(self, node: FuseNode) -> Inode:
         """Return a node's inode, fetching it on a cache miss. Raise ESTALE if it no longer exists."""
@@ -286,6 +290,14 @@ class MountState:
         handle = self.handles[number]
         assert isinstance(handle, FuseFileHandle)
         return handle
+
+
+def _create_node_table(access: TreeAccess, export: Path | None) -> FuseNodeTable:
+    if export is None:
+        return FuseNodeTable(access)
+    from blockstore.gateway.fuse.export.nodes import ExportedNodeTable  # imports SQLite
+
+    return ExportedNodeTable(access, export)
 
 
 async def _nothing(node: int) -> None:

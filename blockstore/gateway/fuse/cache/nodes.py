@@ -11,11 +11,13 @@ inside it. Such a directory therefore has one node for each `SnapshotRoot` throu
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
 from blockstore.models.tree import ROOT, Inode, inode_key, orphan_key
+from blockstore.models.tree_rules import refuse
 
 if TYPE_CHECKING:
     from blockstore.gateway.fuse.cache.open_file import OpenFile
@@ -26,7 +28,7 @@ ROOT_ID = 1
 SNAPSHOTS = b".snapshots"
 BY_TIME = b".by-time"
 """The hidden directory in `.snapshots` that names the snapshots by their time."""
-_FIRST_VIRTUAL_ID = 1 << 62
+FIRST_VIRTUAL_ID = 1 << 62
 """The first node ID that is not an inode number."""
 
 
@@ -86,10 +88,16 @@ class FuseNodeTable:
         self.root.n_lookups = 1
         self._nodes = {ROOT_ID: self.root}
         self._numbers: dict[tuple[int, int, bool, SnapshotRoot | None], int] = {}
-        self._next = _FIRST_VIRTUAL_ID
+        self._next = FIRST_VIRTUAL_ID
 
     def find(self, number: int) -> FuseNode:
         """Return the node with this ID, which the kernel must not have forgotten."""
+        return self._nodes[number]
+
+    async def resolve(self, number: int) -> FuseNode:
+        """Return the node with this ID, or raise ESTALE. An exported mount restores forgotten nodes."""
+        if number not in self._nodes:
+            refuse(errno.ESTALE, "it")
         return self._nodes[number]
 
     def find_file(self, ino: int) -> FuseNode | None:
@@ -152,8 +160,11 @@ class FuseNodeTable:
         """Remove a non-root node that has no kernel lookups and no open file."""
         if node.n_lookups <= 0 and node.file is None and node is not self.root:
             self._nodes.pop(node.id, None)
-            if node.id >= _FIRST_VIRTUAL_ID:
+            if node.id >= FIRST_VIRTUAL_ID:
                 self._numbers.pop((node.access.at, node.ino, node.is_snapshot_list, node.via), None)
+
+    def __contains__(self, number: int) -> bool:
+        return number in self._nodes
 
     def __iter__(self) -> Iterator[FuseNode]:
         return iter(self._nodes.values())

@@ -15,7 +15,7 @@ from typing import NamedTuple, Protocol
 from blockstore.api.file_tree import FileTree
 from blockstore.api.trees.dir_leases import recall_leases
 from blockstore.api.trees.orphans import reclaim_removed_files
-from blockstore.api.trees.storage import commit, is_stored_at
+from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
@@ -92,6 +92,8 @@ class TreeAccess:
         """Reacquires the mount's lock after it was lost, or raises Unavailable."""
         self.settle_locks: Callable[[], Awaitable[None]] = _nothing
         """Waits until this mount's lock changes in progress have finished."""
+        self.locate: Callable[[InodeHandle], Awaitable[bytes | None]] | None = None
+        """Searches for the key of a file that another client has renamed. Only exported mounts can."""
         self.stored_by_fsync = stored_by_fsync
         self.batches = BatchDriver(
             self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache.directory_entries
@@ -169,6 +171,14 @@ class TreeAccess:
             [result] = await self.fetch_with_data([home], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, home):
                 node.home = home
+                return result
+        for _ in range(LOOKUP_ATTEMPTS_MAX):
+            if self.locate is None or (moved_to := await self.locate(node)) is None:
+                break
+            await self.wait_until_stored(moved_to)
+            [result] = await self.fetch_with_data([moved_to], [byte_range])
+            if result is not None and is_stored_at(result[1].inode, node.ino, moved_to):
+                node.home = moved_to
                 return result
         return None
 

@@ -1,0 +1,168 @@
+"""Request dispatch for a mount with `--export`.
+
+Before a request is handled, the nodes that it names are restored. Before its reply is sent, new nodes are
+written to the ledger. The kernel opens a file handle with a LOOKUP of `.` in the node. It then connects a
+directory to the root: it looks up `..`, and lists that parent to learn the directory's name.
+"""
+
+from __future__ import annotations
+
+import errno
+import stat
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import trio
+
+from blockstore.bounded_cache import BoundedDict
+from blockstore.errors import BlockStoreError
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
+from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
+from blockstore.gateway.fuse.export.node_ids import ENTRY_OPS, stamp_generation
+from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
+from blockstore.gateway.fuse.operations import FuseDispatcher
+from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.state import MountState, Reply, snapshot_list_inode
+from blockstore.models.tree import ROOT, inode_key
+from blockstore.models.tree_rules import refuse
+
+PRUNE_SECONDS = 3_600.0
+"""How often the entries of deleted snapshots are removed from the ledger."""
+REVEAL_SECONDS = 10.0
+"""How long a hidden directory waits for the listing that follows the lookup of its `..`."""
+REVEALED_MAX = 1_000
+
+_OPS_WITHOUT_NODE = frozenset((
+    FuseOp.INIT, FuseOp.DESTROY, FuseOp.STATFS, FuseOp.FORGET, FuseOp.BATCH_FORGET, FuseOp.RELEASEDIR,
+))  # fmt: skip
+_DOTS = (b".\0", b"..\0")
+
+
+def find_node_ids(r: FuseRequest) -> tuple[int, ...]:
+    """Return the IDs of the nodes that a request's handler needs."""
+    if r.op in _OPS_WITHOUT_NODE or not r.node:
+        return ()
+    if r.op in (FuseOp.RENAME, FuseOp.RENAME2, FuseOp.LINK):
+        return r.node, p.LINK_IN.unpack_from(r.body)[0]  # all three begin with the second node
+    if r.op == FuseOp.COPY_FILE_RANGE:
+        return r.node, p.COPY_IN.unpack_from(r.body)[2]
+    return (r.node,)
+
+
+class ExportDispatcher(FuseDispatcher):
+    def __init__(self, mounted: MountState, space: Callable[[], Awaitable[tuple[int, int]]]) -> None:
+        super().__init__(mounted, space)
+        assert isinstance(mounted.nodes, ExportedNodeTable)
+        self._nodes = mounted.nodes
+        self._nodes.fetch_snapshot = self._snapshots.fetch_access
+        self._look_up_name = self._handlers[FuseOp.LOOKUP]
+        self._handlers[FuseOp.LOOKUP] = self._look_up
+        self._revealed: BoundedDict[tuple[int, int], tuple[bytes, int, float]] = BoundedDict(REVEALED_MAX)
+        """The name, node ID and deadline of a hidden directory, by the listing thread and the parent."""
+
+    async def maintain(self) -> None:
+        """Keep the ledger up to date until cancelled, and then close it."""
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._nodes.locator.follow)
+                while True:
+                    with suppress(BlockStoreError):
+                        await self._prune_snapshots()
+                    await trio.sleep(PRUNE_SECONDS)
+        finally:
+            self._nodes.ledger.close()
+
+    async def _prune_snapshots(self) -> None:
+        if recorded := set(self._nodes.ledger.read_snapshots()):
+            snapshots = await self._state.tree.snapshots(timeout=TIMEOUT_SECONDS)
+            existing = {snapshot.record.sequence for snapshot in snapshots if snapshot.record is not None}
+            self._nodes.ledger.remove_snapshots(recorded - existing)
+
+    def handle_now(self, r: FuseRequest) -> Reply | None:
+        if _is_dot_lookup(r) or any(number not in self._nodes for number in find_node_ids(r)):
+            return None
+        reply = self._reveal(r) or super().handle_now(r)
+        return None if reply is None else self._finish(r, reply)
+
+    async def respond(self, r: FuseRequest) -> Reply:
+        numbers = find_node_ids(r)
+        with self._nodes.pinned(numbers):
+            reply = None
+            if any(number not in self._nodes for number in numbers):
+                # The kernel will send a FORGET for any node in a request, except for one that it is probing.
+                is_probe = r.op == FuseOp.LOOKUP and r.body == b".\0"
+                for number in numbers:
+                    await self._nodes.resolve(number, 0 if is_probe else 1)
+                reply = self.handle_now(r)  # some requests are only handled there
+            if r.op == FuseOp.OPEN:
+                _check_linked(self._nodes.find(r.node))
+            return self._finish(r, await super().respond(r)) if reply is None else reply
+
+    def _finish(self, r: FuseRequest, reply: Reply) -> Reply:
+        self._nodes.save()
+        if r.op in ENTRY_OPS or r.op == FuseOp.READDIRPLUS:
+            assert isinstance(reply, bytes)
+            return stamp_generation(r.op, reply, self._nodes.generation)
+        return reply
+
+    # --- `.` and `..`
+
+    async def _look_up(self, r: FuseRequest) -> Reply:
+        """Handle LOOKUP, including that of `.` and `..`."""
+        if not _is_dot_lookup(r):
+            return await self._look_up_name(r)
+        node = self._nodes.find(r.node)
+        if r.body == b"..\0":
+            return await self._look_up_parent(node, r.pid)
+        inode = await self._state.inode(node)
+        _check_linked(node)
+        node.n_lookups += 1
+        return p.encode_entry(inode, node.id, 0)
+
+    async def _look_up_parent(self, node: FuseNode, thread: int) -> bytes:
+        if node.is_time_list:
+            parent = self._note_list(node.ino)
+            self._reveal_later(thread, parent.id, BY_TIME, node)
+        elif node.via is not None and node.via.directory_ino == node.ino:
+            parent = self._note_list(node.ino, is_by_time=node.via.name.startswith(b"@"))
+        else:
+            inode = await self._state.inode(node)
+            if not inode.is_directory:
+                refuse(errno.ENOTDIR, "it")
+            ino = node.ino if node.is_snapshot_list or node.ino == ROOT else inode.parent
+            [seen] = await node.access.fetch([inode_key(ino)])
+            if seen is None:
+                refuse(errno.ESTALE, "it")
+            if node.is_snapshot_list:
+                self._reveal_later(thread, ino, SNAPSHOTS, node)
+            return self._state.entry(node.access, ResolvedEntry(seen.inode, inode_key(ino), 0, 0), node.via)
+        return p.encode_entry(snapshot_list_inode(parent, self._state.mounted_at_ns), parent.id, 0)
+
+    def _note_list(self, ino: int, *, is_by_time: bool = False) -> FuseNode:
+        """Return the `.snapshots` or `.snapshots/.by-time` of a directory, and count one kernel lookup."""
+        parent = FuseNode(ino, self._state.access, ino, inode_key(ino), is_list=is_by_time)
+        return self._nodes.note_snapshot_list(parent)
+
+    def _reveal_later(self, thread: int, parent: int, name: bytes, hidden: FuseNode) -> None:
+        self._revealed.keep((thread, parent), (name, hidden.id, self._state.access.now() + REVEAL_SECONDS))
+
+    def _reveal(self, r: FuseRequest) -> bytes | None:
+        """Return a listing of only the hidden directory whose name the calling thread is looking for."""
+        if r.op not in (FuseOp.READDIR, FuseOp.READDIRPLUS) or p.READ_IN.unpack_from(r.body)[1]:
+            return None
+        name, number, deadline = self._revealed.pop((r.pid, r.node), (b"", 0, float("-inf")))
+        if self._state.access.now() > deadline:
+            return None
+        entry = p.encode_dirent(name, number, stat.S_IFDIR, 0)  # a reader that continues gets all the rest
+        return p.encode_negative_entry(0) + entry if r.op == FuseOp.READDIRPLUS else entry
+
+
+def _is_dot_lookup(r: FuseRequest) -> bool:
+    return r.op == FuseOp.LOOKUP and r.body in _DOTS
+
+
+def _check_linked(node: FuseNode) -> None:
+    """Raise ESTALE for an unlinked file that is not open here. Another client may be deleting its data."""
+    if node.file is None and (node.home.startswith(b"g") or node.removed_inode is not None):
+        refuse(errno.ESTALE, "it")
