@@ -140,7 +140,7 @@ class FuseConnection:
         """Run a request's handler and reply, or undo its effect if it was aborted."""
         request = call.request
         try:
-            if request.op == FuseOp.SETLKW:
+            if self._operations.is_cancellable(request):
                 with call.scope:
                     reply = await self._operations.respond(request)
                 if call.scope.cancelled_caught:

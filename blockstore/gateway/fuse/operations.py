@@ -53,6 +53,10 @@ class FuseDispatcher:
     async def maintain(self) -> None:
         """Run the dispatcher's background work until cancelled. Only an exported mount has any."""
 
+    def is_cancellable(self, r: FuseRequest) -> bool:
+        """Return True if the request may be abandoned when its caller no longer waits for it."""
+        return r.op == FuseOp.SETLKW
+
     def handle_now(self, r: FuseRequest) -> Reply | None:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
         if r.op == FuseOp.READ:

@@ -79,6 +79,9 @@ class ExportDispatcher(FuseDispatcher):
             existing = {snapshot.record.sequence for snapshot in snapshots if snapshot.record is not None}
             self._nodes.ledger.remove_snapshots(recorded - existing)
 
+    def is_cancellable(self, r: FuseRequest) -> bool:
+        return _is_dot_lookup(r) or super().is_cancellable(r)  # opening a handle may scan the tree
+
     def handle_now(self, r: FuseRequest) -> Reply | None:
         if _is_dot_lookup(r) or any(number not in self._nodes for number in find_node_ids(r)):
             return None
