@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from tests.support import volume_pair
 from tests.support.mounts.file_handles import get_handle, open_handle, read_by_handle, resolve_handle
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 
@@ -196,6 +197,29 @@ def test_a_mounted_snapshot_has_handles(export: Export) -> None:
     export.start("--at", "monday")
     assert export.read(file) == b"one"
     assert resolve_handle(export.path, directory) == export.path / "a/b"
+
+
+def test_handles_of_a_mirror_follow_its_publications(export: Export) -> None:
+    source, export.name = export.name, f"{export.name}-mirror"
+    volume_pair.run(export.place, volume_pair.create_mirror, source, export.name)
+    volume_pair.run(export.place, volume_pair.copy, source, export.name)
+    export.start()
+    one, two = get_handle(export.path / "a/b/one"), get_handle(export.path / "a/b/two")
+    export.tree.rename("/a/b/one", "/moved")
+    export.tree.rename("/a/b/three", "/a/b/two")
+    volume_pair.run(export.place, volume_pair.copy, source, export.name)
+    export.evict()
+    assert export.read(one) == b"one"
+    assert export.is_stale(two)
+
+
+def test_a_handle_survives_a_hard_link_by_another_client(export: Export) -> None:
+    export.start()
+    handle = get_handle(export.path / "a/b/one")
+    export.tree.link("/a/b/one", "/link")
+    export.tree.unlink("/a/b/one")
+    export.evict()
+    assert export.read(handle) == b"one"
 
 
 def test_handles_are_stale_in_a_recreated_tree(export: Export, store: blockstore.Store) -> None:

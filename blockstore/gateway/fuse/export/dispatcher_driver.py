@@ -94,7 +94,7 @@ class ExportDispatcher(FuseDispatcher):
             reply = None
             if any(number not in self._nodes for number in numbers):
                 # The kernel will send a FORGET for any node in a request, except for one that it is probing.
-                is_probe = r.op == FuseOp.LOOKUP and r.body == b".\0"
+                is_probe = r.op == FuseOp.LOOKUP and bytes(r.body) == b".\0"
                 for number in numbers:
                     await self._nodes.resolve(number, 0 if is_probe else 1)
                 reply = self.handle_now(r)  # some requests are only handled there
@@ -116,7 +116,7 @@ class ExportDispatcher(FuseDispatcher):
         if not _is_dot_lookup(r):
             return await self._look_up_name(r)
         node = self._nodes.find(r.node)
-        if r.body == b"..\0":
+        if bytes(r.body) == b"..\0":
             return await self._look_up_parent(node, r.pid)
         inode = await self._state.inode(node)
         _check_linked(node)
