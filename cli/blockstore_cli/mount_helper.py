@@ -3,7 +3,8 @@
 Its arguments are:
 
 TREE DIRECTORY -o
-store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,alone][,allow_other][,stored-by-fsync][,ro]...
+store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,export=STATE_DIR][,alone][,allow_other]
+[,stored-by-fsync][,ro]...
 
 As mount(8) specifies, `-f` mounts nothing and `-s` ignores unknown options.
 """
@@ -18,7 +19,7 @@ from blockstore.gateway.fuse.mount_options import FLAGS, is_valid_option
 from blockstore_cli.main import run
 
 EXIT_MOUNT_FAILED = 32  # mount(8)
-_WITH_VALUE = {"store", "credentials", "at"}
+_WITH_VALUE = {"store", "credentials", "at", "export"}
 _HOST = re.compile(r"[^=]+:\d+")
 _FLAGS = {
     "ro": "--read-only",

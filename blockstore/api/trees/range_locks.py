@@ -75,8 +75,11 @@ async def change_locks(
     owner: int,
     new_number: NewNumber,
     timeout: TimeLimit,
+    before_commit: Callable[[Sequence[RangeLock]], None] = lambda locks: None,
 ) -> tuple[list[RangeLock] | None, list[StoredLock]]:
     """Lock the range, or unlock it if `exclusive` is None.
+
+    Before each attempt, `before_commit` gets the locks that the caller will hold if it succeeds.
 
     Returns:
         The caller's locks after the change and an empty list, or None and the conflicting locks.
@@ -111,5 +114,6 @@ async def change_locks(
             remaining.append(RangeLock(key, first, last, is_exclusive))
         is_last = not remaining and not foreign
         change.mutations[prefix] = KeyMutation(prefix, None if is_last else b"", expected=table)
+        before_commit(remaining)
         if await try_commit(session, change, timeout):
             return remaining, []

@@ -10,7 +10,8 @@ import logging
 import os
 import select
 import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from mmap import mmap
 
 import trio
 
@@ -43,8 +44,6 @@ class FuseConnection:
 
     async def run(self) -> None:
         """Serve requests until the file system is unmounted."""
-        buffer = bytearray(protocol.REQUEST_BYTES_MAX)
-        view = memoryview(buffer)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._background.follow, self._invalidate_entries)
@@ -54,19 +53,7 @@ class FuseConnection:
                 nursery.start_soon(self._operations.locks.renew)
                 nursery.start_soon(self._operations.maintain)
                 nursery.start_soon(self._callers.monitor)
-                n_handled = 0
-                while True:
-                    n_bytes = self._receive(buffer, is_busy=n_handled > 0)
-                    if n_bytes < 0:
-                        break
-                    if n_bytes:
-                        self._dispatch(nursery, protocol.parse_request(view[:n_bytes]))
-                        n_handled += 1
-                        if n_handled % REQUESTS_PER_CHECKPOINT == 0:
-                            await trio.lowlevel.checkpoint()
-                    else:
-                        await trio.lowlevel.wait_readable(self._file)
-                        n_handled = 0
+                await self._serve(nursery)
                 with trio.move_on_after(DRAIN_SECONDS):  # let the last closed files finish flushing
                     while self._n_tasks:  # noqa: ASYNC110 - there are few, for a moment
                         await trio.sleep(0.01)
@@ -74,7 +61,23 @@ class FuseConnection:
         finally:
             os.close(self._file)
 
-    def _receive(self, buffer: bytearray, *, is_busy: bool) -> int:
+    async def _serve(self, nursery: trio.Nursery) -> None:
+        await self._read_requests(nursery, bytearray(protocol.REQUEST_BYTES_MAX))
+
+    async def _read_requests(self, nursery: trio.Nursery, buffer: bytearray | mmap) -> None:
+        """Read requests into `buffer` and dispatch them, until the file system is unmounted."""
+        view, n_handled = memoryview(buffer), 0
+        while (n_bytes := self._receive(buffer, is_busy=n_handled > 0)) >= 0:
+            if n_bytes:
+                self._dispatch(nursery, protocol.parse_request(view[:n_bytes]))
+                n_handled += 1
+                if n_handled % REQUESTS_PER_CHECKPOINT == 0:
+                    await trio.lowlevel.checkpoint()
+            else:
+                await trio.lowlevel.wait_readable(self._file)
+                n_handled = 0
+
+    def _receive(self, buffer: bytearray | mmap, *, is_busy: bool) -> int:
         """Read one request and return its length, 0 if none is ready, or -1 after unmounting.
 
         A process that has just been served from memory usually sends its next request sooner than the event
@@ -94,24 +97,22 @@ class FuseConnection:
                 elif error.errno not in (errno.ENOENT, errno.EINTR):
                     raise
 
+    async def _send_blocking(self, messages: Iterable[Sequence[bytes | memoryview]]) -> None:
+        """Send notifications in a thread, because the kernel may block them on requests for this loop."""
+
+        def send_all() -> None:
+            for message in messages:
+                self._send(message)
+
+        await trio.to_thread.run_sync(send_all, abandon_on_cancel=True)
+
     async def _invalidate_entries(self, names: Sequence[tuple[int, bytes]]) -> None:
-        """Invalidate directory entries in the kernel's cache.
-
-        This runs in a thread, because the kernel may block the notification on requests that this loop must
-        serve.
-        """
-
-        def tell() -> None:
-            for parent, name in names:
-                self._send(protocol.encode_entry_invalidation(parent, name))
-
-        await trio.to_thread.run_sync(tell, abandon_on_cancel=True)
+        """Invalidate directory entries in the kernel's cache."""
+        await self._send_blocking(protocol.encode_entry_invalidation(parent, name) for parent, name in names)
 
     async def invalidate_data(self, node: int) -> None:
         """Invalidate the kernel's cached pages and attributes of a file."""
-        await trio.to_thread.run_sync(
-            self._send, protocol.encode_inode_invalidation(node), abandon_on_cancel=True
-        )
+        await self._send_blocking([protocol.encode_inode_invalidation(node)])
 
     def invalidate_attributes(self, node: int) -> None:
         """Invalidate the kernel's cached attributes of a file. This never blocks."""
@@ -131,10 +132,13 @@ class FuseConnection:
         else:
             if reply is None:
                 body = memoryview(bytes(request.body))  # the next request reuses the buffer
-                self._n_tasks += 1
-                nursery.start_soon(self._handle, self._callers.begin(request._replace(body=body)))
+                self._start(nursery, request._replace(body=body))
             else:
                 self._reply(request, reply)
+
+    def _start(self, nursery: trio.Nursery, request: FuseRequest) -> None:
+        self._n_tasks += 1
+        nursery.start_soon(self._handle, self._callers.begin(request))
 
     async def _handle(self, call: PendingFuseRequest) -> None:
         """Run a request's handler and reply, or undo its effect if it was aborted."""

@@ -168,7 +168,9 @@ class FileHandlers:
         if flags & os.O_APPEND and flags & os.O_ACCMODE != os.O_RDONLY:
             mode = p.OPEN_DIRECT_IO  # the kernel's cached file size may be stale
         elif not self._state.lost_writes.is_stale(node) and (
-            node.access.at or self._state.is_alone or node.cached == content_stamp(file.inode)
+            node.access.at
+            or (self._state.is_alone and (self._state.export is None or node.cached is not None))
+            or node.cached == content_stamp(file.inode)
         ):
             mode = p.OPEN_KEEP_CACHE
         else:

@@ -15,6 +15,7 @@ import errno
 import logging
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -190,8 +191,12 @@ class LockHandlers:
         updated, _ = await change_locks(
             tree._session, holder.ino, held, start, end, exclusive=exclusive, owner=self._number(holder),
             new_number=lambda: tree._new_number(TIMEOUT_SECONDS), timeout=TIMEOUT_SECONDS,
+            before_commit=partial(self._note_proposal, holder),
         )  # fmt: skip
         return updated
+
+    def _note_proposal(self, holder: FuseLockHolder, proposed: Sequence[RangeLock] | None) -> None:
+        """Note the locks that a change is about to give a holder. Only an exported mount needs them."""
 
     async def _forget_lost(self, holder: FuseLockHolder, start: int, end: int) -> None:
         """Forget the holder's expired locks in a range, and unlock its other locks there."""
@@ -274,10 +279,7 @@ class LockHandlers:
             Unavailable: A live mount holds a conflicting lock.
         """
         session, exclusive = self._state.tree._session, self._state.is_alone
-        number = await self._state.tree._new_number(TIMEOUT_SECONDS)
-        self._mount = mount_lock = HeldLock(
-            MOUNTS, number, self._state.tree.name, self._state.tree.view.volume
-        )
+        self._mount = mount_lock = await self._new_mount_lock()
         waiting = LockWaiter(session, mount_lock, b"")
         heartbeats: dict[bytes, int] = {}
         while True:
@@ -299,9 +301,17 @@ class LockHandlers:
                 )
             await waiting.expire_stale_locks(blocking, self._state.access.now())
             await trio.sleep(POLL_SECONDS_MAX)
-        self._state.access.guards = [(mount_lock.key, 0, 0, ALWAYS)]
-        self._state.access.leases.begin(0 if exclusive else number)  # an exclusive mount needs no leases
-        self._is_mounted = True
+        self._use_mount_lock(mount_lock)
+
+    async def _new_mount_lock(self) -> HeldLock:
+        tree = self._state.tree
+        return HeldLock(MOUNTS, await tree._new_number(TIMEOUT_SECONDS), tree.name, tree.view.volume)
+
+    def _use_mount_lock(self, lock: HeldLock) -> None:
+        """Make all changes conditional on an acquired lock. An exclusive mount needs no leases."""
+        self._state.access.guards = [(lock.key, 0, 0, ALWAYS)]
+        self._state.access.leases.begin(0 if self._state.is_alone else lock.holder)
+        self._mount, self._is_mounted = lock, True
 
     async def _reacquire_mount_lock(self) -> None:
         """Reacquire the mount's lock, which another client expired after 30 seconds without renewal."""

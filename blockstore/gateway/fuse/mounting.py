@@ -119,9 +119,9 @@ def read_mounts() -> dict[str, MountEntry]:
 def _detach_dead_mount(directory: Path) -> None:
     """Detach the disconnected mount that a killed process left on `directory`, if there is one."""
     try:
-        os.stat(directory)
+        os.statvfs(directory)  # the kernel may answer stat from its cache
     except OSError as error:
-        if error.errno == errno.ENOTCONN:
+        if error.errno in (errno.ENOTCONN, errno.ECONNABORTED):
             with suppress(OSError):
                 unmount(directory, lazily=True)
 

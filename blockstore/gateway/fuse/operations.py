@@ -32,13 +32,18 @@ SPACE_SECONDS = 10.0
 
 
 class FuseDispatcher:
-    def __init__(self, mounted: MountState, space: Callable[[], Awaitable[tuple[int, int]]]) -> None:
+    def __init__(
+        self,
+        mounted: MountState,
+        space: Callable[[], Awaitable[tuple[int, int]]],
+        locks: LockHandlers | None = None,
+    ) -> None:
         """Create the handlers. `space()` returns the store's total and free bytes."""
         self._state, self._space = mounted, space
         self._cached_space = (float("-inf"), 0, 0)
         names = NamespaceHandlers(mounted)
         snapshots = self._snapshots = SnapshotDirectories(mounted)
-        self.locks = LockHandlers(mounted)
+        self.locks = locks or LockHandlers(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
         self._handlers: HandlerTable = {

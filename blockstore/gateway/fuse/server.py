@@ -20,6 +20,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
+from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
 from blockstore.gateway.fuse.mounting import is_tree_mounted, mount, unmount
 from blockstore.gateway.fuse.operations import FuseDispatcher
@@ -40,38 +41,14 @@ def changes_lost(message: str) -> Unavailable:
     return error
 
 
-def create_dispatcher(mounted: MountState, space: Callable[[], Awaitable[tuple[int, int]]]) -> FuseDispatcher:
-    """Return the dispatcher for a mount. Only an exported mount imports SQLite."""
-    if mounted.export is None:
-        return FuseDispatcher(mounted, space)
-    from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
-
-    return ExportDispatcher(mounted, space)
+async def fetch_is_mirror(tree: FileTree) -> bool:
+    """Return True if `tree` is a live tree that is not the primary."""
+    return not tree._at and (await fetch_role(tree._session, OPERATION_SECONDS)).is_read_only
 
 
-async def serve(
-    store: Store,
-    tree: FileTree,
-    directory: Path,
-    *,
-    flags: int = FORCED_FLAGS,
-    is_alone: bool = False,
-    allow_other: bool = False,
-    stored_by_fsync: bool = False,
-    export: Path | None = None,
-    on_ready: Callable[[], None] = lambda: None,
-    on_busy: Callable[[], None] = lambda: None,
-) -> None:
-    """Mount `tree` on `directory` and serve it until it is unmounted.
-
-    SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
-    `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
-    itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
-    is not the primary is mounted read-only. `export` is the state directory that keeps file handles valid.
-
-    Raises:
-        Unavailable: Buffered writes or acknowledged changes could not be stored.
-    """
+def follow_space(store: Store, mounted: MountState) -> Callable[[], Awaitable[tuple[int, int]]]:
+    """Make a mount track its tree's quota, and return a function that fetches the store's space."""
+    tree = mounted.tree
 
     async def space() -> tuple[int, int]:
         """Return the total and free bytes for user data, after redundancy."""
@@ -92,18 +69,80 @@ async def serve(
         usage = await tree.usage(timeout=timeout)
         return usage.bytes, usage.quota_bytes
 
-    is_mirror = not tree._at and (await fetch_role(tree._session, OPERATION_SECONDS)).is_read_only
-    is_fixed = bool(tree._at or flags & READ_ONLY or is_mirror)
-    is_alone &= not is_mirror  # publications change a mirror like another writer
-    mounted = MountState(
-        tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync, export=export
-    )
-    mounted.has_local_locks |= is_mirror
     if not tree._at:
         mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)
+    return space
+
+
+def start_background_tasks(
+    nursery: trio.Nursery, mounted: MountState, background: MountBackgroundTasks
+) -> None:
+    """Start the tasks that do not depend on the connection to the kernel."""
+    nursery.start_soon(mounted.read_ahead.run)
+    if not mounted.is_fixed:
+        nursery.start_soon(background.maintain_orphans)
+        nursery.start_soon(background.lease_driver.run)
+        nursery.start_soon(mounted.access.batches.run)
+
+
+async def finish_mount(mounted: MountState, background: MountBackgroundTasks, locks: LockHandlers) -> None:
+    """Store what is left after unmounting and release the tree. Raise Unavailable if changes were lost."""
     batches = mounted.access.batches
+    try:
+        await background.flush_all()
+    except (OSError, BlockStoreError) as error:
+        for unstored in mounted.files:
+            if not unstored.is_clean and not unstored.node.home.startswith(b"g"):
+                mounted.lost_writes.record(unstored.node, error, is_reported=False)
+        if batches.failure is None:
+            raise Unavailable(f"Some buffered writes could not be stored: {error}") from error
+    finally:
+        await batches.drain()
+    with trio.move_on_after(CLEANUP_SECONDS):
+        await locks.exit()
+        await background.end()
+    if batches.failure is not None:
+        raise changes_lost(batches.failure.message)
+    if mounted.lost_writes.code:
+        raise changes_lost(
+            f"The mount could not store data written to {mounted.lost_writes.first_path!r}, "
+            f"and possibly to other files: {os.strerror(mounted.lost_writes.code)}."
+        )
+    if batches.n_skipped:
+        raise changes_lost(
+            f"The mount skipped {batches.n_skipped:,} change(s) that conflicted with another client."
+        )
+
+
+async def serve(
+    store: Store,
+    tree: FileTree,
+    directory: Path,
+    *,
+    flags: int = FORCED_FLAGS,
+    is_alone: bool = False,
+    allow_other: bool = False,
+    stored_by_fsync: bool = False,
+    on_ready: Callable[[], None] = lambda: None,
+    on_busy: Callable[[], None] = lambda: None,
+) -> None:
+    """Mount `tree` on `directory` and serve it until it is unmounted.
+
+    SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
+    `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
+    itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
+    is not the primary is mounted read-only.
+
+    Raises:
+        Unavailable: Buffered writes or acknowledged changes could not be stored.
+    """
+    is_mirror = await fetch_is_mirror(tree)
+    is_fixed = bool(tree._at or flags & READ_ONLY or is_mirror)
+    is_alone &= not is_mirror  # publications change a mirror like another writer
+    mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
+    mounted.has_local_locks |= is_mirror
     background = MountBackgroundTasks(mounted)
-    operations = create_dispatcher(mounted, space)
+    operations = FuseDispatcher(mounted, follow_space(store, mounted))
     if not is_fixed:
         await operations.locks.enter()
     try:
@@ -120,7 +159,7 @@ async def serve(
                     async for _ in signals:
                         with suppress(OSError, BlockStoreError):  # the final flush retries
                             await background.flush_all()
-                        await batches.drain()
+                        await mounted.access.batches.drain()
                         try:
                             await trio.to_thread.run_sync(unmount, directory, abandon_on_cancel=True)
                         except OSError as error:
@@ -131,38 +170,11 @@ async def serve(
                             return  # shutdown has begun; ignore further signals
 
                 nursery.start_soon(heed)
-                nursery.start_soon(mounted.read_ahead.run)
-                if not is_fixed:
-                    nursery.start_soon(background.maintain_orphans)
-                    nursery.start_soon(background.lease_driver.run)
-                    nursery.start_soon(batches.run)
+                start_background_tasks(nursery, mounted, background)
                 on_ready()
                 await connection.run()
                 nursery.cancel_scope.cancel()
-            try:  # a second Ctrl-C does not interrupt the final flush
-                await background.flush_all()
-            except (OSError, BlockStoreError) as error:
-                for unstored in mounted.files:
-                    if not unstored.is_clean and not unstored.node.home.startswith(b"g"):
-                        mounted.lost_writes.record(unstored.node, error, is_reported=False)
-                if batches.failure is None:
-                    raise Unavailable(f"Some buffered writes could not be stored: {error}") from error
-            finally:
-                await batches.drain()
-            with trio.move_on_after(CLEANUP_SECONDS):
-                await operations.locks.exit()
-                await background.end()
-            if batches.failure is not None:
-                raise changes_lost(batches.failure.message)
-            if mounted.lost_writes.code:
-                raise changes_lost(
-                    f"The mount could not store data written to {mounted.lost_writes.first_path!r}, "
-                    f"and possibly to other files: {os.strerror(mounted.lost_writes.code)}."
-                )
-            if batches.n_skipped:
-                raise changes_lost(
-                    f"The mount skipped {batches.n_skipped:,} change(s) that conflicted with another client."
-                )
+            await finish_mount(mounted, background, operations.locks)  # a second Ctrl-C cannot interrupt it
     finally:
         with trio.move_on_after(CLEANUP_SECONDS):
             await operations.locks.exit()

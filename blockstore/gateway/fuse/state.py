@@ -69,6 +69,7 @@ class MountState:
         is_fixed: bool = False,
         stored_by_fsync: bool = False,
         export: Path | None = None,
+        first_handle: int = 1,
     ) -> None:
         """Create the state of a mount.
 
@@ -91,7 +92,7 @@ class MountState:
         """Files whose creation is deferred until their first flush, by directory and name."""
         self.handles: dict[int, FuseFileHandle] = {}
         self.mounted_at_ns = time.time_ns()
-        self._next_handle = 1
+        self._next_handle = first_handle
         self.invalidate_data: Callable[[int], Awaitable[None]] = _nothing
         """Invalidates the kernel's cached pages and attributes of a node."""
         self.invalidate_attributes: Callable[[int], None] = lambda node: None
@@ -110,7 +111,12 @@ class MountState:
 
     def seconds(self, access: TreeAccess) -> int:
         """Return how long the kernel may cache entries and attributes of this view of the tree."""
-        return FOREVER_SECONDS if access.at or self.is_alone else 0
+        if access.at:
+            return FOREVER_SECONDS
+        if not self.is_alone:
+            return 0
+        # A successor cannot invalidate what it does not know to be cached.
+        return FOREVER_SECONDS if self.export is None else DIRECTORY_SECONDS
 
     def entry_cache_seconds(self, inode: Inode) -> int:
         """Return how long the kernel may cache the directory entry of this inode.

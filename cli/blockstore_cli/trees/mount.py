@@ -6,7 +6,7 @@ import errno
 import os
 import subprocess
 import sys
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -27,12 +27,34 @@ from blockstore_cli.settings import CliSettings, LocalCommand, StoreCommand, exa
 from blockstore_cli.timestamps import check_unambiguous, parse_times
 
 
+class MountPoint(click.Path):
+    """A path argument that is not checked, because `stat` would hang on a mount whose store is gone."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        """Return the value as a Path without accessing the file system."""
+        return Path(value)
+
+
+@dataclass(frozen=True)
+class MountOptions:
+    """The arguments of `blockstore mount` that describe the mount."""
+
+    name: str
+    directory: Path
+    at: str | None
+    alone: bool
+    stored_by_fsync: bool
+    allow_other: bool
+    detached: bool
+    flags: int
+
+
 @click.command(
     cls=StoreCommand,
     epilog=example("blockstore mount home /mnt/home", "blockstore mount home ./monday --at monday"),
 )
 @click.argument("name", metavar="TREE")
-@click.argument("directory", type=click.Path(path_type=Path))
+@click.argument("directory", type=MountPoint(path_type=Path))
 @click.option(
     "--at", metavar="SNAPSHOT", help="Mount a snapshot read-only, selected by name or by date and time."
 )
@@ -49,7 +71,8 @@ from blockstore_cli.timestamps import check_unambiguous, parse_times
     "--export",
     type=click.Path(path_type=Path, file_okay=False),
     metavar="STATE_DIR",
-    help="Keep file handles valid across restarts, as NFS requires. STATE_DIR is a local directory.",
+    help="Keep the mount and its file handles valid across crashes and upgrades, as NFS requires. "
+    "STATE_DIR is a local directory for this mount alone.",
 )
 @click.option(
     "--options",
@@ -62,6 +85,13 @@ from blockstore_cli.timestamps import check_unambiguous, parse_times
     "--background", is_flag=True, help="Return once the tree is mounted, and keep running in the background."
 )
 @click.option("--detached", is_flag=True, hidden=True, help="Run as the process started by --background.")
+@click.option(
+    "--fuse-fd",
+    type=int,
+    hidden=True,
+    help="Serve this mounted descriptor instead of mounting. Needs --export.",
+)
+@click.option("--supervised", is_flag=True, hidden=True, help="Hand over when standard input ends.")
 def mount(
     name: str,
     directory: Path,
@@ -73,6 +103,8 @@ def mount(
     options: str,
     background: bool,
     detached: bool,
+    fuse_fd: int | None,
+    supervised: bool,
 ) -> None:
     """Mount a file tree on a local directory.
 
@@ -92,16 +124,20 @@ def mount(
             f"Remounted {escape_name(str(directory))}.",
         )
         return
+    if fuse_fd is not None and (export is None or background):
+        raise InvalidRequest("--fuse-fd requires --export, and cannot be combined with --background.")
     if background:
         _start_in_background()
         return
     blockstore.keep_freed_memory()
-    trio.run(
-        partial(
-            _mount, settings(), name, directory, at, alone, stored_by_fsync, allow_other, export, flags,
-            detached,
-        )
-    )  # fmt: skip
+    mount_options = MountOptions(name, directory, at, alone, stored_by_fsync, allow_other, detached, flags)
+    if export is None:
+        trio.run(_mount, settings(), mount_options)
+    elif fuse_fd is not None:
+        trio.run(_serve_descriptor, settings(), mount_options, export, fuse_fd, supervised)
+        return
+    elif exit_code := _keep_mount(settings(), mount_options, export):  # The server has printed the error.
+        click.get_current_context().exit(exit_code)
     print_result({"directory": str(directory), "mounted": False}, f"Unmounted {escape_name(str(directory))}.")
 
 
@@ -123,51 +159,104 @@ def _start_in_background() -> None:
     print_line(line.rstrip())
 
 
-async def _mount(
-    config: CliSettings,
-    name: str,
-    directory: Path,
-    at: str | None,
-    alone: bool,
-    stored_by_fsync: bool,
-    allow_other: bool,
-    export: Path | None,
-    flags: int,
-    detached: bool,
-) -> None:
+async def _mount(config: CliSettings, options: MountOptions) -> None:
     """Mount a file tree or its snapshot and serve it until it is unmounted."""
+
+    def on_ready() -> None:
+        _announce(config, options)
+        if options.detached:
+            _detach()
+
     async with open_async_store(config) as store:
-        tree: aio.FileTree = await store.file_tree(name)
-        if at:
-            tree = await _open_snapshot(tree, at)
-
-        def announce() -> None:
-            """Report that the mount is ready and, in detached mode, detach from the parent."""
-            label = f"{name}@{at}" if at else name
-            print_result(
-                {"tree": name, "directory": str(directory), "mounted": True},
-                f"{label} is mounted on {escape_name(str(directory))}. "
-                + (
-                    f"Run `blockstore umount {directory}` to unmount it."
-                    if detached
-                    else "Press Ctrl-C to unmount it."
-                ),
-                config,
-            )
-            sys.stdout.flush()
-            if detached:  # The parent must neither wait for later output nor terminate this process.
-                os.setsid()
-                devnull = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(devnull, 1)
-                os.dup2(devnull, 2)
-
         await serve(
-            store, tree, directory, flags=flags, is_alone=alone, allow_other=allow_other,
-            stored_by_fsync=stored_by_fsync, export=export, on_ready=announce,
-            on_busy=lambda: print_notice(
-"The mount is still in use. All files that were closed have been stored."
-),
+            store, await _open_tree(store, options), options.directory, flags=options.flags,
+            is_alone=options.alone, allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
+            on_ready=on_ready, on_busy=_report_busy,
         )  # fmt: skip
+
+
+def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> int:
+    """Mount a file tree, keep a server process running until it is unmounted, and return the exit code."""
+    from blockstore.gateway.fuse.takeover.keeper_driver import keep_mount
+
+    def on_ready(line: str) -> None:
+        print_line(line)
+        if options.detached:
+            _detach()
+
+    values = {"store": config.store, "credentials": config.credentials, "at": options.at, "export": state_dir}
+    switches = {
+        "--json": config.json, "--read-only": config.read_only, "--options=ro": options.flags & READ_ONLY,
+        "--alone": options.alone, "--stored-by-fsync": options.stored_by_fsync,
+        "--allow-other": options.allow_other, "--detached": options.detached,
+    }  # fmt: skip
+    arguments = [
+        *(f"--{name}={value}" for name, value in values.items() if value),
+        *(switch for switch, is_set in switches.items() if is_set),
+        *("--", options.name, str(options.directory)),
+    ]
+    return keep_mount(
+        options.name, options.directory, state_dir, arguments, allow_other=options.allow_other,
+        flags=options.flags | READ_ONLY * bool(options.at), on_ready=on_ready, on_busy=_report_busy,
+    )  # fmt: skip
+
+
+async def _serve_descriptor(
+    config: CliSettings, options: MountOptions, state_dir: Path, file: int, is_supervised: bool
+) -> None:
+    """Serve a descriptor that another process has mounted. Looking at the mount point would deadlock."""
+    from blockstore.gateway.fuse.takeover.kernel_driver import check_descriptor
+    from blockstore.gateway.fuse.takeover.server_driver import serve_descriptor
+    from blockstore.gateway.fuse.takeover.state_dir_driver import claim_state_dir
+
+    def on_ready() -> None:
+        _announce(config, options)
+        if options.detached:
+            _discard_output()
+
+    check_descriptor(file)
+    os.set_inheritable(file, False)
+    with claim_state_dir(state_dir):
+        async with open_async_store(config) as store:
+            await serve_descriptor(
+                store, await _open_tree(store, options), file, state_dir, is_alone=options.alone,
+                is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
+                lifeline=0 if is_supervised else None, on_ready=on_ready,
+            )  # fmt: skip
+
+
+def _announce(config: CliSettings, options: MountOptions) -> None:
+    """Report that the mount is ready."""
+    name, directory = options.name, options.directory
+    label = f"{name}@{options.at}" if options.at else name
+    action = f"Run `blockstore umount {directory}`" if options.detached else "Press Ctrl-C"
+    print_result(
+        {"tree": name, "directory": str(directory), "mounted": True},
+        f"{label} is mounted on {escape_name(str(directory))}. {action} to unmount it.",
+        config,
+    )
+    sys.stdout.flush()
+
+
+def _detach() -> None:
+    """Ensure that the parent neither waits for later output nor terminates this process."""
+    os.setsid()
+    _discard_output()
+
+
+def _discard_output() -> None:
+    devnull = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(devnull, 1)
+    os.dup2(devnull, 2)
+
+
+def _report_busy() -> None:
+    print_notice("The mount is still in use. All files that were closed have been stored.")
+
+
+async def _open_tree(store: aio.Store, options: MountOptions) -> aio.FileTree:
+    tree = await store.file_tree(options.name)
+    return await _open_snapshot(tree, options.at) if options.at else tree
 
 
 async def _open_snapshot(tree: aio.FileTree, text: str) -> aio.FileTree:
@@ -182,14 +271,6 @@ async def _open_snapshot(tree: aio.FileTree, text: str) -> aio.FileTree:
         assert snapshot.record is not None
         check_unambiguous(text, times, snapshot.record.created)
         return snapshot
-
-
-class MountPoint(click.Path):
-    """A path argument that is not checked, because `stat` would hang on a mount whose store is gone."""
-
-    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
-        """Return the value as a Path without accessing the file system."""
-        return Path(value)
 
 
 @click.command(cls=LocalCommand, epilog=example("blockstore umount /mnt/home"))

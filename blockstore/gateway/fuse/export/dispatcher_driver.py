@@ -21,6 +21,7 @@ from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.export.node_ids import ENTRY_OPS, stamp_generation
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
+from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import MountState, Reply, snapshot_list_inode
@@ -51,8 +52,13 @@ def find_node_ids(r: FuseRequest) -> tuple[int, ...]:
 
 
 class ExportDispatcher(FuseDispatcher):
-    def __init__(self, mounted: MountState, space: Callable[[], Awaitable[tuple[int, int]]]) -> None:
-        super().__init__(mounted, space)
+    def __init__(
+        self,
+        mounted: MountState,
+        space: Callable[[], Awaitable[tuple[int, int]]],
+        locks: LockHandlers | None = None,
+    ) -> None:
+        super().__init__(mounted, space, locks)
         assert isinstance(mounted.nodes, ExportedNodeTable)
         self._nodes = mounted.nodes
         self._nodes.fetch_snapshot = self._snapshots.fetch_access

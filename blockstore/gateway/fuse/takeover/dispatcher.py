@@ -1,0 +1,151 @@
+"""Request dispatch for a mount that outlives its server.
+
+Before a handler runs, its handles are checked for lost writes. Before its reply is sent, the records are
+brought up to date. A mount without `--export` does not use this class.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from blockstore.errors import BlockStoreError
+from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
+from blockstore.gateway.fuse.locks import UNLOCK
+from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.state import MountState, Reply
+from blockstore.gateway.fuse.takeover.recorded_files_driver import CRASH_ERROR, RecordedFiles
+from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
+from blockstore.gateway.fuse.takeover.rules import leaves_hole
+from blockstore.models.tree_rules import refuse
+
+_LOCK_CHANGES = (FuseOp.SETLK, FuseOp.SETLKW)
+_WITH_FILE_HANDLE = frozenset({
+    FuseOp.READ, FuseOp.WRITE, FuseOp.FLUSH, FuseOp.FSYNC, FuseOp.RELEASE, FuseOp.FALLOCATE, FuseOp.LSEEK,
+    FuseOp.COPY_FILE_RANGE, FuseOp.GETLK, *_LOCK_CHANGES,
+})  # fmt: skip
+_STORING_BY_NAME = (FuseOp.RENAME, FuseOp.RENAME2, FuseOp.LINK)
+
+
+def _find_handles(r: FuseRequest) -> tuple[int, ...]:
+    """Return the file handles that a request uses."""
+    if r.op == FuseOp.COPY_FILE_RANGE:
+        source, _, _, target, *_ = p.COPY_IN.unpack_from(r.body)
+        return source, target
+    if r.op == FuseOp.SETATTR:
+        valid, _, number, *_ = p.SETATTR_IN.unpack_from(r.body)
+        return (number,) if valid & p.VALID_HANDLE else ()
+    return p.HANDLE_IN.unpack_from(r.body) if r.op in _WITH_FILE_HANDLE else ()
+
+
+def _empties_file(r: FuseRequest) -> bool:
+    if r.op == FuseOp.SETATTR:
+        valid, _, _, size, *_ = p.SETATTR_IN.unpack_from(r.body)
+        return bool(valid & p.VALID_SIZE and not size)
+    flags = p.OPEN_IN.unpack_from(r.body)[0] if r.op == FuseOp.OPEN else 0
+    return bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
+
+
+class RecordingDispatcher(ExportDispatcher):
+    def __init__(
+        self,
+        mounted: MountState,
+        space: Callable[[], Awaitable[tuple[int, int]]],
+        locks: RecordedLocks,
+        files: RecordedFiles,
+    ) -> None:
+        super().__init__(mounted, space, locks)
+        self._recorded_locks, self._recorded_files = locks, files
+
+    def handle_now(self, r: FuseRequest) -> Reply | None:
+        files = self._recorded_files
+        if r.op not in _WITH_FILE_HANDLE:
+            return super().handle_now(r)
+        [number] = p.HANDLE_IN.unpack_from(r.body)
+        handle = self._state.handles.get(number)
+        if handle is None or number in files.failed or (r.op == FuseOp.WRITE and files.has_loss(r.node)):
+            return None
+        reply = super().handle_now(r)
+        if reply is not None and r.op == FuseOp.WRITE:
+            files.record_dirty(handle.file)
+        elif reply is not None and r.op in (FuseOp.FLUSH, FuseOp.RELEASE):
+            files.record_state(handle.node.id)
+            if r.op == FuseOp.RELEASE:
+                files.record_release(number)
+        return reply
+
+    async def respond(self, r: FuseRequest) -> Reply:
+        files, numbers = self._recorded_files, _find_handles(r)
+        node_id = self._state.handles[numbers[-1]].node.id if self._are_open(numbers) else r.node
+        try:
+            reply = await self._respond_unless_lost(r, numbers)
+            if r.op in (FuseOp.OPEN, FuseOp.CREATE):
+                assert isinstance(reply, bytes)
+                number = p.OPEN_OUT.unpack_from(reply, len(reply) - p.OPEN_OUT.size)[0]
+                files.record_open(number, r.unique)
+                node_id = self._state.handle(number).node.id
+            return reply
+        except OSError:
+            if r.op == FuseOp.WRITE and p.WRITE_IN.unpack_from(r.body)[3] & p.WRITE_CACHE:
+                files.record_handle_errors()
+            elif r.op not in (FuseOp.READ, FuseOp.RELEASE):  # a READ may be the kernel's read-ahead
+                for number in files.failed.keys() & numbers:
+                    files.record_report(number)
+            raise
+        finally:
+            files.record_state(node_id)
+            if r.op in _LOCK_CHANGES:
+                self._recorded_locks.record_holder(r)
+            elif r.op == FuseOp.RELEASE:
+                files.record_release(numbers[0])
+            elif r.op in _STORING_BY_NAME:
+                files.sweep()
+
+    def _are_open(self, numbers: tuple[int, ...]) -> bool:
+        return bool(numbers) and all(number in self._state.handles for number in numbers)
+
+    async def _respond_unless_lost(self, r: FuseRequest, numbers: tuple[int, ...]) -> Reply:
+        files = self._recorded_files
+        if r.op == FuseOp.RELEASE and not self._are_open(numbers):  # the file is gone, or this is a replay
+            with suppress(BlockStoreError):  # they expire
+                await self.locks.release(numbers[0])
+            return b""
+        for number in numbers:
+            if number in files.failed:
+                return await self._handle_failed(r, number)
+        if not files.has_loss(r.node):
+            return await super().respond(r)
+        if r.op == FuseOp.WRITE and leaves_hole(r, self._state.handle(numbers[0]).file.inode.size):
+            self._note_refused_write(r, numbers[0])
+            refuse(errno.EIO, "it")
+        reply = await super().respond(r)
+        if r.op == FuseOp.FSYNC and files.has_loss(r.node):
+            files.forget_loss(r.node)
+            refuse(errno.EIO, "it")
+        if _empties_file(r):
+            files.record_state(r.node)  # the truncation may be only buffered
+            files.forget_loss(r.node)
+        return reply
+
+    async def _handle_failed(self, r: FuseRequest, number: int) -> Reply:
+        """Fail a request through a failed handle, but first release the locks that it gives up."""
+        files, is_open = self._recorded_files, number in self._state.handles
+        code = files.failed[number]
+        if r.op == FuseOp.RELEASE:
+            return await super().respond(r)
+        is_unlock = r.op in _LOCK_CHANGES and p.LOCK_IN.unpack_from(r.body)[4] == UNLOCK
+        if is_open and (is_unlock or r.op == FuseOp.FLUSH):
+            await super().respond(r)
+        elif r.op == FuseOp.FLUSH and code == errno.ESTALE:
+            return b""  # the file is gone, but this handle has lost nothing
+        elif is_open and r.op == FuseOp.WRITE:
+            self._note_refused_write(r, number)
+        return refuse(code, "it")
+
+    def _note_refused_write(self, r: FuseRequest, number: int) -> None:
+        """Fail all writers if the data is from a memory mapping, because any of them may have written it."""
+        if p.WRITE_IN.unpack_from(r.body)[3] & p.WRITE_CACHE:
+            self._state.note_lost_pages(self._state.handle(number).file, CRASH_ERROR)

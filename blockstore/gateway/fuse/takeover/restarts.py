@@ -1,0 +1,50 @@
+"""When a supervisor starts the next server of a mount, and when it gives up."""
+
+from __future__ import annotations
+
+from blockstore.backoff import Backoff
+from blockstore.errors import InvalidRequest, NotFound, UnknownFormat
+
+HANDOVER_SECONDS = 20.0
+"""Time limit for a handover. It is shorter than the lifetime of a lock and than a pod's grace period."""
+GIVE_UP_SECONDS = 300.0
+"""How long callers wait without a working server. They wait as long for an unreachable store."""
+HEALTHY_SECONDS = 10.0
+"""A server that dies sooner is restarted with a growing delay."""
+DELAY_SECONDS_MAX = 2.0
+HOPELESS_ATTEMPTS = 3
+_PERMANENT_CODES = (InvalidRequest.exit_code, NotFound.exit_code, UnknownFormat.exit_code)
+
+
+class RestartPolicy:
+    def __init__(self, now: float) -> None:
+        self.deadline = now + GIVE_UP_SECONDS
+        """The time by which a server must be ready."""
+        self._backoff = Backoff(0.02, DELAY_SECONDS_MAX)
+        self._n_hopeless = 0
+
+    def next_delay(
+        self, now: float, exit_code: int, served_seconds: float | None, *, is_unmounted: bool
+    ) -> float | None:
+        """Return the delay before the next server starts, or None to give up.
+
+        Args:
+            now: The time at which the server exited.
+            exit_code: Its exit code, which is negative for a signal.
+            served_seconds: How long it served, or None if it never became ready.
+            is_unmounted: Whether the next server would only clean up.
+        """
+        if served_seconds is not None and not is_unmounted:
+            self._n_hopeless = 0
+            # A server that fails by itself right after every start does not help the callers.
+            if served_seconds >= HEALTHY_SECONDS or exit_code <= 0:
+                self.deadline = now + GIVE_UP_SECONDS
+            if served_seconds >= HEALTHY_SECONDS or exit_code == 0:
+                self._backoff.reset()
+                return 0.0
+        elif is_unmounted or exit_code in _PERMANENT_CODES:
+            self._n_hopeless += 1
+            if served_seconds is not None:
+                self.deadline = now + GIVE_UP_SECONDS
+        delay = self._backoff.next()
+        return None if self._n_hopeless >= HOPELESS_ATTEMPTS or now + delay >= self.deadline else delay

@@ -1,0 +1,219 @@
+"""The life cycle of a server that inherits its `/dev/fuse` descriptor: taking over, serving, handing over.
+
+A handover is a crash that first stores everything. Both leave the same records, so a successor has one way to
+start. See docs/design/takeover.md.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from blockstore.api.file_tree import FileTree
+from blockstore.api.store import Store
+from blockstore.codec.files.takeover_file import ConnectionRecord, FileLocksRecord, TakeoverRecord
+from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, Unavailable, UnknownFormat
+from blockstore.gateway.fuse.background import MountBackgroundTasks
+from blockstore.gateway.fuse.protocol import IN_HEADER
+from blockstore.gateway.fuse.server import (
+    CLEANUP_SECONDS,
+    changes_lost,
+    fetch_is_mirror,
+    finish_mount,
+    follow_space,
+    start_background_tasks,
+)
+from blockstore.gateway.fuse.state import MountState
+from blockstore.gateway.fuse.takeover.connection_driver import RecordedConnection
+from blockstore.gateway.fuse.takeover.dispatcher import RecordingDispatcher
+from blockstore.gateway.fuse.takeover.kernel_driver import read_token, set_token
+from blockstore.gateway.fuse.takeover.recorded_files_driver import RecordedFiles
+from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks, delete_recorded_locks
+from blockstore.gateway.fuse.takeover.restarts import HANDOVER_SECONDS
+from blockstore.gateway.fuse.takeover.state_dir_driver import (
+    TakeoverLog,
+    map_request_buffer,
+    read_records,
+    unusable_state_dir,
+)
+from blockstore.runtime.loop.shutdown_signals import shutdown_signals
+
+log = logging.getLogger("blockstore.fuse")
+
+CONCURRENT_FLUSHES = 16
+HANDLE_BITS = 40
+"""A handle's number starts with its server's generation, so that no two servers issue the same one."""
+
+
+async def serve_descriptor(
+    store: Store,
+    tree: FileTree,
+    file: int,
+    state_dir: Path,
+    *,
+    is_read_only: bool = False,
+    is_alone: bool = False,
+    stored_by_fsync: bool = False,
+    lifeline: int | None = None,
+    on_ready: Callable[[], None] = lambda: None,
+) -> None:
+    """Serve a mounted descriptor until the tree is unmounted or this server has handed over.
+
+    The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover, and so does the end
+    of the pipe `lifeline`. A handover that takes longer than `HANDOVER_SECONDS` ends the process.
+
+    Raises:
+        InvalidRequest: The descriptor was served with another state directory.
+        NotFound: The tree or snapshot that the descriptor served has been replaced.
+        Unavailable: Acknowledged changes could not be stored.
+    """
+    is_mirror = await fetch_is_mirror(tree)
+    rng = tree._session.cluster.rng
+    identity = ConnectionRecord(
+        (), token=rng.getrandbits(62) + 1, cluster_id=tree._session.cluster.cluster_id,
+        volume=tree.view.volume, snapshot=tree._at, is_alone=is_alone and not is_mirror,
+        is_fixed=bool(tree._at or is_read_only or is_mirror), lock_owner_salt=rng.getrandbits(63) + 1,
+        generation=0,
+    )  # fmt: skip
+    try:
+        buffer = map_request_buffer(state_dir)
+        identity, records = await _open_log(tree, file, state_dir, buffer, identity)
+    except BlockStoreError:
+        raise
+    except OSError as error:
+        raise unusable_state_dir(state_dir, error) from error
+    mounted = MountState(
+        tree, is_alone=identity.is_alone, is_fixed=identity.is_fixed, stored_by_fsync=stored_by_fsync,
+        export=state_dir, first_handle=identity.generation << HANDLE_BITS,
+    )  # fmt: skip
+    mounted.has_local_locks |= is_mirror
+    tree.names._client_id = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
+    await _DescriptorServer(store, mounted, file, buffer, records).run(lifeline, on_ready)
+
+
+async def _open_log(
+    tree: FileTree, file: int, state_dir: Path, buffer: mmap.mmap, identity: ConnectionRecord
+) -> tuple[ConnectionRecord, TakeoverLog]:
+    """Continue the log of this connection, or start one if no server has read from the descriptor yet."""
+    token, previous = read_token(file), list[TakeoverRecord]()
+    try:
+        previous = read_records(state_dir)
+    except (Corrupt, UnknownFormat):  # a power failure can damage the log of an earlier connection
+        if token:
+            raise
+    recorded = next((record for record in previous if isinstance(record, ConnectionRecord)), None)
+    is_same_tree = recorded is not None and (
+        (recorded.cluster_id, recorded.volume) == (identity.cluster_id, identity.volume)
+    )
+    if not token:
+        if is_same_tree and not identity.is_fixed:
+            await delete_recorded_locks(tree._session, previous)
+        buffer[: IN_HEADER.size] = bytes(IN_HEADER.size)
+        records = TakeoverLog(state_dir, [identity])
+        set_token(file, identity.token)
+    elif recorded is None or recorded.token != token:
+        raise InvalidRequest(
+            f"The state directory {state_dir} does not hold the records of this mount. Mount the tree again."
+        )
+    elif not is_same_tree or recorded.snapshot != identity.snapshot:
+        raise NotFound(f"the mounted version of file tree {tree.name!r}")
+    else:
+        identity = replace(recorded, is_fixed=recorded.is_fixed or identity.is_fixed)
+        records = TakeoverLog(state_dir, previous)
+    identity = replace(identity, generation=identity.generation + 1)
+    records.put(identity)
+    return identity, records
+
+
+class _DescriptorServer:
+    def __init__(
+        self, store: Store, mounted: MountState, file: int, buffer: mmap.mmap, records: TakeoverLog
+    ) -> None:
+        self._state, self._records = mounted, records
+        self._background = MountBackgroundTasks(mounted)
+        self._locks, self._files = RecordedLocks(mounted, records), RecordedFiles(mounted, records)
+        operations = RecordingDispatcher(mounted, follow_space(store, mounted), self._locks, self._files)
+        self._connection = RecordedConnection(
+            file, operations, self._background, buffer=buffer, records=records,
+            store_everything=self._store_everything,
+        )  # fmt: skip
+        mounted.invalidate_data = self._connection.invalidate_data
+        mounted.invalidate_attributes = self._connection.invalidate_attributes
+        self._failure: Exception | None = None  # why the handover could not store a file
+
+    async def run(self, lifeline: int | None, on_ready: Callable[[], None]) -> None:
+        if not self._state.is_fixed:
+            await self._locks.take_over_mount_lock()
+        await self._locks.take_over_file_locks(await self._files.take_over(self._connection.unanswered))
+        with trio.open_signal_receiver(*shutdown_signals()) as signals:
+            async with trio.open_nursery() as nursery:
+
+                async def wait_for_signal() -> None:
+                    await anext(signals)
+                    await self._hand_over()
+
+                async def wait_for_keeper(pipe: int) -> None:
+                    await trio.lowlevel.wait_readable(pipe)
+                    await self._hand_over()
+
+                nursery.start_soon(wait_for_signal)
+                if lifeline is not None:
+                    nursery.start_soon(wait_for_keeper, lifeline)
+                nursery.start_soon(self._files.sweep_periodically)
+                start_background_tasks(nursery, self._state, self._background)
+                on_ready()
+                await self._connection.run()
+                nursery.cancel_scope.cancel()
+            self._files.sweep()
+            if not self._connection.has_handed_over:
+                await self._finish()
+        if self._failure is not None:
+            raise changes_lost(f"Some buffered writes could not be stored for the handover: {self._failure}")
+
+    async def _hand_over(self) -> None:
+        """Start a handover, and turn it into a crash if it takes too long."""
+        self._connection.hand_over()
+        await trio.sleep(HANDOVER_SECONDS)
+        self._files.sweep()
+        log.error("handover_timed_out tree=%s", self._state.tree.name)
+        os._exit(Unavailable.exit_code)
+
+    async def _store_everything(self) -> None:
+        """Store all buffers, including those of unlinked files. What remains is lost, as in a crash."""
+
+        async def store_some() -> None:
+            while files:
+                try:
+                    await files.pop().flush()
+                except (OSError, BlockStoreError) as error:
+                    self._failure = error
+
+        files = [file for file in self._state.files if not file.is_clean]
+        async with trio.open_nursery() as nursery:
+            for _ in range(CONCURRENT_FLUSHES):
+                nursery.start_soon(store_some)
+        await self._state.access.batches.drain()
+        self._files.sweep()
+        with trio.move_on_after(CLEANUP_SECONDS):
+            await self._background.lease_driver.end()
+
+    async def _finish(self) -> None:
+        """Clean up after the tree was unmounted. The kernel drops the RELEASE requests that it still had."""
+        for number in list(self._files.failed):
+            self._files.record_release(number)
+        try:
+            await finish_mount(self._state, self._background, self._locks)
+        finally:
+            with trio.move_on_after(CLEANUP_SECONDS), suppress(BlockStoreError):
+                await self._locks.exit()
+                await delete_recorded_locks(
+                    self._state.tree._session, self._records.find_all(FileLocksRecord)
+                )
+            self._records.delete()

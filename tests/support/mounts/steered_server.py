@@ -1,0 +1,91 @@
+"""The keeper of a `HeldMount`. It forks a server for each line of input, and can inject a fault into it.
+
+Servers store nothing on a timer, so what a crash loses does not depend on the machine's speed.
+
+Faults:
+    after:OP    die when the handler of this opcode has finished, before the reply
+    read:OP     die when this opcode has been read, before anything else
+    replied:OP  die directly after the reply to this opcode
+    locked      die directly after a lock change has been committed
+    stalled     storing a file hangs, and a handover may take one second
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import sys
+from typing import Any
+
+import trio
+
+from blockstore.api.trees import range_locks
+from blockstore.gateway.fuse import background
+from blockstore.gateway.fuse.cache import batch_driver, tree_access
+from blockstore.gateway.fuse.cache.open_file import OpenFile
+from blockstore.gateway.fuse.protocol import FuseOp
+from blockstore.gateway.fuse.takeover import server_driver
+from blockstore.gateway.fuse.takeover.connection_driver import RecordedConnection
+from blockstore_cli import main
+from blockstore_cli.trees import mount  # noqa: F401 - imported once for all servers
+
+
+def die() -> None:
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def inject(fault: str) -> None:
+    kind, _, name = fault.partition(":")
+    if name:
+        method = "_dispatch" if kind == "read" else "_reply"
+        original = getattr(RecordedConnection, method)
+
+        def die_at_request(self: Any, *arguments: Any) -> None:
+            is_fatal = arguments[kind == "read"].op == getattr(FuseOp, name)
+            if not is_fatal or kind == "replied":
+                original(self, *arguments)
+            if is_fatal:
+                die()
+
+        setattr(RecordedConnection, method, die_at_request)
+    elif kind == "locked":
+        commit = vars(range_locks)["try_commit"]
+
+        async def commit_and_die(*arguments: Any) -> None:
+            await commit(*arguments)
+            die()
+
+        vars(range_locks)["try_commit"] = commit_and_die
+    elif kind == "stalled":
+        vars(server_driver)["HANDOVER_SECONDS"] = 1.0
+
+        async def stall(self: object) -> None:
+            await trio.sleep_forever()
+
+        OpenFile._store_changes = stall  # type: ignore[method-assign]
+    else:
+        assert not fault
+
+
+def start(file: str, fault: str, arguments: list[str]) -> tuple[int, bool]:
+    """Fork a server, and return its PID and whether it became ready."""
+    reader, writer = os.pipe()
+    if not (pid := os.fork()):
+        os.dup2(writer, 1)
+        inject(fault)
+        os._exit(main.run([*arguments, "--fuse-fd", file]))
+    os.close(writer)
+    with open(reader) as output:
+        return pid, bool(output.readline())
+
+
+if __name__ == "__main__":
+    background.WRITE_BACK_SECONDS = batch_driver.BATCH_DELAY_SECONDS = tree_access.CONFIRMED_SECONDS = 1e6
+    server = 0
+    for line in sys.stdin:
+        command, *words = line.rstrip("\n").split("\t")
+        if command == "start":
+            server, is_ready = start(sys.argv[1], words[0], words[1:])
+            print(server * is_ready, flush=True)
+        else:
+            print(os.waitstatus_to_exitcode(os.waitpid(server, 0)[1]), flush=True)
