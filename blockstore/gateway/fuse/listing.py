@@ -15,7 +15,6 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import PAGE_NAMES
-from blockstore.gateway.fuse.cookies_driver import CookieTable
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import ATTRIBUTE_CACHE_NANOSECONDS, HandlerTable, MountState
@@ -54,7 +53,11 @@ class ListingHandlers:
     def __init__(self, mounted: MountState, snapshots: SnapshotDirectories) -> None:
         self._state, self._snapshots = mounted, snapshots
         self._handles: dict[int, DirectoryHandle] = {}
-        self._cookies = None if mounted.export is None else CookieTable(mounted.export)
+        self._cookies = None
+        if mounted.export is not None:
+            from blockstore.gateway.fuse.cookies_driver import CookieTable  # imports SQLite
+
+            self._cookies = CookieTable(mounted.export)
         read = self._read_by_position if self._cookies is None else self._read_by_name
         self.handlers: HandlerTable = {
             FuseOp.OPENDIR: self._open_directory, FuseOp.RELEASEDIR: self._release_directory,

@@ -15,12 +15,12 @@ import trio
 from blockstore import aio
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.export import locator_driver
+from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
 from blockstore.gateway.fuse.protocol import FuseOp
-from blockstore.gateway.fuse.server import create_dispatcher
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT, entry_key
-from blockstore.volume.serving import listing, watch
+from blockstore.volume.serving import watch
 from tests.support.simulation.mounts import SimKernel
 from tests.support.simulation.scenario import SimScenario, run
 
@@ -36,7 +36,7 @@ class ExportedMount:
         )
         assert isinstance(self.state.nodes, ExportedNodeTable)
         self.nodes, self.locator = self.state.nodes, self.state.nodes.locator
-        self.dispatcher = create_dispatcher(self.state, self._fetch_space)
+        self.dispatcher = ExportDispatcher(self.state, self._fetch_space)
         self.kernel = SimKernel(self.dispatcher, tree.session)
 
     async def _fetch_space(self) -> tuple[int, int]:
@@ -63,7 +63,7 @@ Work = Callable[[ExportedMount, aio.FileTree, dict[str, int]], Awaitable[None]]
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locator_driver, "SCAN_PAGE_KEYS", 4)
+    monkeypatch.setattr(locator_driver, "PAGE_NAMES", 4)
 
 
 def with_export(directory: Path, work: Work, *, stored_by_fsync: bool = False) -> None:
@@ -141,15 +141,13 @@ def test_missed_changes_make_the_ledger_incomplete(tmp_path: Path, monkeypatch) 
     with_export(tmp_path, work)
 
 
-@pytest.mark.parametrize("pause_seconds", [0.0, 2 * listing.VIEW_SECONDS])
-def test_a_paused_scan_sees_later_changes(tmp_path: Path, pause_seconds: float) -> None:
+def test_a_paused_scan_sees_later_changes(tmp_path: Path) -> None:
     async def work(mount, tree, numbers) -> None:
         assert await mount.find_name(numbers["f05"]) == "f05"
         assert mount.locator.n_scans == 0
         await tree.rename("f18", "behind")
         await tree.rename("f00", "z-ahead")
         await tree.unlink("f19")
-        await trio.sleep(pause_seconds)
         assert await mount.find_name(numbers["f19"]) is None
         assert await mount.find_name(numbers["f18"]) == "behind"
         assert await mount.find_name(numbers["f00"]) == "z-ahead"
@@ -173,7 +171,6 @@ def test_a_cancelled_search_leaves_the_scan_usable(tmp_path: Path) -> None:
 @pytest.mark.parametrize("seed", range(4))
 def test_handles_name_their_files_after_random_changes(tmp_path: Path, monkeypatch, seed: int) -> None:
     monkeypatch.setattr(watch, "RESPONSE_KEYS_MAX", 6)
-    monkeypatch.setattr(locator_driver, "OUTDATED_KEYS_MAX", 3)
 
     async def work(mount, tree, numbers) -> None:
         rng, issued = random.Random(seed), list(numbers.values())

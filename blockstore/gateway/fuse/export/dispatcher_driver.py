@@ -8,16 +8,14 @@ directory to the root: it looks up `..`, and lists that parent to learn the dire
 from __future__ import annotations
 
 import errno
-import stat
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
 
-from blockstore.bounded_cache import BoundedDict
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
+from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.export.node_ids import ENTRY_OPS, stamp_generation
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
@@ -30,9 +28,6 @@ from blockstore.models.tree_rules import refuse
 
 PRUNE_SECONDS = 3_600.0
 """How often the entries of deleted snapshots are removed from the ledger."""
-REVEAL_SECONDS = 10.0
-"""How long a hidden directory waits for the listing that follows the lookup of its `..`."""
-REVEALED_MAX = 1_000
 
 _OPS_WITHOUT_NODE = frozenset((
     FuseOp.INIT, FuseOp.DESTROY, FuseOp.STATFS, FuseOp.FORGET, FuseOp.BATCH_FORGET, FuseOp.RELEASEDIR,
@@ -64,8 +59,6 @@ class ExportDispatcher(FuseDispatcher):
         self._nodes.fetch_snapshot = self._snapshots.fetch_access
         self._look_up_name = self._handlers[FuseOp.LOOKUP]
         self._handlers[FuseOp.LOOKUP] = self._look_up
-        self._revealed: BoundedDict[tuple[int, int], tuple[bytes, int, float]] = BoundedDict(REVEALED_MAX)
-        """The name, node ID and deadline of a hidden directory, by the listing thread and the parent."""
 
     async def maintain(self) -> None:
         """Keep the ledger up to date until cancelled, and then close it."""
@@ -91,7 +84,7 @@ class ExportDispatcher(FuseDispatcher):
     def handle_now(self, r: FuseRequest) -> Reply | None:
         if _is_dot_lookup(r) or any(number not in self._nodes for number in find_node_ids(r)):
             return None
-        reply = self._reveal(r) or super().handle_now(r)
+        reply = super().handle_now(r)
         return None if reply is None else self._finish(r, reply)
 
     async def respond(self, r: FuseRequest) -> Reply:
@@ -123,16 +116,15 @@ class ExportDispatcher(FuseDispatcher):
             return await self._look_up_name(r)
         node = self._nodes.find(r.node)
         if bytes(r.body) == b"..\0":
-            return await self._look_up_parent(node, r.pid)
+            return await self._look_up_parent(node)
         inode = await self._state.inode(node)
         _check_linked(node)
         node.n_lookups += 1
         return p.encode_entry(inode, node.id, 0)
 
-    async def _look_up_parent(self, node: FuseNode, thread: int) -> bytes:
+    async def _look_up_parent(self, node: FuseNode) -> bytes:
         if node.is_time_list:
             parent = self._note_list(node.ino)
-            self._reveal_later(thread, parent.id, BY_TIME, node)
         elif node.via is not None and node.via.directory_ino == node.ino:
             parent = self._note_list(node.ino, is_by_time=node.via.name.startswith(b"@"))
         else:
@@ -143,8 +135,6 @@ class ExportDispatcher(FuseDispatcher):
             [seen] = await node.access.fetch([inode_key(ino)])
             if seen is None:
                 refuse(errno.ESTALE, "it")
-            if node.is_snapshot_list:
-                self._reveal_later(thread, ino, SNAPSHOTS, node)
             return self._state.entry(node.access, ResolvedEntry(seen.inode, inode_key(ino), 0, 0), node.via)
         return p.encode_entry(snapshot_list_inode(parent, self._state.mounted_at_ns), parent.id, 0)
 
@@ -152,19 +142,6 @@ class ExportDispatcher(FuseDispatcher):
         """Return the `.snapshots` or `.snapshots/.by-time` of a directory, and count one kernel lookup."""
         parent = FuseNode(ino, self._state.access, ino, inode_key(ino), is_list=is_by_time)
         return self._nodes.note_snapshot_list(parent)
-
-    def _reveal_later(self, thread: int, parent: int, name: bytes, hidden: FuseNode) -> None:
-        self._revealed.keep((thread, parent), (name, hidden.id, self._state.access.now() + REVEAL_SECONDS))
-
-    def _reveal(self, r: FuseRequest) -> bytes | None:
-        """Return a listing of only the hidden directory whose name the calling thread is looking for."""
-        if r.op not in (FuseOp.READDIR, FuseOp.READDIRPLUS) or p.READ_IN.unpack_from(r.body)[1]:
-            return None
-        name, number, deadline = self._revealed.pop((r.pid, r.node), (b"", 0, float("-inf")))
-        if self._state.access.now() > deadline:
-            return None
-        entry = p.encode_dirent(name, number, stat.S_IFDIR, 0)  # a reader that continues gets all the rest
-        return p.encode_negative_entry(0) + entry if r.op == FuseOp.READDIRPLUS else entry
 
 
 def _is_dot_lookup(r: FuseRequest) -> bool:

@@ -9,35 +9,36 @@ a file was deleted only if there was no gap since the last scan began, or since 
 gap causes at most one scan, however many handles of deleted files follow.
 
 The requests that wait for a scan drive it, page by page from a shared position. It therefore pauses when the
-last of them has found its file or is cancelled. Changes are applied between pages, which catches files that
-move behind the position. Pages share one view of the owner, which keeps only a few for all clients, so keys
-that have changed since the view are fetched again.
+last of them has found its file or is cancelled. Pages show the current tree, and changes are applied between
+pages, which catches files that move behind the position.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 
 import trio
 
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.bounded_cache import BoundedDict
-from blockstore.codec.messages import KeyPage, ListKeys, Watch, WatchResponse
-from blockstore.errors import BlockStoreError, Corrupt, NotFound, UnknownFormat
-from blockstore.gateway.fuse.cache.tree_access import LOOKUP_BATCH_KEYS, TIMEOUT_SECONDS, TreeAccess
+from blockstore.codec.messages import ListKeys, Watch, WatchResponse
+from blockstore.errors import BlockStoreError, Corrupt, UnknownFormat
+from blockstore.gateway.fuse.cache.tree_access import (
+    LOOKUP_BATCH_KEYS,
+    PAGE_NAMES,
+    TIMEOUT_SECONDS,
+    TreeAccess,
+)
 from blockstore.gateway.fuse.export.ledger_driver import Ledger
 from blockstore.models.tree import decode_inode, inode_key, orphan_key
 
 WATCH_SECONDS = 0.4
-SCAN_PAGE_KEYS = 1_000
 SCANS_MAX = 3
 """A search ends after this many scans, even if each of them had a gap."""
 CATCH_UPS_MAX = 5
 """How often a search follows the latest changes, in case another client keeps renaming the file."""
 REMEMBERED_FILES_MAX = 50_000
-OUTDATED_KEYS_MAX = 20_000
-"""A scan continues in a new view after this many changes."""
 
 _ENTRIES_START, _ENTRIES_END = b"e", b"f"
 
@@ -61,8 +62,6 @@ class FileLocator:
         self._is_complete = False  # the ledger has every file
         self._is_scan_intact = False  # the current scan has had no gap
         self._position = _ENTRIES_START
-        self._view = 0  # the sequence that the scan is reading, or 0 if the next page opens a view
-        self._outdated: set[bytes] = set()  # keys after the position that have changed since the view
         self._followed: BoundedDict[int, None] = BoundedDict(REMEMBERED_FILES_MAX)  # recorded since the gap
         self._deleted: BoundedDict[int, None] = BoundedDict(REMEMBERED_FILES_MAX)  # not found by a scan
         self._searches: set[_Search] = set()
@@ -145,33 +144,20 @@ class FileLocator:
     async def _apply(self, changes: WatchResponse) -> None:
         if not changes.is_all:
             self._note_gap()
-            self._drop_view()
             self._deleted.clear()  # a rollback may have brought them back
             for search in self._searches:
                 search.has_whole_scan = False
         if keys := [key for key, _ in changes.keys if key.startswith(_ENTRIES_START)]:
-            homes = await self._fetch_homes(keys)
+            results = await self._access.session.look_up_many(
+                keys, [(0, 0)] * len(keys), 0, TIMEOUT_SECONDS, LOOKUP_BATCH_KEYS, want_meta=True
+            )
+            homes = _find_homes(
+                (key, result.meta) for key, result in zip(keys, results, strict=True) if result is not None
+            )
             self._ledger.replace_keys(keys, homes)
             self.note_recorded(homes)
             self._tell_searches(homes)
-            if self._view:
-                self._outdated.update(key for key in keys if key >= self._position)
-            if len(self._outdated) > OUTDATED_KEYS_MAX:
-                self._drop_view()
         self._sequence = changes.sequence
-
-    async def _fetch_homes(self, keys: Sequence[bytes]) -> dict[int, bytes]:
-        """Return those of `keys` that hold an inode now, by its number. This bypasses the inode cache."""
-        results = await self._access.session.look_up_many(
-            keys, [(0, 0)] * len(keys), 0, TIMEOUT_SECONDS, LOOKUP_BATCH_KEYS, want_meta=True
-        )
-        return _find_homes(
-            (key, result.meta) for key, result in zip(keys, results, strict=True) if result is not None
-        )
-
-    def _drop_view(self) -> None:
-        self._view = 0
-        self._outdated.clear()
 
     def _note_gap(self) -> None:
         self._is_complete = self._is_scan_intact = False
@@ -205,36 +191,22 @@ class FileLocator:
             self._is_scan_intact = True
             for search in self._searches:
                 search.has_whole_scan = True
-        page = await self._fetch_page()
-        end = page.next if page.more else _ENTRIES_END
-        outdated = {key for key in self._outdated if key < end}
-        homes = _find_homes((entry.key, entry.meta) for entry in page.entries if entry.key not in outdated)
-        if outdated:
-            homes |= await self._fetch_homes(sorted(outdated))
-        self._ledger.replace_range(start, end, homes)
+        request = ListKeys(
+            _ENTRIES_START, limit=PAGE_NAMES, at=self._access.at, start=start, without_view=True
+        )
+        page = await self._access.session.fetch_page(request, TIMEOUT_SECONDS)
+        homes = _find_homes((entry.key, entry.meta) for entry in page.entries)
+        self._ledger.replace_range(start, page.next if page.more else _ENTRIES_END, homes)
         self._tell_searches(homes)
         if page.more:
-            self._position, self._view = end, page.at
-            self._outdated -= outdated
+            self._position = page.next
             return
-        self._drop_view()
         await self._catch_up()
         self._check_ledger()
         self._is_complete, self._position = self._is_scan_intact, _ENTRIES_START
         self.n_scans += 1
         for search in self._searches:
             search.is_exhausted |= search.has_whole_scan
-
-    async def _fetch_page(self) -> KeyPage:
-        while True:
-            at = self._access.at or self._view
-            request = ListKeys(prefix=_ENTRIES_START, limit=SCAN_PAGE_KEYS, at=at, start=self._position)
-            try:
-                return await self._access.session.fetch_page(request, TIMEOUT_SECONDS)
-            except NotFound:
-                if not self._view:
-                    raise
-                self._drop_view()  # it has expired during a pause
 
 
 def _find_homes(entries: Iterable[tuple[bytes, bytes]]) -> dict[int, bytes]:
