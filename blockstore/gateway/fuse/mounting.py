@@ -57,7 +57,7 @@ def mount(directory: Path, name: str, flags: int, *, allow_other: bool) -> int:
     if _LIBC.mount(name.encode(), target, TYPE.encode(), flags, options.encode()):
         os.close(file)
         raise _mount_error(directory, ctypes.get_errno())
-    _set_read_ahead(mount_point)
+    set_read_ahead(read_mounts().get(mount_point, MountEntry()).device)
     return file
 
 
@@ -70,9 +70,8 @@ def remount(directory: Path, flags: int) -> None:
         raise InvalidRequest(f"Cannot remount {directory}: {os.strerror(code)}.")
 
 
-def _set_read_ahead(mount_point: str) -> None:
-    """Try to raise the kernel's read-ahead size. This needs root and fails in some containers."""
-    device = read_mounts().get(mount_point, MountEntry()).device
+def set_read_ahead(device: str) -> None:
+    """Try to raise the kernel's read-ahead size for MAJOR:MINOR. This fails in some containers."""
     with suppress(OSError):
         Path(f"/sys/class/bdi/{device}/read_ahead_kb").write_text(str(READ_AHEAD_KIB))
 

@@ -47,6 +47,7 @@ class MountOptions:
     allow_other: bool
     detached: bool
     flags: int
+    by_name: bool
 
 
 @click.command(
@@ -92,6 +93,7 @@ class MountOptions:
     help="Serve this mounted descriptor instead of mounting. Needs --export.",
 )
 @click.option("--supervised", is_flag=True, hidden=True, help="Hand over when standard input ends.")
+@click.option("--by-name", is_flag=True, hidden=True, help="Never interpret --at as a date.")
 def mount(
     name: str,
     directory: Path,
@@ -105,6 +107,7 @@ def mount(
     detached: bool,
     fuse_fd: int | None,
     supervised: bool,
+    by_name: bool,
 ) -> None:
     """Mount a file tree on a local directory.
 
@@ -130,7 +133,9 @@ def mount(
         _start_in_background()
         return
     blockstore.keep_freed_memory()
-    mount_options = MountOptions(name, directory, at, alone, stored_by_fsync, allow_other, detached, flags)
+    mount_options = MountOptions(
+        name, directory, at, alone, stored_by_fsync, allow_other, detached, flags, by_name
+    )
     if export is None:
         trio.run(_mount, settings(), mount_options)
     elif fuse_fd is not None:
@@ -256,7 +261,9 @@ def _report_busy() -> None:
 
 async def _open_tree(store: aio.Store, options: MountOptions) -> aio.FileTree:
     tree = await store.file_tree(options.name)
-    return await _open_snapshot(tree, options.at) if options.at else tree
+    if not options.at:
+        return tree
+    return await (tree.at(options.at) if options.by_name else _open_snapshot(tree, options.at))
 
 
 async def _open_snapshot(tree: aio.FileTree, text: str) -> aio.FileTree:

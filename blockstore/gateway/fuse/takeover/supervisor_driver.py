@@ -54,6 +54,7 @@ class ServerSupervisor:
         *,
         on_ready: Callable[[str], None] = lambda line: None,
         retries_first_start: bool = False,
+        stderr: int | None = None,
     ) -> None:
         """Create a supervisor. The caller keeps owning `file`.
 
@@ -63,7 +64,9 @@ class ServerSupervisor:
             arguments: The arguments of `blockstore mount`, such as `TREE DIR --export STATE_DIR`.
             on_ready: Called with the line that each server prints when it serves.
             retries_first_start: Treat the first server like later ones, because the mount is already in use.
+            stderr: The descriptor for the messages of all servers, instead of this process's.
         """
+        self._stderr = stderr
         self._file, self._state_dir, self._arguments = file, state_dir, arguments
         self._on_ready, self._is_established = on_ready, retries_first_start
         self._stopping = threading.Event()
@@ -108,7 +111,7 @@ class ServerSupervisor:
         try:
             process = subprocess.Popen(
                 [*command, f"--fuse-fd={self._file}", *self._arguments], pass_fds=[self._file],
-                stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self._stderr, start_new_session=True,
             )  # fmt: skip
         except OSError as error:  # an upgrade may be replacing the interpreter
             log.warning("server_not_started error=%r", str(error))
