@@ -6,11 +6,12 @@ import signal
 from collections.abc import Generator
 from contextlib import contextmanager
 from importlib.util import find_spec
+from pathlib import Path
 
 import click
 
 from blockstore.errors import InvalidRequest
-from blockstore_cli.settings import CommandGroup
+from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 
 
 @click.group(cls=CommandGroup)
@@ -36,3 +37,54 @@ def serve_until_terminated() -> Generator[None]:
         pass
     finally:
         signal.signal(signal.SIGTERM, previous)
+
+
+_state_option = click.option(
+    "--state",
+    required=True,
+    type=click.Path(path_type=Path, file_okay=False),
+    metavar="DIRECTORY",
+    help="Local directory of the mounter, which contains the socket that the node plugin connects to.",
+)
+
+
+@csi.command(
+    cls=LocalCommand, epilog=example("blockstore csi node --node worker-1 --socket csi.sock --state state")
+)
+@click.option("--node", "name", required=True, metavar="NAME", help="Name of this Kubernetes node.")
+@click.option("--socket", required=True, type=click.Path(path_type=Path), help="Unix socket to listen on.")
+@click.option(
+    "--registration-socket",
+    type=click.Path(path_type=Path),
+    help="Socket to create in the kubelet's plugins_registry directory, which registers the driver.",
+)
+@_state_option
+def node(name: str, socket: Path, registration_socket: Path | None, state: Path) -> None:
+    """Mount volumes for the kubelet.
+
+    This process needs root but no access to the store, because `blockstore csi mounter` serves the mounts.
+    On SIGTERM, it exits as soon as a mounter holds them.
+    """
+    require_grpcio()
+    if not name:
+        raise InvalidRequest("The name of the node must not be empty.")
+    from blockstore.gateway.csi.node_process_driver import run_node_plugin
+
+    run_node_plugin(name, socket, registration_socket, state)
+
+
+@csi.command(epilog=example("blockstore csi mounter --state /var/lib/blockstore-csi"))
+@_state_option
+def mounter(state: Path) -> None:
+    """Serve the volumes that the node plugin mounts.
+
+    This process needs no privileges, and a credential with the role edit. On SIGTERM, it stores all buffered
+    writes and exits as soon as a node plugin holds the mounts. Their users wait for the next mounter.
+    """
+    from blockstore.gateway.csi.node_process_driver import run_mounter
+
+    config = settings()
+    config.location()  # A missing store or credential is reported now, and not for each volume.
+    options = {"--store": config.store, "--credentials": config.credentials}
+    store_options = [f"{option}={value}" for option, value in options.items() if value]
+    run_mounter(state, store_options + ["--read-only"] * config.read_only)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from functools import partial
 
-from blockstore.gateway.csi import messages
+from blockstore.gateway.csi import exchange, messages
 from blockstore.gateway.csi.errors import CsiError
 from blockstore.gateway.csi.names import VolumeHandle, parse_handle
+from blockstore.gateway.csi.node import parse_mount_table
 from blockstore.gateway.csi.wire import Message, decode_message, encode_message
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.mutator import TEXT
@@ -53,7 +54,20 @@ def _handle(data: bytes) -> VolumeHandle | None:
     return handle
 
 
+def _exchange(data: bytes) -> exchange.ExchangeMessage:
+    message = exchange.decode_exchange_message(data)
+    assert exchange.decode_exchange_message(exchange.encode_exchange_message(message)) == message
+    return message
+
+
+_EXCHANGED = [exchange.StagedMount("a" * 32, "images", "v3", False, "/stage", 51), exchange.Reply(1, 5, "no")]
+_MOUNT_TABLE = b"90 29 0:51 / /a\\040b ro,nosuid shared:7 - fuse.blockstore images@v3 ro,user_id=0\n"
+
 CSI = {
+    "csi-exchange": FuzzTarget(
+        _exchange, list(map(exchange.encode_exchange_message, _EXCHANGED)), None, TEXT
+    ),
+    "csi-mount-table": FuzzTarget(parse_mount_table, [_MOUNT_TABLE], None, TEXT),
     "csi-create": FuzzTarget(partial(_round_trip, type(_CREATE)), [encode_message(_CREATE)], None, _TOKENS),
     "csi-publish": FuzzTarget(
         partial(_round_trip, type(_PUBLISH)), [encode_message(_PUBLISH)], None, _TOKENS

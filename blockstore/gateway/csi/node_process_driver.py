@@ -1,0 +1,84 @@
+"""The life cycles of the node plugin and the mounter.
+
+Both exit on SIGTERM or Ctrl-C, but only when no mount depends on them. Further signals are ignored.
+"""
+
+from __future__ import annotations
+
+import logging
+import queue
+import signal
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+
+from blockstore.errors import InvalidRequest, of_path
+from blockstore.gateway.csi.identity import identity_routes
+from blockstore.gateway.csi.messages import RegistrationStatus
+from blockstore.gateway.csi.mounter_driver import Mounter
+from blockstore.gateway.csi.node_link_driver import MounterLink
+from blockstore.gateway.csi.registration import registration_routes
+from blockstore.runtime.machine.service import configure_logging, raise_descriptor_limit
+
+log = logging.getLogger("blockstore.csi")
+
+
+def run_node_plugin(
+    node_name: str, socket_path: Path, registration_path: Path | None, state_directory: Path
+) -> None:
+    """Serve the Identity and Node services until a signal arrives.
+
+    Raises:
+        InvalidRequest: The kubelet refused the registration. It tries again only with a new socket.
+    """
+    # The mounter needs neither grpcio nor its memory.
+    from blockstore.gateway.csi.node_driver import NodeService
+    from blockstore.gateway.csi.server_driver import serve_grpc
+
+    configure_logging()
+    raise_descriptor_limit()
+    stops = _receive_signals()
+
+    def note_registration(status: RegistrationStatus) -> None:
+        if status.plugin_registered:
+            log.info("plugin_registered node=%s", node_name)
+        else:
+            stops.put(InvalidRequest(f"The kubelet refused to register the driver: {status.error}"))
+
+    try:
+        socket_path.parent.mkdir(mode=0o750, exist_ok=True)
+    except OSError as error:
+        raise of_path(error, str(socket_path.parent)) from None
+    mounter = MounterLink(state_directory)
+    with ExitStack() as stack:
+        stack.callback(mounter.leave)
+        routes = [*identity_routes(), *NodeService(node_name, mounter).routes()]
+        stack.enter_context(serve_grpc(socket_path, routes))
+        mounter.start()
+        if registration_path is not None:
+            routes = registration_routes(str(socket_path.absolute()), note_registration)
+            stack.enter_context(serve_grpc(registration_path, routes))
+        if failure := stops.get():
+            raise failure
+
+
+def run_mounter(state_directory: Path, store_options: Sequence[str]) -> None:
+    """Serve the plugin's mounts until a signal arrives."""
+    configure_logging()
+    raise_descriptor_limit()
+    mounter = Mounter(state_directory, store_options)
+    try:
+        mounter.lock()
+        stops = _receive_signals()
+        mounter.start()
+    except OSError as error:
+        raise of_path(error, str(state_directory)) from None
+    stops.get()
+    mounter.hand_over()
+
+
+def _receive_signals() -> queue.SimpleQueue[InvalidRequest | None]:
+    stops: queue.SimpleQueue[InvalidRequest | None] = queue.SimpleQueue()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, lambda *_: stops.put(None))
+    return stops
