@@ -68,6 +68,7 @@ nav:
       - guides/file-trees.md
       - guides/mounts.md
       - guides/shares.md
+      - guides/kubernetes.md
       - guides/block-devices.md
       - guides/s3.md
       - guides/s3-access.md

@@ -4,6 +4,7 @@
     start [OPTION...]      Create a node if /data has none, then run `blockstore node start` with the options.
     health                 Exit with 0 if the node is an active member of its cluster, and with 1 otherwise.
     credential NAME ROLE   Create a credential and write it to standard output.
+    client KEY ARG...      Run `blockstore ARG...` with a private copy of the credential file KEY.
 
 `start` is safe to interrupt and repeat. It reads these environment variables:
 
@@ -57,6 +58,8 @@ def main() -> int:
             return check_health()
         case ["credential", name, role]:
             return print_credential(name, role)
+        case ["client", key, *arguments]:
+            run_client(Path(key), arguments)
     log(str(__doc__))
     return 0 if sys.argv[1:] == ["--help"] else EXIT_USAGE
 
@@ -134,6 +137,15 @@ def print_credential(name: str, role: str) -> int:
     return code
 
 
+def run_client(key: Path, arguments: list[str]) -> NoReturn:
+    """Run the command with a copy of `key`, because it rejects the group-readable file of a secret."""
+    content = wait_for(key, role="ROLE")
+    descriptor, copy = tempfile.mkstemp(suffix=".pem")
+    with os.fdopen(descriptor, "wb") as private:
+        private.write(content)
+    os.execve(COMMAND, [COMMAND, *arguments], {**os.environ, "BLOCKSTORE_CREDENTIALS": copy})
+
+
 def make_keys_private() -> None:
     """Make the key files private. Kubernetes may open them to the pod's `fsGroup`, which the node rejects."""
     for path in (ADMIN_KEY, *NODE.glob("*.pem"), *NODE.glob("*.key")):
@@ -193,7 +205,7 @@ def join(credential: Path, arguments: list[str]) -> None:
         log(f"This node has joined. Delete the secret mounted at {credential}, which contains its key.")
 
 
-def wait_for(credential: Path) -> bytes:
+def wait_for(credential: Path, role: str = "join") -> bytes:
     logged_reason = ""
     while True:
         try:
@@ -203,7 +215,8 @@ def wait_for(credential: Path) -> bytes:
         except OSError as error:
             reason = str(error.strerror)
         if reason != logged_reason:
-            log(f"Waiting for {credential} ({reason}). Create it with `credential create NAME --role join`.")
+            create = f"credential create NAME --role {role}"
+            log(f"Waiting for {credential} ({reason}). Create it with `{create}`.")
             logged_reason = reason
         time.sleep(POLL_SECONDS)
 
