@@ -96,6 +96,11 @@ class AuditBatch(NamedTuple):
     n_finished: int  # The number of outbox entries that need no further event.
 
 
+def is_backup_snapshot(name: str) -> bool:
+    """Return True for the name of a snapshot with which a backup tracks changes."""
+    return _BACKUP_SNAPSHOT.fullmatch(name) is not None
+
+
 def is_snapshot_removal(op: object) -> bool:
     """Return True if the request deletes a snapshot that is not temporary, or releases a hold."""
     if isinstance(op, SnapshotDelete):
@@ -224,7 +229,7 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
         is_hold = isinstance(record, AuditedHoldRecord)
         if stamp.is_scheduled:
             yield stamped("snapshot-expired", record.name)
-        elif _BACKUP_SNAPSHOT.fullmatch(record.name):
+        elif is_backup_snapshot(record.name):
             yield stamped("backup-snapshot", record.name, "released" if is_hold else "deleted")
         else:
             yield stamped("hold-released" if is_hold else "snapshot-deleted", record.name)

@@ -11,12 +11,33 @@ from pathlib import Path
 import click
 
 from blockstore.errors import InvalidRequest
+from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 
 
 @click.group(cls=CommandGroup)
 def csi() -> None:
     """Provide file trees as Kubernetes volumes."""
+
+
+@csi.command(epilog=example("blockstore csi controller --socket csi.sock"))
+@click.option(
+    "--socket", "path", type=click.Path(path_type=Path), required=True, help="Unix socket to listen on."
+)
+def controller(path: Path) -> None:
+    """Create, clone, expand and delete volumes and their snapshots.
+
+    The provisioner, snapshotter and resizer sidecars call this process. Its credential needs the role
+    `admin`, because the size of a claim is a quota. It lists what it has created in the bucket
+    `blockstore.csi`, and deletes nothing else.
+    """
+    require_grpcio()
+    from blockstore.gateway.csi.controller import serve_controller
+
+    with serve_until_terminated(), settings().open() as store, serve_controller(store, path):
+        print_result({"socket": str(path)}, f"Serving the CSI controller at {path}. Press Ctrl-C to stop.")
+        while True:
+            signal.pause()
 
 
 def require_grpcio() -> None:

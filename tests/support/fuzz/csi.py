@@ -1,9 +1,10 @@
-"""Fuzz targets for the requests and IDs that the CSI driver receives."""
+"""Fuzz targets for the requests, IDs and records that the CSI driver reads."""
 
 from __future__ import annotations
 
 from functools import partial
 
+from blockstore.codec.csi_record import CsiVolumeRecord, decode_csi_record, encode_csi_record
 from blockstore.gateway.csi import exchange, messages
 from blockstore.gateway.csi.errors import CsiError
 from blockstore.gateway.csi.names import VolumeHandle, parse_handle
@@ -71,6 +72,12 @@ CSI = {
     "csi-create": FuzzTarget(partial(_round_trip, type(_CREATE)), [encode_message(_CREATE)], None, _TOKENS),
     "csi-publish": FuzzTarget(
         partial(_round_trip, type(_PUBLISH)), [encode_message(_PUBLISH)], None, _TOKENS
+    ),
+    "csi-record": FuzzTarget(
+        lambda data: decode_csi_record(CsiVolumeRecord, data, "volumes/a"),
+        [encode_csi_record(CsiVolumeRecord(name="a", handle="a-0", capacity_bytes=1))],
+        None,
+        TEXT,
     ),
     "csi-handle": FuzzTarget(_handle, [b"images", b"images@v3"], None, TEXT),
 }
