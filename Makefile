@@ -122,7 +122,7 @@ lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
 	@PYTHONHASHSEED=0 $(VENV)-lowest/bin/python -m pytest --numprocesses 2 --dist loadfile \
 	  tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
-	  tests/api/backup/test_s3_cycle.py \
+	  tests/api/backup/test_s3_cycle.py tests/api/csi/test_server.py \
 	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
 	  tests/api/fsspec/test_fsspec_safety.py tests/integration/fsspec/test_fsspec_differential.py \

@@ -25,6 +25,7 @@ SECTIONS = {
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",
     "volumes": "many_volumes:measure",
+    "claims": "claims:measure",
     "large": "large_volume:measure",
     "memory": "memory:measure",
     "embedded": "builtin:measure_embedded",
