@@ -13,13 +13,13 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers kubernetes clean
+.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
 	@echo "make test         Run ruff, mypy and the fast tests"
 	@echo "make test-all     Also run the integration tests: real processes, mounts and simulations"
-	@echo "make test-system  Run lowest, newcomer, machines, programs and containers (root on Debian)"
+	@echo "make test-system  Run lowest, newcomer, machines, programs, containers and smb (root on Debian)"
 	@echo "make coverage     Measure line and branch coverage of test-all"
 	@echo "make lint         Run ruff's linter and format check"
 	@echo "make types        Run mypy in strict mode"
@@ -29,6 +29,7 @@ help:
 	@echo "make machines     Install, reboot and upgrade the package on three machines (root on Debian)"
 	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
 	@echo "make containers   Test the container image with runc (root)"
+	@echo "make smb          Test SMB shares with Samba and smbtorture (root)"
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
@@ -93,7 +94,7 @@ coverage: $(VENV)/installed-dev
 	  $(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && \
 	  echo "open build/coverage/html/index.html" && exit $$status
 
-test-system: lowest newcomer machines programs containers
+test-system: lowest newcomer machines programs containers smb
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"
@@ -130,7 +131,11 @@ lowest: $(VENV)-lowest/installed
 
 programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed) docs
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
-	@$(PYTEST) --numprocesses 2 --dist loadfile -rfEs tests/system
+	@$(PYTEST) --numprocesses 2 --dist loadfile -rfEs --ignore tests/system/smb tests/system
+
+smb: $(VENV)/installed-dev
+	@echo "== pytest with Samba"
+	@$(PYTEST) -rfEs tests/system/smb
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.system.newcomer

@@ -25,6 +25,10 @@ _RESERVED_NAMES = {"global", "globals", "homes", "printers", "ipc$", "print$", "
 """Sections that have a special meaning. Samba ignores case and spaces when it compares them."""
 _ALTERED_BY_SAMBA = re.compile(r'[%"]|  | $')
 """smb.conf has no escapes: Samba substitutes variables, removes quotes, and collapses and trims spaces."""
+_LAZY_UNMOUNT_ADVICE = (
+    "# Run `chattr +i` on the mount point while nothing is mounted on it. Otherwise, a connected client",
+    "# may write to the local disk after a lazy unmount.",
+)
 
 
 def configure_smb(directory: SharedDirectory, name: str | None) -> ShareConfiguration:
@@ -43,7 +47,7 @@ def configure_smb(directory: SharedDirectory, name: str | None) -> ShareConfigur
         )
     groups = _choose_parameters(directory)
     mount_unit = format_mount_unit(directory.mount_point)
-    lines = [*format_dependencies(SERVICE, mount_unit), f"[{name}]"]
+    lines = [*format_dependencies(SERVICE, mount_unit), *_LAZY_UNMOUNT_ADVICE, f"[{name}]"]
     for comment, parameters in groups.items():
         lines += [f"  # {comment}"] * bool(comment)
         lines += [f"  {key} = {value}" for key, value in parameters.items()]
