@@ -38,6 +38,9 @@ def _find_handles(r: FuseRequest) -> tuple[int, ...]:
     if r.op == FuseOp.SETATTR:
         valid, _, number, *_ = p.SETATTR_IN.unpack_from(r.body)
         return (number,) if valid & p.VALID_HANDLE else ()
+    if r.op == FuseOp.GETATTR:  # a read beyond the known size sends only this
+        flags, _, number = p.GETATTR_IN.unpack_from(r.body)
+        return (number,) if flags & p.GETATTR_HAS_HANDLE else ()
     return p.HANDLE_IN.unpack_from(r.body) if r.op in _WITH_FILE_HANDLE else ()
 
 
@@ -63,7 +66,8 @@ class RecordingDispatcher(ExportDispatcher):
     def handle_now(self, r: FuseRequest) -> Reply | None:
         files = self._recorded_files
         if r.op not in _WITH_FILE_HANDLE:
-            return super().handle_now(r)
+            has_failed = files.failed and not files.failed.keys().isdisjoint(_find_handles(r))
+            return None if has_failed else super().handle_now(r)
         [number] = p.HANDLE_IN.unpack_from(r.body)
         handle = self._state.handles.get(number)
         if handle is None or number in files.failed or (r.op == FuseOp.WRITE and files.has_loss(r.node)):

@@ -1,0 +1,202 @@
+"""`blockstore mount --export` as users run it: a keeper that restarts its server."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import random
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
+from tests.support.mounts.crash_workload import FIXED_CONTENT, WORKLOADS
+from tests.support.mounts.exported import COMMAND, errno_of, signal_and_wait
+from tests.support.mounts.fixtures import NUMBERS, MountProcess
+
+
+class KeptMount:
+    """The directories of an exported mount, and the keepers that a test has started for it."""
+
+    def __init__(self, place: str, name: str, directory: Path) -> None:
+        self.place, self.name = place, name
+        self.path, self.state = directory / "mount", directory / "state"
+        self.path.mkdir()
+        self.keepers: list[MountProcess] = []
+
+    def start(self, *options: str) -> MountProcess:
+        arguments = (self.place, self.name, self.path, "--export", str(self.state), *options)
+        self.keepers.append(MountProcess(*arguments, stderr=subprocess.PIPE))
+        return self.keepers[-1]
+
+    def run(self, name: str, directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
+        command = [*COMMAND, "mount", name, directory, "--store", self.place, "--export", self.state]
+        return subprocess.run([*command, *options], capture_output=True, text=True, timeout=60, check=False)
+
+    def read_pid(self, role: str) -> int:
+        return int((self.state / f"{role}.pid").read_text())
+
+    def replace_server(self, number: int) -> None:
+        """Signal the server, and wait until its successor answers."""
+        signal_and_wait(self.read_pid("server"), number)
+        os.statvfs(self.path)
+
+    def close(self) -> None:
+        with suppress(OSError):
+            unmount(self.path, lazily=True)
+        for keeper in self.keepers:
+            if keeper.process.returncode is None:
+                keeper.end(signal.SIGKILL)
+        with suppress(OSError, ValueError):
+            signal_and_wait(self.read_pid("keeper"), 0)
+
+
+@pytest.fixture
+def kept(store: blockstore.Store, place: str, tmp_path: Path) -> Iterator[KeptMount]:
+    mounted = KeptMount(place, f"kept{next(NUMBERS)}", tmp_path)
+    store.create_file_tree(mounted.name)
+    yield mounted
+    mounted.close()
+
+
+def run_umount(directory: Path) -> int:
+    return subprocess.run([*COMMAND, "umount", directory], timeout=60, check=False).returncode
+
+
+def test_ctrl_c_unmounts_unless_the_mount_is_in_use(kept, store) -> None:
+    keeper = kept.start()
+    assert kept.read_pid("keeper") == keeper.process.pid
+    with open(kept.path / "a", "wb", buffering=0) as file:
+        file.write(b"content")
+        keeper.process.send_signal(signal.SIGINT)
+        assert "still in use" in keeper.process.stderr.readline()
+    assert keeper.end(signal.SIGINT) == 0
+    assert not is_tree_mounted(kept.path)
+    assert store.file_tree(kept.name).read("a") == b"content"
+
+
+def test_errors_of_the_first_start_are_passed_on(kept) -> None:
+    result = kept.run("missing", kept.path, "--json", "--background")
+    assert (result.returncode, json.loads(result.stderr)["error"]) == (NotFound.exit_code, "NotFound")
+    assert not is_tree_mounted(kept.path)
+    assert kept.run(kept.name, kept.state.parent).returncode == InvalidRequest.exit_code
+
+
+def test_state_directory_serves_one_mount(kept, tmp_path) -> None:
+    kept.start()
+    (tmp_path / "second").mkdir()
+    assert kept.run(kept.name, tmp_path / "second").returncode == Unavailable.exit_code
+    assert list(kept.path.iterdir()) == []
+
+
+def test_fstab_helper_with_a_store_that_the_server_itself_serves(namespace, tmp_path) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        store.create_file_tree("home")
+    kept = KeptMount(str(tmp_path / "store"), "home", tmp_path)
+    helper = Path(sys.executable).with_name("mount.blockstore")
+    options = f"store={kept.place},export={kept.state},alone"
+    try:
+        subprocess.run(
+            [helper, "home", kept.path, "-o", options], capture_output=True, check=True, timeout=60
+        )
+        with open(kept.path / "a", "wb", buffering=0) as file:
+            file.write(b"one")
+            kept.replace_server(signal.SIGTERM)
+            file.write(b"two")
+            os.fsync(file)
+            kept.replace_server(signal.SIGKILL)
+            file.write(b"three")
+        assert run_umount(kept.path) == 0
+    finally:
+        kept.close()
+    with blockstore.open(kept.place) as store:
+        assert store.file_tree("home").read("a") == b"onetwothree"
+
+
+def test_killed_keeper_stores_everything_and_blocks_nothing(kept) -> None:
+    keeper = kept.start("--alone")
+    file = os.open(kept.path / "a", os.O_WRONLY | os.O_CREAT)
+    os.write(file, b"buffered")
+    server = kept.read_pid("server")
+    keeper.process.kill()
+    with suppress(ProcessLookupError):
+        signal_and_wait(server, 0)
+    assert errno_of(os.close, file) in (errno.ENOTCONN, errno.ECONNABORTED)
+    began = time.monotonic()
+    kept.start("--alone")
+    assert time.monotonic() - began < 25  # the old lock would expire after 30 s
+    assert (kept.path / "a").read_bytes() == b"buffered"
+    assert run_umount(kept.path) == 0
+    assert not is_tree_mounted(kept.path)
+
+
+def test_callers_fail_if_no_server_can_start(kept, store) -> None:
+    keeper = kept.start()
+    store.delete_file_tree(kept.name)
+    signal_and_wait(kept.read_pid("server"), signal.SIGKILL)
+    assert errno_of(os.statvfs, kept.path) in (errno.ENOTCONN, errno.ECONNABORTED)
+    assert keeper.end(0) == Unavailable.exit_code
+    assert is_tree_mounted(kept.path)  # so that nothing is written to the directory below
+
+
+def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> None:
+    keeper = kept.start("--alone")
+    server = kept.read_pid("server")
+    os.kill(server, signal.SIGSTOP)
+    unmount(kept.path, lazily=True)
+    os.kill(server, signal.SIGKILL)
+    assert keeper.end(0) == 0
+    began = time.monotonic()
+    assert mount(place, kept.name).end() == 0
+    assert time.monotonic() - began < 25
+
+
+def test_snapshot_mount_survives_a_crash(kept, store) -> None:
+    tree = store.file_tree(kept.name)
+    tree.write("a", b"monday")
+    tree.snapshot("monday")
+    tree.write("a", b"tuesday")
+    kept.start("--at", "monday")
+    with open(kept.path / "a", "rb") as file:
+        kept.replace_server(signal.SIGKILL)
+        assert file.read() == b"monday"
+    assert os.statvfs(kept.path).f_flag & os.ST_RDONLY
+
+
+@pytest.mark.parametrize("options", [(), ("--alone",)])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+def test_programs_get_an_error_or_the_right_bytes(kept, store, number, options) -> None:
+    """After a handover, there is no error either. Readers never get one."""
+    store.file_tree(kept.name).write("fixed", FIXED_CONTENT)
+    keeper, rng = kept.start(*options), random.Random(number)
+    command = [sys.executable, "-m", "tests.support.mounts.crash_workload"]
+    programs = {
+        kind: subprocess.Popen(
+            [*command, kind, kept.path, "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        )
+        for kind in WORKLOADS
+    }
+    try:
+        assert all(program.stdout.readline() for program in programs.values())
+        for _ in range(int(os.environ.get("TAKEOVER_ROUNDS", "5"))):
+            time.sleep(rng.uniform(0, 0.8))  # chooses the moment
+            kept.replace_server(number)
+        for kind, program in programs.items():
+            output, _ = program.communicate(timeout=120)
+            assert program.returncode == 0, kind
+            n_successes, n_errors = map(int, output.split())
+            assert n_successes, kind
+            assert not n_errors or (number == signal.SIGKILL and kind != "Reader"), kind
+    finally:
+        for program in programs.values():
+            program.kill()
+    assert keeper.end() in ((0,) if number == signal.SIGTERM else (0, Unavailable.exit_code))
