@@ -211,7 +211,7 @@ async def _serve_descriptor(
 ) -> None:
     """Serve a descriptor that another process has mounted. Looking at the mount point would deadlock."""
     from blockstore.gateway.fuse.takeover.kernel_driver import check_descriptor
-    from blockstore.gateway.fuse.takeover.server_driver import serve_descriptor
+    from blockstore.gateway.fuse.takeover.server_driver import serve_descriptor, terminate_when_closed
     from blockstore.gateway.fuse.takeover.state_dir_driver import claim_state_dir
 
     def on_ready() -> None:
@@ -221,12 +221,14 @@ async def _serve_descriptor(
 
     check_descriptor(file)
     os.set_inheritable(file, False)
+    if is_supervised:
+        terminate_when_closed(0)
     with claim_state_dir(state_dir):
         async with open_async_store(config) as store:
             await serve_descriptor(
                 store, await _open_tree(store, options), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
-                lifeline=0 if is_supervised else None, on_ready=on_ready,
+                on_ready=on_ready,
             )  # fmt: skip
 
 

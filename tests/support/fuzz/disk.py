@@ -6,7 +6,7 @@ import struct
 from array import array
 
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.files import fence_file, fragment_file, generation_file, superblock
+from blockstore.codec.files import fence_file, fragment_file, generation_file, superblock, takeover_file
 from blockstore.ids import ChunkId, DiskId, MiB, VolumeId
 from blockstore.node.disk.recovery import recover_state, scan_log
 from blockstore.node.scrub import ScrubRound, decode_round, encode_round
@@ -140,7 +140,27 @@ def _age() -> FuzzTarget:
     )
 
 
+def _takeover_log() -> FuzzTarget:
+    def reseal(data: bytearray) -> None:
+        at = len(takeover_file.HEADER)
+        while at + 8 <= len(data):
+            end = at + 8 + int.from_bytes(data[at : at + 4], "little")
+            data[at + 4 : at + 8] = u32(crc32c(bytes(data[at + 8 : end])))
+            at = end
+
+    records = [
+        takeover_file.ConnectionRecord((), 7, "c1", 3, 0, False, False, 9, 1),
+        takeover_file.RequestRecord((4,), 9, 1, 0, 0, 70, b"name\0"),
+        takeover_file.FileLocksRecord((5, 6), ((b"lock", 0, 10, True),), None, 70, (8,)),
+        takeover_file.DirtyRecord((5,), 5, b"home", is_deferred=True),
+        takeover_file.Removal((4,), "request"),
+    ]
+    corpus = [takeover_file.HEADER + b"".join(map(takeover_file.encode_record, records[:n])) for n in (1, 5)]
+    return FuzzTarget(takeover_file.decode_takeover_log, corpus, reseal)
+
+
 DISK_FILES = {
+    "takeover-log": _takeover_log(),
     "age": _age(),
     "scrub": _scrub(),
     "superblock": _superblock(),

@@ -50,7 +50,7 @@ def keep_mount(
     """
     if Path(os.path.realpath(state_dir)).is_relative_to(os.path.realpath(directory)):
         raise InvalidRequest(f"The state directory {state_dir} must be outside the mount point.")
-    is_ready = False
+    is_ready = is_interrupted = False
 
     def announce_once(line: str) -> None:
         nonlocal is_ready
@@ -59,7 +59,9 @@ def keep_mount(
             on_ready(line)
 
     def end_mount(*_: object) -> None:
+        nonlocal is_interrupted
         if not is_ready:
+            is_interrupted = True
             supervisor.stop()
         elif not has_ended(file):
             try:
@@ -80,7 +82,7 @@ def keep_mount(
                 signal.signal(number, handler)
             is_mounted = not has_ended(file)
             os.close(file)
-            if is_mounted and not is_ready:
+            if is_mounted and (is_interrupted or not is_ready):
                 with suppress(OSError):
                     unmount(directory, lazily=True)
     if end is SupervisionEnd.GAVE_UP:

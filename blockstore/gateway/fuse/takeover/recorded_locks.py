@@ -8,6 +8,7 @@ as it does after a suspend.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
 
 from blockstore.api.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix
 from blockstore.api.trees.range_locks import RangeLock
@@ -15,6 +16,7 @@ from blockstore.api.trees.storage import try_commit
 from blockstore.client.session import VolumeSession
 from blockstore.codec.files.takeover_file import FileLocksRecord, MountLockRecord, TakeoverRecord
 from blockstore.codec.messages import ABSENT, KeyMutation
+from blockstore.errors import ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.locks import FuseLockHolder, LockHandlers
@@ -85,8 +87,9 @@ class RecordedLocks(LockHandlers):
                 if handle in open_handles:
                     self._handles.setdefault(handle, set()).add(holder)
             self._record_locks(holder, [RangeLock(*lock) for lock in choose_locks(record, stored)])
-        if not self._state.is_fixed or self._held:
-            await self._renew_all()  # servers that die young would otherwise never renew
+        if self._held:
+            with suppress(ReadOnlyVolume):  # the tree was demoted
+                await self._renew_all()  # servers that die young would otherwise never renew
 
     def record_holder(self, r: FuseRequest) -> None:
         """Record the process and the handle of a lock request that is about to be acknowledged."""

@@ -9,7 +9,9 @@ from __future__ import annotations
 import logging
 import mmap
 import os
-from collections.abc import Callable
+import signal
+import threading
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -52,6 +54,17 @@ HANDLE_BITS = 40
 """A handle's number starts with its server's generation, so that no two servers issue the same one."""
 
 
+def terminate_when_closed(pipe: int) -> None:
+    """Send this process SIGTERM when the other end of a pipe is closed, as it is if the keeper dies."""
+
+    def wait() -> None:
+        while os.read(pipe, 1):
+            pass
+        os.kill(os.getpid(), signal.SIGTERM)
+
+    threading.Thread(target=wait, name="lifeline", daemon=True).start()
+
+
 async def serve_descriptor(
     store: Store,
     tree: FileTree,
@@ -61,13 +74,12 @@ async def serve_descriptor(
     is_read_only: bool = False,
     is_alone: bool = False,
     stored_by_fsync: bool = False,
-    lifeline: int | None = None,
     on_ready: Callable[[], None] = lambda: None,
 ) -> None:
     """Serve a mounted descriptor until the tree is unmounted or this server has handed over.
 
-    The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover, and so does the end
-    of the pipe `lifeline`. A handover that takes longer than `HANDOVER_SECONDS` ends the process.
+    The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover. One that takes longer
+    than `HANDOVER_SECONDS` ends the process.
 
     Raises:
         InvalidRequest: The descriptor was served with another state directory.
@@ -95,7 +107,7 @@ async def serve_descriptor(
     )  # fmt: skip
     mounted.has_local_locks |= is_mirror
     tree.names._client_id = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
-    await _DescriptorServer(store, mounted, file, buffer, records).run(lifeline, on_ready)
+    await _DescriptorServer(store, mounted, file, buffer, records).run(on_ready)
 
 
 async def _open_log(
@@ -146,41 +158,38 @@ class _DescriptorServer:
         )  # fmt: skip
         mounted.invalidate_data = self._connection.invalidate_data
         mounted.invalidate_attributes = self._connection.invalidate_attributes
-        self._failure: Exception | None = None  # why the handover could not store a file
+        self._failure: Exception | None = None  # raised when the server ends
 
-    async def run(self, lifeline: int | None, on_ready: Callable[[], None]) -> None:
+    async def run(self, on_ready: Callable[[], None]) -> None:
         if not self._state.is_fixed:
             await self._locks.take_over_mount_lock()
         await self._locks.take_over_file_locks(await self._files.take_over(self._connection.unanswered))
         with trio.open_signal_receiver(*shutdown_signals()) as signals:
             async with trio.open_nursery() as nursery:
-
-                async def wait_for_signal() -> None:
-                    await anext(signals)
-                    await self._hand_over()
-
-                async def wait_for_keeper(pipe: int) -> None:
-                    await trio.lowlevel.wait_readable(pipe)
-                    await self._hand_over()
-
-                nursery.start_soon(wait_for_signal)
-                if lifeline is not None:
-                    nursery.start_soon(wait_for_keeper, lifeline)
-                nursery.start_soon(self._files.sweep_periodically)
-                start_background_tasks(nursery, self._state, self._background)
-                on_ready()
-                await self._connection.run()
+                nursery.start_soon(self._handle_signals, signals)
+                await self._serve(on_ready)
+                if not self._connection.has_handed_over:
+                    await self._finish()
                 nursery.cancel_scope.cancel()
-            self._files.sweep()
-            if not self._connection.has_handed_over:
-                await self._finish()
         if self._failure is not None:
-            raise changes_lost(f"Some buffered writes could not be stored for the handover: {self._failure}")
+            raise self._failure
 
-    async def _hand_over(self) -> None:
-        """Start a handover, and turn it into a crash if it takes too long."""
+    async def _serve(self, on_ready: Callable[[], None]) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._files.sweep_periodically)
+            start_background_tasks(nursery, self._state, self._background)
+            on_ready()
+            await self._connection.run()
+            nursery.cancel_scope.cancel()
+        self._files.sweep()
+
+    async def _handle_signals(self, signals: AsyncIterator[int]) -> None:
+        """Start a handover at the first signal, and turn it into a crash if it takes too long."""
+        await anext(signals)
         self._connection.hand_over()
-        await trio.sleep(HANDOVER_SECONDS)
+        with trio.move_on_after(HANDOVER_SECONDS):
+            async for _ in signals:
+                pass
         self._files.sweep()
         log.error("handover_timed_out tree=%s", self._state.tree.name)
         os._exit(Unavailable.exit_code)
@@ -193,7 +202,7 @@ class _DescriptorServer:
                 try:
                     await files.pop().flush()
                 except (OSError, BlockStoreError) as error:
-                    self._failure = error
+                    self._failure = changes_lost(f"The handover could not store some writes: {error}")
 
         files = [file for file in self._state.files if not file.is_clean]
         async with trio.open_nursery() as nursery:
@@ -210,6 +219,8 @@ class _DescriptorServer:
             self._files.record_release(number)
         try:
             await finish_mount(self._state, self._background, self._locks)
+        except Unavailable as error:
+            self._failure = error
         finally:
             with trio.move_on_after(CLEANUP_SECONDS), suppress(BlockStoreError):
                 await self._locks.exit()
