@@ -6,7 +6,7 @@ Both exit on SIGTERM or Ctrl-C, but only when no mount depends on them. Further 
 from __future__ import annotations
 
 import logging
-import queue
+import os
 import signal
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -37,13 +37,13 @@ def run_node_plugin(
 
     configure_logging()
     raise_descriptor_limit()
-    stops = _receive_signals()
+    stop = _StopRequest()
 
     def note_registration(status: RegistrationStatus) -> None:
         if status.plugin_registered:
             log.info("plugin_registered node=%s", node_name)
         else:
-            stops.put(InvalidRequest(f"The kubelet refused to register the driver: {status.error}"))
+            stop.fail(InvalidRequest(f"The kubelet refused to register the driver: {status.error}"))
 
     try:
         socket_path.parent.mkdir(mode=0o750, exist_ok=True)
@@ -58,8 +58,7 @@ def run_node_plugin(
         if registration_path is not None:
             routes = registration_routes(str(socket_path.absolute()), note_registration)
             stack.enter_context(serve_grpc(registration_path, routes))
-        if failure := stops.get():
-            raise failure
+        stop.wait()
 
 
 def run_mounter(state_directory: Path, store_options: Sequence[str]) -> None:
@@ -69,16 +68,31 @@ def run_mounter(state_directory: Path, store_options: Sequence[str]) -> None:
     mounter = Mounter(state_directory, store_options)
     try:
         mounter.lock()
-        stops = _receive_signals()
+        stop = _StopRequest()
         mounter.start()
     except OSError as error:
         raise of_path(error, str(state_directory)) from None
-    stops.get()
+    stop.wait()
     mounter.hand_over()
 
 
-def _receive_signals() -> queue.SimpleQueue[InvalidRequest | None]:
-    stops: queue.SimpleQueue[InvalidRequest | None] = queue.SimpleQueue()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stops.put(None))
-    return stops
+class _StopRequest:
+    """Set by SIGTERM and SIGINT. A handler alone would miss a signal that another thread receives."""
+
+    def __init__(self) -> None:
+        self._reader, self._writer = os.pipe()
+        self._failure: Exception | None = None
+        os.set_blocking(self._writer, False)
+        signal.set_wakeup_fd(self._writer, warn_on_full_buffer=False)
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, lambda *_: None)
+
+    def fail(self, failure: Exception) -> None:
+        self._failure = failure
+        os.write(self._writer, b"\0")
+
+    def wait(self) -> None:
+        """Return after a signal, or raise the error that was passed to `fail`."""
+        os.read(self._reader, 1)
+        if self._failure is not None:
+            raise self._failure
