@@ -112,3 +112,21 @@ def test_a_killed_mount_gives_the_writer_an_error(samba: Samba, shared: SharedTr
         output, _ = client.communicate(rest, timeout=60)
     assert b"NT_STATUS_" in output
     assert client.returncode
+
+
+def test_a_restarted_server_loses_no_data_silently(samba: Samba, shared: SharedTree, folder: Path) -> None:
+    shared.mounts[0].end()
+    state = folder / f"{shared.name}-state"
+    shared.mount(shared.directory, "--export", str(state))
+    data, file = os.urandom(8 << 20), shared.directory / "file"
+    command = samba.command("smbclient", shared.name, "-c", "iosize 4096; put - file")
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, stderr=STDOUT) as client:
+        client.stdin.write(data)
+        client.stdin.flush()
+        wait_until(lambda: file.exists() and file.stat().st_size)
+        os.kill(int((state / "server.pid").read_text()), signal.SIGKILL)
+        output, _ = client.communicate(b"more", timeout=120)
+    assert b"NT_STATUS_" in output or shared.tree.read("/file") == data + b"more"
+    samba.run(shared.name, f"put {__file__} next")
+    assert shared.tree.read("/next") == CONTENT
+    shared.mounts[-1].end()
