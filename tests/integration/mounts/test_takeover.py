@@ -101,6 +101,10 @@ def wait_for(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
+def is_in_progress(scene: Scene, op: int) -> bool:
+    return any(isinstance(record, RequestRecord) and record.op == op for record in read_records(scene.state))
+
+
 def is_locked(scene: Scene, name: str) -> bool:
     """Return True if another client cannot lock the file."""
     try:
@@ -150,9 +154,23 @@ def test_handover_keeps_a_mapping(held) -> None:
     with mmap.mmap(file, 8192) as mapping:
         mapping[:3] = b"one"
         held.hand_over()
-        assert held.pool.submit(os.pread, file, 8192, 0).result(60)[:3] == b"one"
-        assert held.pool.submit(errno_of, os.fsync, file).result(60) == 0
-    assert held.stored("a") == b"one".ljust(8192, b"\0")
+        mapping[-3:] = b"two"
+        mapping.flush()
+    assert held.stored("a") == b"one" + bytes(8186) + b"two"
+
+
+def test_handover_keeps_the_errors_of_refused_pages(held) -> None:
+    held.tree.set_quota(bytes=MiB)
+    held.hand_over()  # a new server knows the quota
+    file = held.open("a")
+    os.ftruncate(file, 4 * MiB)
+    with mmap.mmap(file, 4 * MiB) as mapping:
+        mapping[:] = b"x" * (4 * MiB)
+    assert errno_of(os.fsync, file) == errno.ENOSPC
+    held.tree.set_quota(bytes=100 * MiB)
+    held.hand_over()
+    assert errno_of(os.fsync, file) == errno.ENOSPC
+    assert held.find_unreported_loss() == errno.ENOSPC
 
 
 def test_unlinked_file_lives_until_its_last_inherited_handle_is_closed(held) -> None:
@@ -214,6 +232,17 @@ def test_lost_overwrite_leaves_the_page_cache(begin) -> None:
     os.write(writer, b"n" * 4096)
     held.crash()
     wait_for(lambda: os.pread(reader, 4096, 0) == b"o" * 4096)
+
+
+def test_lost_mapping_fails_msync(held) -> None:
+    (held.path / "a").write_bytes(b"o" * 4096)
+    file = held.open("a")
+    with mmap.mmap(file, 4096) as mapping:
+        os.pwrite(file, b"lost", 0)
+        mapping[-6:] = b"mapped"
+        held.crash()
+        assert [errno_of(mapping.flush) for _ in range(2)] == [errno.EIO] * 2
+    assert held.stored("a") == b"o" * 4096
 
 
 def test_writer_with_nothing_unstored_continues(held) -> None:
@@ -362,6 +391,21 @@ def test_answered_request_is_not_repeated(begin) -> None:
     assert held.stored("a") == b"new"
 
 
+def test_server_can_die_while_the_kernel_blocks_its_invalidation(begin) -> None:
+    """The invalidation waits for a page that is locked until the successor answers its READ."""
+    held = begin(fault="slow_read")
+    held.tree.write("a", bytes(3 * MiB))
+    reading = held.pool.submit(os.pread, held.open("a", os.O_RDONLY), 4096, 2 * MiB)
+    wait_for(lambda: is_in_progress(held, FuseOp.READ))
+    held.tree.truncate("a", 4 * MiB)
+    children = Path(f"/proc/{held.pid}/task/{held.pid}/children")
+    wait_for(
+        lambda: any(") D " in Path(f"/proc/{pid}/stat").read_text() for pid in children.read_text().split())
+    )
+    held.crash()
+    assert reading.result(60) == bytes(4096)
+
+
 def test_death_during_init_is_survived(store, place, tmp_path) -> None:
     held = Scene(store, place, tmp_path)
     try:
@@ -380,11 +424,7 @@ def test_locks_are_held_without_a_gap_and_waiters_keep_waiting(held, number) -> 
     fcntl.lockf(posix, fcntl.LOCK_EX)
     fcntl.flock(first, fcntl.LOCK_EX)
     waiter = held.pool.submit(fcntl.flock, second, fcntl.LOCK_EX)
-    wait_for(
-        lambda: [
-            r for r in read_records(held.state) if isinstance(r, RequestRecord) and r.op == FuseOp.SETLKW
-        ]
-    )
+    wait_for(lambda: is_in_progress(held, FuseOp.SETLKW))
     held.end(number)
     assert is_locked(held, "posix")
     held.start()

@@ -7,6 +7,7 @@ Faults:
     read:OP     die when this opcode has been read, before anything else
     replied:OP  die directly after the reply to this opcode
     locked      die directly after a lock change has been committed
+    slow_read   reading stored data hangs
     stalled     storing a file hangs, and a handover may take one second
 """
 
@@ -34,6 +35,10 @@ def die() -> None:
     os.kill(os.getpid(), signal.SIGKILL)
 
 
+async def stall(*arguments: Any, **keywords: Any) -> Any:
+    await trio.sleep_forever()
+
+
 def inject(fault: str) -> None:
     kind, _, name = fault.partition(":")
     if name:
@@ -56,12 +61,10 @@ def inject(fault: str) -> None:
             die()
 
         vars(range_locks)["try_commit"] = commit_and_die
+    elif kind == "slow_read":
+        OpenFile.fetch = stall  # type: ignore[method-assign]
     elif kind == "stalled":
         vars(server_driver)["HANDOVER_SECONDS"] = 1.0
-
-        async def stall(self: object) -> None:
-            await trio.sleep_forever()
-
         OpenFile._store_changes = stall  # type: ignore[method-assign]
     else:
         assert not fault

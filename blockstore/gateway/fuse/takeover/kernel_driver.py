@@ -129,7 +129,7 @@ class NotifierProcess:
         with other_end:
             process = subprocess.Popen(
                 [sys.executable, "-I", "-S", "-c", _NOTIFIER_PROGRAM, str(self._file)], pass_fds=[self._file],
-                stdin=other_end, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                stdin=other_end.fileno(), stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             )  # fmt: skip
         return process, channel
 
