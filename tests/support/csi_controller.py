@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from itertools import count
-from typing import Any, cast
+from typing import Any, TypeVar, cast
 
 import pytest
 
@@ -17,6 +18,8 @@ from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode, CsiSnapshot, CsiVolume
 from blockstore.ids import MiB
 from tests.support.csi_client import CsiClient, mount_capability, serving
+
+T = TypeVar("T")
 
 READ_ONLY = AccessMode.MULTI_NODE_READER_ONLY
 
@@ -145,3 +148,15 @@ def interleave(
     finally:
         sidecars.before_step = lambda _: None
     return next(steps) > step
+
+
+def retried(call: Callable[[], T]) -> T:
+    """Repeat a call as a sidecar does, for up to two minutes."""
+    deadline = time.monotonic() + 120
+    while True:
+        try:
+            return call()
+        except CsiError as error:
+            if error.code not in (StatusCode.ABORTED, StatusCode.UNAVAILABLE) or time.monotonic() > deadline:
+                raise
+        time.sleep(0.02)

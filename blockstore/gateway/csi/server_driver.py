@@ -44,7 +44,9 @@ def serve_grpc(path: Path, routes: Iterable[CsiRoute]) -> Generator[None]:
     with ThreadPoolExecutor(CALLS_MAX, "csi") as threads:
         server = grpc.server(threads, maximum_concurrent_rpcs=CALLS_MAX)
         for route in routes:
-            methods = {route.call.name: grpc.unary_unary_rpc_method_handler(partial(_answer, route))}
+            methods: dict[str, grpc.RpcMethodHandler[bytes, bytes]] = {
+                route.call.name: grpc.unary_unary_rpc_method_handler(partial(_answer, route))
+            }
             server.add_generic_rpc_handlers(
                 [grpc.method_handlers_generic_handler(route.call.service, methods)]
             )

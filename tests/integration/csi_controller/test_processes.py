@@ -16,9 +16,9 @@ import pytest
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.gateway.csi import messages
-from blockstore.gateway.csi.errors import CsiError, StatusCode
+from blockstore.gateway.csi.errors import StatusCode
 from tests.support.csi_client import CsiClient
-from tests.support.csi_controller import Sidecars, fails_with, record_names, tree_names
+from tests.support.csi_controller import Sidecars, fails_with, record_names, retried, tree_names
 
 T = TypeVar("T")
 
@@ -45,15 +45,6 @@ def controller_process(cluster: LocalCluster, credentials: Path | None = None) -
                 assert not path.exists()
             finally:
                 process.kill()
-
-
-def retried(call: Callable[[], T]) -> T:
-    while True:
-        try:
-            return call()
-        except CsiError as error:
-            if error.code not in (StatusCode.ABORTED, StatusCode.UNAVAILABLE):
-                raise
 
 
 def test_two_controllers_agree_under_concurrent_calls(cluster: LocalCluster) -> None:
