@@ -1,0 +1,161 @@
+"""The checks that run in the guest: `python -m tests.system.nfs.checks STORE STAGE...`."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+
+from tests.support.bare_debian import run
+from tests.system.machines.report import FAILED, passed
+from tests.system.nfs import clients
+from tests.system.nfs.server import MOUNT_POINT, NfsServer
+
+VERSIONS = {"3": "vers=3,nolock", "4.2": "vers=4.2"}
+DISRUPTIONS: dict[str, Callable[[NfsServer], None]] = {
+    "dropped-cache": NfsServer.drop_caches,
+    "killed-server": NfsServer.kill_server_process,
+    "killed-mount": NfsServer.kill_mount,
+}
+STAGES = (*DISRUPTIONS, "unmounted")
+FINISHED = "== all checks have run"
+CLIENT_SECONDS = 300.0
+REFUSAL_SECONDS = 15.0
+"""How long a client tries to write to an unmounted tree. The server may refuse it by never replying."""
+
+
+class ClientProcess:
+    """A program of `clients` in a child process. The main process must never block on the NFS mounts."""
+
+    def __init__(self, stage: str, version: str, name: str, program: clients.Program) -> None:
+        self._description, self._began = f"{stage}, version {version}: {name}", time.monotonic()
+        self._pipe, pipe = multiprocessing.Pipe()
+        path = Path(stage, version, name)
+        arguments = (program, Path("/mnt", version, path), MOUNT_POINT / path, pipe)
+        self._process = multiprocessing.get_context("fork").Process(target=_run_program, args=arguments)
+        self._process.start()
+        pipe.close()
+        self._failure = ""
+
+    def wait_until_ready(self) -> None:
+        self._receive("ready")
+
+    def resume(self) -> None:
+        if not self._failure:
+            self._pipe.send(None)
+
+    def report(self) -> None:
+        remark = "" if self._failure else self._receive("done")
+        self._process.kill()
+        if self._failure:
+            print(f"{FAILED}{self._description}\n{self._failure}")
+        else:
+            passed(f"{self._description} ({remark})" if remark else self._description, self._began)
+
+    def _receive(self, expected: str) -> str:
+        kind, text = self._pipe.recv() if self._pipe.poll(CLIENT_SECONDS) else ("failed", "It hangs.")
+        if kind != expected:
+            self._failure = text or "It never paused."
+        return text
+
+
+def _run_program(program: clients.Program, remote: Path, local: Path, pipe: Connection) -> None:
+    def pause() -> None:
+        pipe.send(("ready", ""))
+        pipe.recv()
+
+    try:
+        pipe.send(("done", program(remote, local, pause)))
+    except Exception:
+        pipe.send(("failed", traceback.format_exc()))
+
+
+def format_mount_command(version: str, directory: Path) -> list[str]:
+    directory.mkdir(parents=True)
+    options = f"{VERSIONS[version]},rsize={clients.TRANSFER_BYTES},wsize={clients.TRANSFER_BYTES},retry=0"
+    return ["mount.nfs", f"127.0.0.1:{MOUNT_POINT}", str(directory), "-o", options]
+
+
+def check_disruption(server: NfsServer, stage: str) -> None:
+    processes: list[ClientProcess] = []
+    for name, program in (clients.IDLE | clients.BUSY).items():
+        versions = [version for version in VERSIONS if name != "lock" or "nolock" not in VERSIONS[version]]
+        started = [ClientProcess(stage, version, name, program) for version in versions]
+        for process in started:
+            process.wait_until_ready()
+        processes += started
+    began = time.monotonic()
+    DISRUPTIONS[stage](server)
+    passed(f"{stage}: the server is back", began)
+    for process in processes:
+        process.resume()
+    for process in processes:
+        process.report()
+
+
+def check_unmounted(server: NfsServer) -> None:
+    """Start nfsd without the tree, as happens at boot if the mount fails and no unit depends on it."""
+    began = time.monotonic()
+    server.stop_nfsd()
+    server.unmount_tree()
+    server.start_nfsd()
+    for version in VERSIONS:
+        new = Path("/mnt/new", version)
+        assert not _succeeds(["touch", f"/mnt/{version}/file"]), (
+            f"A connected version {version} client wrote."
+        )
+        if _succeeds(format_mount_command(version, new)):
+            assert not _succeeds(["touch", str(new / "file")]), f"A new version {version} client wrote."
+    assert not os.listdir(MOUNT_POINT)
+    passed("unmounted: clients are refused, and the bare directory stays empty", began)
+    began = time.monotonic()
+    server.stop_nfsd()
+    server.mount_tree()
+    server.start_nfsd()
+    for version in VERSIONS:
+        directory = Path("/mnt/again", version)
+        run(*format_mount_command(version, directory))
+        run("touch", directory / f"written-by-{version}")
+        assert (MOUNT_POINT / f"written-by-{version}").exists()
+    passed("unmounted: clients are admitted once the tree is mounted", began)
+
+
+def _succeeds(command: list[str]) -> bool:
+    process = subprocess.Popen(command)
+    with suppress(subprocess.TimeoutExpired):
+        return process.wait(REFUSAL_SECONDS) == 0
+    print(f"{command[0]} got no reply.")
+    process.kill()
+    return False
+
+
+def main(store: str, *stages: str) -> None:
+    began = time.monotonic()
+    server = NfsServer(Path(store))
+    server.mount_tree()
+    server.configure()
+    server.start_nfsd()
+    for version in VERSIONS:
+        run(*format_mount_command(version, Path("/mnt", version)))
+    passed(f"Linux {os.uname().release} exports the tree with the line of `blockstore share nfs`", began)
+    for stage in stages:
+        if stage in DISRUPTIONS:
+            check_disruption(server, stage)
+        else:
+            check_unmounted(server)
+    print(FINISHED)
+
+
+if __name__ == "__main__":
+    try:
+        main(*sys.argv[1:])
+    except Exception:
+        traceback.print_exc()
+    os._exit(0)  # do not wait for clients that hang; the host reads the results from the output
