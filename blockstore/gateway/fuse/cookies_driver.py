@@ -7,12 +7,14 @@ without its row. The file is therefore never synced, and a file that cannot be u
 from __future__ import annotations
 
 import logging
+import os
 import sqlite3
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 from blockstore.gateway.fuse import cookies
+from blockstore.runtime.file_creation import open_or_create
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -35,8 +37,9 @@ class CookieTable:
     def __init__(self, directory: Path, names_max: int = NAMES_MAX) -> None:
         self._path, self._names_max = directory / FILE_NAME, names_max
         try:
+            os.close(open_or_create(self._path, os.O_RDWR))  # SQLite would let other users read the names
             self._database = _connect(self._path)
-        except sqlite3.Error as error:
+        except (OSError, sqlite3.Error) as error:
             self._start_over(error)
 
     def read_name(self, cookie: int) -> bytes | None:
@@ -79,7 +82,7 @@ class CookieTable:
             )
         return [cookie for cookie, _, _ in rows]
 
-    def _start_over(self, error: sqlite3.Error) -> None:
+    def _start_over(self, error: Exception) -> None:
         """Continue in memory, which also works on a full disk. The next process creates a new file."""
         log.warning("cookie_table_discarded path=%s error=%s", self._path, error)
         for suffix in ("-wal", "-shm", ""):

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import os
+import struct
 from pathlib import Path
 
 import pytest
 import trio
 
 import blockstore.aio
+from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
+from blockstore.gateway.fuse.listing import ListingHandlers
+from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT
 from blockstore.volume.journal.state import VIEWS_MAX
 
@@ -54,3 +60,39 @@ def test_pages_without_a_view_do_not_break_another_listing(tmp_path: Path) -> No
             assert [name for name, _, _ in entries] == [b"b"]
 
     trio.run(check)
+
+
+def test_exported_listing_fetches_each_name_about_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each page is requested through a new handle, and from handlers that know only the state directory."""
+    names = [b"%05d" % number for number in range(1200)]
+    for directory in ("files", "state"):
+        (tmp_path / directory).mkdir()
+    for name in names:
+        (tmp_path / "files" / name.decode()).touch()
+    list_names, page_sizes = TreeAccess.list_names, []
+
+    async def count_names(*args, **options):
+        result = await list_names(*args, **options)
+        page_sizes.append(len(result[0]))
+        return result
+
+    async def check() -> None:
+        async with blockstore.aio.open(tmp_path / "store") as store:
+            tree = await store.create_file_tree("home")
+            await tree.copy_in(tmp_path / "files", "/")
+            mounted, listed, cookie = MountState(tree, export=tmp_path / "state"), [], 0
+            while True:
+                read = ListingHandlers(mounted, SnapshotDirectories(mounted)).handlers[p.FuseOp.READDIR]
+                body = memoryview(p.READ_IN.pack(len(listed), cookie, 4096, 0, 0, os.O_DIRECTORY, 0))
+                reply = await read(p.FuseRequest(p.FuseOp.READDIR, 1, ROOT, 0, 0, 0, body))
+                if not reply:
+                    break
+                for _, cookie, length, _, name in struct.iter_unpack("=QQII8s", reply):  # noqa: B007
+                    listed.append(name[:length])
+            assert listed == [b".", b"..", *names]
+
+    monkeypatch.setattr(TreeAccess, "list_names", count_names)
+    trio.run(check)
+    assert len(names) <= sum(page_sizes) < 1.1 * len(names)

@@ -60,6 +60,12 @@ def test_next_process_resolves_colliding_cookies(tmp_path: Path, monkeypatch: py
         assert table.assign([b"c", b"a"]) == [assigned[2], assigned[0]]
 
 
+def test_other_users_cannot_read_the_names(tmp_path: Path) -> None:
+    with closing(CookieTable(tmp_path)) as table:
+        table.assign([b"a"])
+        assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
+
+
 def test_table_forgets_the_least_recently_listed_names(tmp_path: Path) -> None:
     with closing(CookieTable(tmp_path, names_max=100)) as table:
         old, relisted = table.assign([b"old", b"relisted"])
