@@ -112,6 +112,7 @@ class FileHandlers:
                 return None
             # The last close has failed. Drop the writes now, so that the next request does not see them.
             self._state.lost_writes.record(file.node, file.reported_error, is_reported=True)
+            self._state.on_discard(file.node.id)
             self._state.lost_writes.mark_stale(file.node)
             self._state.invalidate_attributes(file.node.id)
         del self._state.handles[number]

@@ -100,6 +100,8 @@ class MountState:
 
         A process that opens or locks a file must see its current size.
         """
+        self.on_discard: Callable[[int], None] = lambda node: None
+        """Is called with a node's ID before its buffered writes are discarded."""
 
     def _resolve_versions(self) -> None:
         for file in self.files:
@@ -214,6 +216,7 @@ class MountState:
         The writer or `blockstore umount` gets an error for these writes, so they must not be stored later.
         """
         self.lost_writes.record(file.node, error, is_reported=file.reported_error is not None)
+        self.on_discard(file.node.id)
         await file.discard_changes()
         file.node.cached = None
         await self.invalidate_data(file.node.id)

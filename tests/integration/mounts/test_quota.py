@@ -9,7 +9,7 @@ import os
 import random
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -222,3 +222,29 @@ def test_overwrites_leave_room_and_work_above_the_quota(store, place, mount) -> 
     os.truncate(root / "sparse", 400 * KiB)
     assert tree.read("file") == expected
     assert tree.read("sparse") == b"data".ljust(400 * KiB, b"\0")
+
+
+@pytest.mark.parametrize("has_reader", [False, True])
+def test_exported_mount_reports_refused_writes_to_a_later_fsync(
+    store, place, mount, tmp_path: Path, has_reader: bool
+) -> None:
+    """An NFS server ignores errors of `close`, and reopens the file when its client commits the writes."""
+    tree = store.create_file_tree(f"exported-{int(has_reader)}")
+    tree.write("file", bytes(8 * KiB))
+    mounted = mount(place, tree.name, "--export", str(tmp_path / "state"))
+    path = mounted.directory / "file"
+    with path.open("rb") if has_reader else nullcontext():  # a reader makes RELEASE try to store them again
+        file = os.open(path, os.O_WRONLY)
+        os.pwrite(file, CONTENT[: 16 * KiB], 0)
+        tree.set_quota(bytes=10 * KiB)
+        with suppress(OSError):
+            os.close(file)
+        wait_for(lambda: path.stat().st_size, lambda size: size == tree.stat("file").st_size)
+    with path.open("r+b", buffering=0) as reopened:
+        with suppress(OSError):
+            os.fsync(reopened.fileno())
+            assert tree.read("file") == CONTENT[: 16 * KiB]  # only if the periodic write-back came first
+        reopened.write(b"again")
+        os.fsync(reopened.fileno())
+    assert tree.read("file").startswith(b"again")
+    assert mounted.end() == 0

@@ -43,6 +43,7 @@ class RecordedFiles:
         self._needs_sweep = trio.Event()
         self.failed: dict[int, int] = {}
         """The errno of each inherited handle whose writes were lost or whose file no longer exists."""
+        mounted.on_discard = self._record_loss
 
     # --- recording
 
@@ -120,6 +121,19 @@ class RecordedFiles:
 
     # --- losses
 
+    def _record_loss(self, node_id: int) -> None:
+        """Make the next fsync of a file fail, even if `close` has reported the loss.
+
+        An NFS server ignores errors of `close`, and reopens the file when its client commits the writes.
+        """
+        self._records.put(LossRecord((node_id,)))
+        self._forget_oldest_losses()
+
+    def _forget_oldest_losses(self) -> None:
+        if self._records.count(LossRecord) > LOSSES_MAX:
+            for loss in self._records.find_all(LossRecord)[:-LOSSES_MAX]:
+                self.forget_loss(loss.key[0])
+
     def has_loss(self, node_id: int) -> bool:
         """Return True if a file has lost changes that the next fsync must report."""
         return self._records.find(LossRecord, node_id) is not None
@@ -158,8 +172,7 @@ class RecordedFiles:
         for dirty in self._records.find_all(DirtyRecord):
             self._declare_lost(dirty, by_node.get(dirty.key[0], []), files.get(dirty.key[0]))
         losses = self._records.find_all(LossRecord)
-        for loss in losses[:-LOSSES_MAX]:
-            self.forget_loss(loss.key[0])
+        self._forget_oldest_losses()
         handles = self._records.find_all(HandleRecord)
         for record in handles:
             self._restore_handle(record, files.get(record.node))

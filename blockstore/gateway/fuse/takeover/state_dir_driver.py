@@ -111,6 +111,9 @@ class TakeoverLog:
         """Return the records of one type, oldest first."""
         return cast("list[RecordT]", list(self._tables[record_type].values()))
 
+    def count(self, record_type: type[TakeoverRecord]) -> int:
+        return len(self._tables[record_type])
+
     def put(self, record: TakeoverRecord) -> None:
         table = self._tables[type(record)]
         if table.get(record.key) != record:
