@@ -79,7 +79,8 @@ def _run_program(program: clients.Program, remote: Path, local: Path, pipe: Conn
 
 def format_mount_command(version: str, directory: Path) -> list[str]:
     directory.mkdir(parents=True)
-    options = f"{VERSIONS[version]},rsize={clients.TRANSFER_BYTES},wsize={clients.TRANSFER_BYTES},retry=0"
+    sizes = f"rsize={clients.TRANSFER_BYTES},wsize={clients.TRANSFER_BYTES}"
+    options = f"{VERSIONS[version]},{sizes},retry=0,write=eager"  # otherwise COMMIT follows each write-back
     return ["mount.nfs", f"127.0.0.1:{MOUNT_POINT}", str(directory), "-o", options]
 
 
