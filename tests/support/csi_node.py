@@ -104,8 +104,9 @@ class PodProcess:
         self(f"os.write(file := os.open({name!r}, os.O_WRONLY | os.O_CREAT), {data!r}), os.close(file)")
 
     def end(self) -> None:
-        self.process.kill()
-        self.process.communicate()
+        if self.process.returncode is None:
+            self.process.kill()
+            self.process.communicate()
 
 
 class CsiNode:

@@ -39,7 +39,7 @@ _PRIVATE: Final = 1 << 18
 _STATX_DEVICE: Final = struct.Struct("136xII112x")
 
 _MEASURE: Final = f"""
-space = os.fstatvfs(root)
+space, has_lost_writes = os.fstatvfs(root), False
 try:
     os.getxattr(root, {LOST_WRITES_XATTR!r})
 except OSError as error:

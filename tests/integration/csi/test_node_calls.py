@@ -322,3 +322,19 @@ def test_the_mounter_has_a_private_socket_and_refuses_other_versions(node, tree)
         newer_plugin.send(b'{"version": 2, "type": "synced"}')
         assert newer_plugin.recv(1000) == b""
     (target / "file").write_bytes(b"still served")
+
+
+def test_lost_writes_are_reported_and_logged(node, tree) -> None:
+    tree.set_quota(bytes=MiB)
+    node.stage(tree.name, ONCE_POD)
+    target = node.publish(tree.name, "pod", ONCE_POD)
+    pod = node.start_pod(target)
+    pod(f"os.ftruncate(file := os.open('file', os.O_RDWR | os.O_CREAT), {4 * MiB})")
+    pod("bool(mapping := __import__('mmap').mmap(file, 0)), os.close(file)")
+    pod(f"mapping.write(os.urandom({4 * MiB})), mapping.close()")  # Neither call can report the full quota.
+    pod.end()
+    assert node.stats(tree.name, target).volume_condition.abnormal
+    node.unpublish(tree.name, target)
+    node.unstage(tree.name)  # Repeating the call could not store the data either.
+    assert "write_lost path='/file'" in node.mounter.log()
+    assert f"writes_may_be_lost volume={tree.name}" in node.mounter.log()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import subprocess
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -97,7 +98,7 @@ def test_graceful_restarts_give_readers_and_writers_no_error(node, tree) -> None
     assert "writes_may_be_lost" not in node.mounter.log()
 
 
-def test_readers_survive_kills_and_writers_learn_of_lost_data(node, cluster, tree) -> None:
+def test_readers_survive_kills_and_writers_learn_of_lost_data(node, tree) -> None:
     tree.write("input", CONTENT)
     node.stage(tree.name)
     reader = Workload(node, tree.name, "reader", READ)
@@ -210,7 +211,7 @@ def test_dead_mounts_are_replaced_after_both_processes_died(node, tree) -> None:
     assert list(node.kubelet.iterdir()) == [staged]
 
 
-def test_pods_get_errors_when_their_tree_is_gone_after_a_restart(node, store, tree) -> None:
+def test_pods_get_errors_when_their_tree_is_gone_after_a_restart(node, tree) -> None:
     tree.snapshot("v1")
     volume_id = f"{tree.name}@v1"
     node.stage(volume_id)
@@ -263,3 +264,29 @@ def test_a_kill_during_unstaging(node, tree, victim) -> None:
         unstaged.result()
     assert node.is_idle()
     assert (node.stage(tree.name, mode) / "file").read_bytes() == b"data"
+
+
+def test_publishing_after_a_reboot_never_binds_the_node_disk(node, tree) -> None:
+    staged = node.stage(tree.name)
+    target = node.publish(tree.name, "pod")
+    for process in (node.plugin, node.mounter):
+        process.kill()
+    subprocess.run(["umount", "--no-canonicalize", target, staged], check=True)
+    for process in (node.plugin, node.mounter):
+        process.start()
+    (node.publish(tree.name, "pod") / "file").write_bytes(b"data")
+    assert tree.read("file") == b"data"
+
+
+def test_a_terminated_mounter_stops_its_servers_concurrently(node, store, tree) -> None:
+    other = store.create_file_tree(f"{tree.name}-other")
+    node.stage(tree.name)
+    (stuck,) = node.mounter.children()
+    pod = node.start_pod(node.stage(other.name))
+    pod("os.write(file := os.open('file', os.O_WRONLY | os.O_CREAT), b'buffered')")
+    os.kill(stuck, signal.SIGSTOP)
+    node.mounter.process.terminate()
+    wait_until(lambda: node.mounter.children() == [stuck])
+    assert other.read("file") == b"buffered"
+    os.kill(stuck, signal.SIGCONT)
+    assert node.mounter.process.wait(60) == 0
