@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb kubernetes clean
+.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -30,6 +30,7 @@ help:
 	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
 	@echo "make containers   Test the container image with runc (root)"
 	@echo "make smb          Test SMB shares with Samba and smbtorture (root)"
+	@echo "make nfs          Test NFS shares with Debian's kernel under qemu (Debian for amd64)"
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
@@ -161,6 +162,9 @@ image: $(if $(DEB),,deb)
 # Use Debian's Python, because the test imports a YAML parser from a Debian package.
 containers: image
 	@/usr/bin/python3 -m tests.system.containers dist/blockstore-image.tar
+
+nfs: $(VENV)/installed
+	@$(BIN)/python -m tests.system.nfs
 
 kubernetes: image
 	@/usr/bin/python3 -m tests.system.kubernetes dist/blockstore-image.tar $(if $(KEEP),--keep)
