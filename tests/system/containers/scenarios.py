@@ -7,12 +7,12 @@ import traceback
 from collections.abc import Callable
 
 
-def run_scenario(scenario: object, print_logs: Callable[[], None]) -> list[bool]:
-    """Return whether each check passed. After a failure, the remaining checks count as failed."""
+def run_scenario(scenario: object, print_logs: Callable[[], None], is_blocked: bool = False) -> list[bool]:
+    """Return whether each check passed. Checks that are blocked or follow a failure count as failed."""
     kind, outcomes = type(scenario), []
     for name in (name for name in vars(kind) if name.startswith("check_")):
         began, verdict = time.monotonic(), "not run"
-        if all(outcomes):
+        if all(outcomes) and not is_blocked:
             try:
                 getattr(scenario, name)()
                 verdict = "ok"

@@ -45,6 +45,8 @@ def main() -> int:
 
 def check_all(work: Path) -> bool:
     # These modules need what `provide_programs` installs.
+    from tests.system.kubernetes.claim_checks import ClaimChecks
+    from tests.system.kubernetes.csi_checks import DriverInstallationChecks, RestartChecks, SharingChecks
     from tests.system.kubernetes.kubectl import print_pod_logs
     from tests.system.kubernetes.store_checks import EvictionChecks, InstallationChecks
 
@@ -52,9 +54,17 @@ def check_all(work: Path) -> bool:
         print_component_logs(work)
         print_pod_logs()
 
-    outcomes = run_scenario(InstallationChecks(work), print_logs)
-    if all(outcomes):
-        outcomes += run_scenario(EvictionChecks(work), print_logs)
+    outcomes = []
+    for kind in (
+        InstallationChecks,
+        EvictionChecks,
+        DriverInstallationChecks,
+        SharingChecks,
+        ClaimChecks,
+        RestartChecks,
+    ):
+        # All scenarios share one cluster, whose state is unknown after a failure.
+        outcomes += run_scenario(kind(work), print_logs, is_blocked=not all(outcomes))
     return summarize(outcomes)
 
 

@@ -13,6 +13,7 @@ import json
 import os
 import subprocess
 import tarfile
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -30,11 +31,11 @@ mount -t tmpfs tmpfs /run
 mount --bind $1/lib /var/lib
 mount --bind $1/log /var/log
 mount --make-rshared /
-echo $$ >$1/pid
 exec containerd --config $1/containerd.toml
 """
 CONTAINERD_SETTINGS = """
 version = 2
+grpc = {{ address = "{socket}" }}
 [plugins."io.containerd.grpc.v1.cri"]
 sandbox_image = "{pause_image}"
 disable_cgroup = true
@@ -48,7 +49,6 @@ path = "/run/opt"
 KUBELET_SETTINGS = {
     "apiVersion": "kubelet.config.k8s.io/v1beta1",
     "kind": "KubeletConfiguration",
-    "containerRuntimeEndpoint": "unix:///run/containerd/containerd.sock",
     "authentication": {"anonymous": {"enabled": True}, "webhook": {"enabled": False}},
     "authorization": {"mode": "AlwaysAllow"},
     "clusterDNS": [HOST],
@@ -107,7 +107,7 @@ class Components:
                 command, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
-    def _wait(self, condition, description: str) -> None:
+    def _wait(self, condition: Callable[[], bool], description: str) -> None:
         def probe() -> bool:
             for name, process in self._processes.items():
                 assert process.poll() is None, f"{name} exited with {process.returncode}"
@@ -169,7 +169,10 @@ class Components:
         bridge = {"type": "bridge", "bridge": "pods", "ipam": {"type": "host-local", "ranges": [[addresses]]}}
         network = {"cniVersion": "1.0.0", "name": "pods", "plugins": [bridge]}
         Path(node, "cni", "pods.conflist").write_text(json.dumps(network))
-        settings = CONTAINERD_SETTINGS.format(pause_image=BUSYBOX_IMAGE, work=Path.cwd(), node=node)
+        work = Path.cwd()
+        settings = CONTAINERD_SETTINGS.format(
+            pause_image=BUSYBOX_IMAGE, work=work, node=node, socket=containerd_socket(work, node)
+        )
         Path(node, "containerd.toml").write_text(settings)
         self._start(f"{node}-containerd", "unshare", "--mount", "sh", "-ec", NODE_SCRIPT, "sh", node)
 
@@ -183,10 +186,12 @@ class Components:
         ]
 
     def _import_images(self, node: str) -> None:
-        root = Path(f"/proc/{self._processes[f'{node}-containerd'].pid}/root")
-        self._wait((root / "run/containerd/containerd.sock").exists, f"containerd runs on {node}")
+        socket = containerd_socket(Path.cwd(), node)
+        self._wait(socket.exists, f"containerd runs on {node}")
         for archive in ("busybox.tar", "image.tar"):
-            command = self._on_node(node, "ctr", "-n", "k8s.io", "images", "import", archive)
+            command = self._on_node(
+                node, "ctr", f"--address={socket}", "-n", "k8s.io", "images", "import", archive
+            )
             subprocess.run(command, stdout=subprocess.DEVNULL, check=True, timeout=WAIT_SECONDS)
 
     def _start_kubelet(self, number: int, node: str) -> None:
@@ -196,11 +201,16 @@ class Components:
             "kubelet",
             f"--config={node}/kubelet.json",
             "--kubeconfig=kubeconfig",
+            f"--container-runtime-endpoint=unix://{containerd_socket(Path.cwd(), node)}",
             f"--hostname-override={node}",
             f"--node-ip={HOST}",
             "--housekeeping-interval=1m",  # saves CPU time
         )
         self._start(f"{node}-kubelet", *command)
+
+
+def containerd_socket(work: Path, node: str) -> Path:
+    return work / node / "containerd.sock"
 
 
 def is_api_server_ready() -> bool:

@@ -66,7 +66,7 @@ def run_cluster(archive: Path, programs: dict[str, Path]) -> Iterator[Path]:
                 Path(f"/proc/{sandbox.pid}/{kind}_map").write_text(f"0 {ROOT_ID} 65536")
             sandbox.stdin.write(b"\n")
             wait_for((work / "started").exists, "all components have started")
-            _write_enter_script(work, sandbox.pid, programs["kubectl"])
+            _write_enter_script(work, sandbox.pid, programs)
             join_cluster(work)
             wait_for(_is_cluster_ready, "all nodes are ready")
             yield work
@@ -99,10 +99,11 @@ def _client_environment(work: Path) -> dict[str, str]:
     }
 
 
-def _write_enter_script(work: Path, pid: int, kubectl: Path) -> None:
+def _write_enter_script(work: Path, pid: int, programs: dict[str, Path]) -> None:
     (work / "network").symlink_to(f"/proc/{pid}/ns/net")
     (work / "client").mkdir()
-    (work / "client/kubectl").symlink_to(kubectl)
+    for name in ("kubectl", "ctr"):
+        (work / "client" / name).symlink_to(programs[name])
     variables = [f"{name}={value}" for name, value in _client_environment(work).items()]
     command = shlex.join(["env", *variables, "nsenter", f"--net={work}/network"])
     (work / "enter").write_text(f'#!/bin/sh\nexec {command} "$@"\n')
