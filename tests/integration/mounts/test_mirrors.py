@@ -23,8 +23,8 @@ def raises_erofs():
         yield
 
 
-@pytest.mark.parametrize("options", [(), ("--alone", "--stored-by-fsync")])
-def test_mirror_is_read_only_and_follows_publications(store, place, mount, options) -> None:
+@pytest.mark.parametrize("options", [(), ("--alone", "--stored-by-fsync"), ("--export={}",)])
+def test_mirror_is_read_only_and_follows_publications(store, place, mount, tmp_path, options) -> None:
     source, name = f"source{len(options)}", f"mirror{len(options)}"
     tree = store.create_file_tree(source)
     tree.mkdir("/old")
@@ -33,7 +33,7 @@ def test_mirror_is_read_only_and_follows_publications(store, place, mount, optio
     with pytest.raises(InvalidRequest, match="first copy"):
         store.file_tree(name)
     volume_pair.run(place, volume_pair.copy, source, name)
-    mounted = mount(place, name, *options)
+    mounted = mount(place, name, *(option.format(tmp_path) for option in options))
     root = mounted.directory
     assert os.statvfs(root).f_flag & os.ST_RDONLY
     with raises_erofs():

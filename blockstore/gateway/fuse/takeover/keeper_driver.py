@@ -11,12 +11,15 @@ from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from blockstore.codec.files.takeover_file import ConnectionRecord
 from blockstore.errors import InvalidRequest, StoreLocked, Unavailable
-from blockstore.gateway.fuse.mounting import is_tree_mounted, mount, unmount
+from blockstore.gateway.fuse.mount_options import READ_ONLY
+from blockstore.gateway.fuse.mounting import is_tree_mounted, mount, remount, unmount
 from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
 from blockstore.gateway.fuse.takeover.restarts import HANDOVER_SECONDS
 from blockstore.gateway.fuse.takeover.state_dir_driver import (
     create_state_dir,
+    read_records,
     state_dir_in_use,
     unusable_state_dir,
 )
@@ -56,6 +59,9 @@ def keep_mount(
         nonlocal is_ready
         if not is_ready:
             is_ready = True
+            if not flags & READ_ONLY and _is_fixed(state_dir):
+                with suppress(InvalidRequest):  # this needs root, and the server refuses changes anyway
+                    remount(directory, flags | READ_ONLY)
             on_ready(line)
 
     def end_mount(*_: object) -> None:
@@ -92,6 +98,11 @@ def keep_mount(
     if end is SupervisionEnd.STOPPED:
         raise KeyboardInterrupt
     return exit_code if exit_code >= 0 else 128 - exit_code
+
+
+def _is_fixed(state_dir: Path) -> bool:
+    """Return True if the server has found that it cannot write, because the tree is a mirror."""
+    return any(isinstance(record, ConnectionRecord) and record.is_fixed for record in read_records(state_dir))
 
 
 @contextmanager
