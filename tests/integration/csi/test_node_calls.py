@@ -277,7 +277,7 @@ def test_unstage_stores_the_writes_of_a_file_that_is_still_open(node, tree) -> N
     n_written = 0
     with ThreadPoolExecutor(1) as pool:
         unstaged = pool.submit(node.unstage, tree.name)
-        while errno_of(pod, "os.write(file, b'x')") is None:
+        while not unstaged.done() and errno_of(pod, "os.write(file, b'x')") is None:
             n_written += 1
         unstaged.result()
     assert node.is_idle()
