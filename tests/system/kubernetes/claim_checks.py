@@ -41,7 +41,7 @@ def write_zeros(name: str, size_bytes: int) -> tuple[str, ...]:
 
 class ClaimChecks:
     def __init__(self, work: Path) -> None:
-        self.folder = work / "administrator"
+        self.work, self.folder = work, work / "administrator"
         self.volumes: dict[str, str] = {}
 
     def check_the_documented_commands_start_the_controller(self):
@@ -115,7 +115,7 @@ class ClaimChecks:
         assert shell(self.restored, "cat /volume/file") == "restored\n"
         for pod in (self.restored, self.cloned, self.late):
             self.delete(pod)
-        wait_until_nothing_is_mounted()
+        wait_until_nothing_is_mounted(self.work)
         assert fetch_trees() == self.earlier_trees
 
     def call(self, name: str, /, **fields: object) -> Any:

@@ -198,7 +198,10 @@ class Components:
         Path(node, "kubelet.json").write_text(json.dumps(KUBELET_SETTINGS | {"port": 10250 + number}))
         command = self._on_node(
             node,
+            *("sh", "-c", 'while "$@"; do :; done', "sh"),  # restarts it only after a clean exit
             "kubelet",
+            f"--lock-file={kubelet_lock(Path.cwd(), node)}",
+            "--exit-on-lock-contention",
             f"--config={node}/kubelet.json",
             "--kubeconfig=kubeconfig",
             f"--container-runtime-endpoint=unix://{containerd_socket(Path.cwd(), node)}",
@@ -211,6 +214,11 @@ class Components:
 
 def containerd_socket(work: Path, node: str) -> Path:
     return work / node / "containerd.sock"
+
+
+def kubelet_lock(work: Path, node: str) -> Path:
+    """Return the file whose opening restarts the node's kubelet."""
+    return work / node / "kubelet.lock"
 
 
 def is_api_server_ready() -> bool:

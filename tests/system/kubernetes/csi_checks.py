@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import json
 import os
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
 from tests.support.paths import ROOT
 from tests.system.kubernetes.api import fetch, has_condition, wait_until
-from tests.system.kubernetes.components import NODES, containerd_socket
+from tests.system.kubernetes.components import NODES, containerd_socket, kubelet_lock
 from tests.system.kubernetes.kubectl import Pod, attempt, find_commands, kubectl, output_of, run_commands
-from tests.system.kubernetes.store_checks import STORE_PODS, blockstore
+from tests.system.kubernetes.store_checks import STORE_PODS, blockstore, wait_until_store_is_ready
 from tests.system.kubernetes.volumes import (
     DRIVER,
     GROUP,
@@ -20,6 +21,7 @@ from tests.system.kubernetes.volumes import (
     WORKLOAD,
     WorkloadPod,
     bind_claim,
+    create_pod,
     delete_pods,
     read_manifest,
     shell,
@@ -29,6 +31,7 @@ from tests.system.kubernetes.volumes import (
 GUIDE = ROOT / "docs/guides/kubernetes.md"
 NAMESPACE = "blockstore-csi"
 PLUGIN, MOUNTER = "blockstore-csi-node", "blockstore-csi-mounter"
+MOUNT_STATES = "node-*/lib/blockstore-csi/mounts/*"
 DATA = os.urandom(500_000).hex()
 
 
@@ -43,10 +46,11 @@ def wait_for_daemon_set(app: str) -> None:
     )
 
 
-def wait_until_nothing_is_mounted() -> None:
+def wait_until_nothing_is_mounted(work: Path) -> None:
     wait_until(
         lambda: not any(fetch_mounts(pod) for pod in fetch_driver_pods(PLUGIN)), "all volumes are unmounted"
     )
+    wait_until(lambda: not any(work.glob(MOUNT_STATES)), "the mounters have deleted the state of all mounts")
 
 
 def fetch_mounts(plugin: Any) -> list[str]:
@@ -80,7 +84,7 @@ class DriverInstallationChecks:
 
 class SharingChecks:
     def __init__(self, work: Path) -> None:
-        self.folder = work / "administrator"
+        self.work, self.folder = work, work / "administrator"
 
     def check_the_example_training_job_completes(self):
         run_commands(find_commands(GUIDE, "examples/training-job.yaml"), self.folder)
@@ -118,10 +122,22 @@ class SharingChecks:
         delete_pods(pod)
         shell(self.first, "touch /volume/folder/new")
 
+    def check_a_missing_tree_is_named_in_the_events_of_its_pod(self):
+        bind_claim("mistake", "no-such-tree")
+        pod = create_pod("mistake", NODES[0], "mistake")
+        path = "/api/v1/namespaces/default/events?fieldSelector=involvedObject.name%3Dmistake"
+        wait_until(
+            lambda: any("no-such-tree" in event["message"] for event in fetch(path)["items"]),
+            "an event names the tree",
+        )
+        assert pod.fetch()["status"]["phase"] == "Pending"
+        delete_pods(pod)
+
     def check_volumes_are_unmounted_after_their_last_pod(self):
         assert all(map(fetch_mounts, fetch_driver_pods(PLUGIN)))
+        assert any(self.work.glob(MOUNT_STATES))
         delete_pods(self.first, self.second, self.third)
-        wait_until_nothing_is_mounted()
+        wait_until_nothing_is_mounted(self.work)
 
 
 class RestartChecks:
@@ -151,6 +167,25 @@ class RestartChecks:
             wait_for_daemon_set(app)
             self.wait_for_progress()
 
+    def check_they_see_no_error_when_both_are_deleted_together(self):
+        kubectl("delete", "pods", f"--namespace={NAMESPACE}", f"--selector=app in ({PLUGIN}, {MOUNTER})")
+        for app in (PLUGIN, MOUNTER):
+            wait_for_daemon_set(app)
+        self.wait_for_progress()
+
+    def check_they_see_no_error_when_a_pod_of_the_store_is_evicted(self):
+        wait_until_store_is_ready()
+        assert STORE_PODS[0].evict() == HTTPStatus.CREATED
+        wait_until_store_is_ready()
+        self.wait_for_progress()
+
+    def check_they_see_no_error_when_the_kubelet_restarts(self):
+        log = self.work / f"logs/{NODES[0]}-kubelet.log"
+        kubelet_lock(self.work, NODES[0]).read_bytes()
+        wait_until(lambda: log.read_bytes().count(b"Started kubelet") == 2, "the kubelet has restarted")
+        delete_pods(start_pod("newcomer", NODES[0], "busy"))
+        self.wait_for_progress()
+
     def check_the_store_has_every_byte_that_was_written(self):
         for writer in self.writers:
             rounds, name = writer.finish(), writer.pod.name
@@ -176,7 +211,7 @@ class RestartChecks:
             assert shell(pod, f"tee /volume/{pod.name} </volume/before") == DATA
             assert blockstore("fs", "cat", f"busy:/{pod.name}") == DATA
         delete_pods(*pods)
-        wait_until_nothing_is_mounted()
+        wait_until_nothing_is_mounted(self.work)
 
     def wait_for_progress(self) -> None:
         for workload in self.writers + self.readers:
