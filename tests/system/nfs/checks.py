@@ -23,6 +23,7 @@ DISRUPTIONS: dict[str, Callable[[NfsServer], None]] = {
     "dropped-cache": NfsServer.drop_caches,
     "killed-server": NfsServer.kill_server_process,
     "killed-mount": NfsServer.kill_mount,
+    "replaced-mount": NfsServer.replace_mount,
 }
 STAGES = (*DISRUPTIONS, "unmounted")
 FINISHED = "== all checks have run"
@@ -86,7 +87,9 @@ def format_mount_command(version: str, directory: Path) -> list[str]:
 
 def check_disruption(server: NfsServer, stage: str) -> None:
     processes: list[ClientProcess] = []
-    for name, program in (clients.IDLE | clients.BUSY).items():
+    # nfsd keeps the open files and locks of version 4 in the dead mount, so only durability is checked there.
+    programs = clients.BUSY if stage == "replaced-mount" else clients.IDLE | clients.BUSY
+    for name, program in programs.items():
         versions = [version for version in VERSIONS if name != "lock" or "nolock" not in VERSIONS[version]]
         started = [ClientProcess(stage, version, name, program) for version in versions]
         for process in started:

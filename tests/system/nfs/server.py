@@ -68,17 +68,25 @@ class NfsServer:
 
     def kill_mount(self) -> None:
         """Kill both processes of the mount, then mount the tree again and restart nfsd."""
-        server = _read_server_pid()
-        self._keeper.send_signal(
-            signal.SIGSTOP
-        )  # so that it neither replaces the server nor stops it cleanly
-        os.kill(server, signal.SIGKILL)
-        self._keeper.kill()
-        self._keeper.wait()
+        self._kill_both_processes()
         self.stop_nfsd()
         run("umount", "--no-canonicalize", "--lazy", MOUNT_POINT)
         self.mount_tree()
         self.start_nfsd()
+
+    def replace_mount(self) -> None:
+        """Kill the mount and mount the tree again, but keep nfsd running, so that clients resend nothing."""
+        self._kill_both_processes()
+        run("umount", "--no-canonicalize", "--lazy", MOUNT_POINT)
+        self.mount_tree()
+        self.drop_caches()
+
+    def _kill_both_processes(self) -> None:
+        server = _read_server_pid()
+        self._keeper.send_signal(signal.SIGSTOP)  # so that it neither replaces nor stops the server
+        os.kill(server, signal.SIGKILL)
+        self._keeper.kill()
+        self._keeper.wait()
 
 
 def _read_server_pid() -> int:
