@@ -129,7 +129,7 @@ def write_continuously(remote: Path, local: Path, pause: Pause) -> str:
     (remote / "last").write_bytes(CONTENT)
     for name in [*stored, "last"]:
         assert (local / name).read_bytes() == CONTENT, f"File {name} was closed successfully, but is damaged."
-    return f"{len(stored)} files stored, errors: {errors or 'none'}"
+    return f"{len(stored)} files stored, {len(errors)} failed {sorted(set(errors))}"
 
 
 IDLE: dict[str, Program] = {

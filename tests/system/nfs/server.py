@@ -24,6 +24,7 @@ class NfsServer:
         run("cp", "-a", prepared_store, STORE)
         Path("/etc/nfs.conf").write_text("[general]\npipefs-directory=/run/rpc_pipefs\n")
         Path("/proc/sys/fs/nfs/nlm_grace_period").write_text("5")  # it also delays locks of version 4
+        Path("/proc/sys/vm/dirty_writeback_centisecs").write_text("0")  # the client commits only on fsync
         run("mount", "-t", "nfsd", "nfsd", "/proc/fs/nfsd")
         run("mount", "-t", "rpc_pipefs", "sunrpc", "/run/rpc_pipefs")
         for daemon in ("rpcbind", "nfsdcld", "rpc.mountd"):
