@@ -503,10 +503,28 @@ def test_records_of_an_earlier_connection_only_release_its_locks(begin, place) -
     new = HeldMount(place, old.name, old.path.parent, "--alone")
     try:
         began = time.monotonic()
-        new.start()
+        new.start("nfsd=0")
         assert time.monotonic() - began < EXPIRY_MARGIN_SECONDS
         with open(new.path / "a", "ab") as file:
             assert errno_of(os.fsync, file) == 0
+    finally:
+        new.close()
+
+
+def test_new_mount_under_a_running_nfs_server_reports_earlier_losses(held, place) -> None:
+    """The server's write verifier is unchanged, so a client's COMMIT must fail if its writes were lost."""
+    for name in ("marked", "buffered", "stored"):
+        (held.path / name).write_bytes(b"old")
+    os.write(held.open("marked"), b"lost")
+    held.crash()
+    os.write(held.open("buffered"), b"lost")
+    held.close()
+    new = HeldMount(place, held.name, held.path.parent)
+    try:
+        new.start("nfsd=8")
+        for name, code in (("marked", errno.EIO), ("buffered", errno.EIO), ("stored", 0)):
+            with open(new.path / name, "ab") as file:
+                assert [errno_of(os.fsync, file) for _ in range(2)] == [code, 0]
     finally:
         new.close()
 

@@ -6,6 +6,7 @@ Faults:
     after:OP    die when the handler of this opcode has finished, before the reply
     read:OP     die when this opcode has been read, before anything else
     replied:OP  die directly after the reply to this opcode
+    nfsd=N      the kernel's NFS server has N threads
     locked      die directly after a lock change has been committed
     slow_read   reading stored data hangs
     stalled     storing a file hangs, and a handover may take one second
@@ -16,6 +17,7 @@ from __future__ import annotations
 import os
 import signal
 import sys
+from pathlib import Path
 from typing import Any
 
 import trio
@@ -25,7 +27,7 @@ from blockstore.gateway.fuse import background
 from blockstore.gateway.fuse.cache import batch_driver, tree_access
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.protocol import FuseOp
-from blockstore.gateway.fuse.takeover import server_driver
+from blockstore.gateway.fuse.takeover import kernel_driver, server_driver
 from blockstore.gateway.fuse.takeover.connection_driver import RecordedConnection
 from blockstore_cli import main
 from blockstore_cli.trees import mount  # noqa: F401 - imported once for all servers
@@ -61,6 +63,10 @@ def inject(fault: str) -> None:
             die()
 
         vars(range_locks)["try_commit"] = commit_and_die
+    elif kind.startswith("nfsd="):
+        statistics = os.memfd_create("nfsd")
+        os.write(statistics, f"rc 0 0 0\nth {kind[5:]} 0 0.000\n".encode())
+        kernel_driver.NFSD_STATISTICS = Path(f"/proc/self/fd/{statistics}")
     elif kind == "slow_read":
         OpenFile.fetch = stall  # type: ignore[method-assign]
     elif kind == "stalled":

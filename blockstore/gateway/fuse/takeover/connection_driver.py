@@ -7,6 +7,7 @@ the two places, and one that is only in the mapped file has changed nothing but 
 
 from __future__ import annotations
 
+import errno
 import mmap
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import NamedTuple
@@ -119,6 +120,13 @@ class RecordedConnection(FuseConnection):
             await super()._handle(call)
             self._records.remove(RequestRecord, call.request.unique)
         self._lock_waits.discard(scope)
+
+    def invalidate_attributes(self, node: int) -> None:
+        try:
+            super().invalidate_attributes(node)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # INIT has not been answered, so the kernel has cached nothing
+                raise
 
     async def _send_blocking(self, messages: Iterable[Sequence[bytes | memoryview]]) -> None:
         for message in messages:

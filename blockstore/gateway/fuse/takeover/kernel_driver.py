@@ -21,6 +21,7 @@ from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse.protocol import OUT_HEADER
 
 FUSE_DEVICE = os.makedev(10, 229)
+NFSD_STATISTICS = Path("/proc/net/rpc/nfsd")
 INTERRUPT_BIT = 1
 """Set in the unique ID of the INTERRUPT that concerns a request, and of the reply to it."""
 _FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
@@ -65,6 +66,15 @@ def read_token(file: int) -> int:
     """Return the label of a connection, or 0 if it has none."""
     lines = Path(f"/proc/self/fdinfo/{file}").read_text().splitlines()
     return next((int(line.split()[-1]) for line in lines if "OFDLCK" in line), 0)
+
+
+def is_nfs_server_running() -> bool:
+    """Return True if the kernel's NFS server has threads."""
+    try:
+        lines = NFSD_STATISTICS.read_text().splitlines()
+    except FileNotFoundError:  # the module is not loaded
+        return False
+    return any(line.startswith("th ") and line.split()[1] != "0" for line in lines)
 
 
 def is_unanswered(file: int, unique: int) -> bool:

@@ -20,7 +20,13 @@ from msgspec.structs import replace
 
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
-from blockstore.codec.files.takeover_file import ConnectionRecord, FileLocksRecord, TakeoverRecord
+from blockstore.codec.files.takeover_file import (
+    ConnectionRecord,
+    DirtyRecord,
+    FileLocksRecord,
+    LossRecord,
+    TakeoverRecord,
+)
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.protocol import IN_HEADER
@@ -35,7 +41,7 @@ from blockstore.gateway.fuse.server import (
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.connection_driver import RecordedConnection
 from blockstore.gateway.fuse.takeover.dispatcher import RecordingDispatcher
-from blockstore.gateway.fuse.takeover.kernel_driver import read_token, set_token
+from blockstore.gateway.fuse.takeover.kernel_driver import is_nfs_server_running, read_token, set_token
 from blockstore.gateway.fuse.takeover.recorded_files_driver import RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks, delete_recorded_locks
 from blockstore.gateway.fuse.takeover.restarts import HANDOVER_SECONDS
@@ -125,10 +131,13 @@ async def _open_log(
         (recorded.cluster_id, recorded.volume) == (identity.cluster_id, identity.volume)
     )
     if not token:
+        losses = list[TakeoverRecord]()
         if is_same_tree and not identity.is_fixed:
             await delete_recorded_locks(tree._session, previous)
+            if is_nfs_server_running():  # its clients resend uncommitted writes only after it has restarted
+                losses = [record for record in previous if isinstance(record, DirtyRecord | LossRecord)]
         buffer[: IN_HEADER.size] = bytes(IN_HEADER.size)
-        records = TakeoverLog(state_dir, [identity])
+        records = TakeoverLog(state_dir, [identity, *losses])
         set_token(file, identity.token)
     elif recorded is None or recorded.token != token:
         raise InvalidRequest(
