@@ -139,6 +139,16 @@ class SharingChecks:
         delete_pods(self.first, self.second, self.third)
         wait_until_nothing_is_mounted(self.work)
 
+    def check_a_node_with_a_volume_and_a_pod_of_the_store_can_be_drained(self):
+        node = STORE_PODS[1].fetch()["spec"]["nodeName"]
+        shell(start_pod("drained", node, "shared"), "cat >/volume/drained", DATA)
+        wait_until_store_is_ready()
+        kubectl("drain", node, "--ignore-daemonsets", "--delete-emptydir-data", "--force")
+        wait_until_nothing_is_mounted(self.work)
+        kubectl("uncordon", node)
+        wait_until_store_is_ready()
+        assert blockstore("fs", "cat", "shared:/drained") == DATA
+
 
 class RestartChecks:
     def __init__(self, work: Path) -> None:

@@ -106,6 +106,7 @@ class WorkloadPod:
             return 0
         status, line = request("GET", f"{self.pod.path}/log?tailLines=1")
         assert status == 200, line
+        assert not line or line.strip().isdigit(), f"{self.pod.name} printed {line!r}."
         return int(line or 0)
 
     def wait_for_progress(self) -> None:
