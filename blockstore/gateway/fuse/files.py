@@ -317,8 +317,10 @@ class FileHandlers:
         [number] = p.HANDLE_IN.unpack_from(r.body)
         handle = self._state.handle(number)
         file = handle.file
-        has_name = not file.node.home.startswith(b"g")  # an unlinked file need not be stored
-        if has_name and (not file.is_clean or file.busy.locked()):
+        # An unlinked file ends with the mount, so it is worth storing only for a server's successor.
+        is_for_successor = r.op == FuseOp.FSYNC and self._state.export is not None
+        must_store = is_for_successor or not file.node.home.startswith(b"g")
+        if must_store and (not file.is_clean or file.busy.locked()):
             try:
                 await file.flush()
             except (OSError, BlockStoreError) as error:

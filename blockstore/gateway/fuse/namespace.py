@@ -127,6 +127,7 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction:
             source = await self._resolve_node(node)
+            self._state.check_intact(node.ino, node.home)
             target = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
             return rules.link(source, target, rules.SUPERUSER, time.time_ns())
 
@@ -236,6 +237,9 @@ class NamespaceHandlers:
             nonlocal was_open
             source = await self._state.access.resolve(source_parent.ino, names[0], refresh=refresh)
             target = await self._state.access.resolve(target_parent.ino, names[1], refresh=refresh)
+            for spot in (source, target) if flags & p.RENAME_EXCHANGE else (source,):
+                if spot.inode is not None:
+                    self._state.check_intact(spot.inode.ino, spot.key)
             ancestry = TreeTransaction()
             if any(spot.inode is not None and spot.inode.is_directory for spot in (source, target)):
                 source = source._replace(
@@ -259,9 +263,9 @@ class NamespaceHandlers:
                 change.bounds += dict.fromkeys(ancestry.bounds)
             return change
 
-        await self._flush_name(source_parent, names[0])
+        await self._flush_name(source_parent, names[0], (target_parent.ino, names[1]))
         if flags & p.RENAME_EXCHANGE:
-            await self._flush_name(target_parent, names[1])
+            await self._flush_name(target_parent, names[1], (source_parent.ino, names[0]))
         await self._state.access.store_pending()
         async with self._state.hold_deferred(target_parent.ino, names[1]) as unborn:
             is_done = await self._state.access.change(judge)
@@ -280,11 +284,18 @@ class NamespaceHandlers:
                 self._state.nodes.moved(source.inode.ino, target.key)
         return b""
 
-    async def _flush_name(self, parent: FuseNode, name: bytes) -> None:
-        """Flush a file before it is renamed, so that it is complete under its new name."""
-        file = self._state.deferred.get((parent.ino, name))
-        if file is None and (entry := self._state.access.find_cached_entry(parent.ino, name)) is not None:
-            node = self._state.nodes.find_file(entry.inode.ino)
+    async def _flush_name(self, parent: FuseNode, name: bytes, target: tuple[int, bytes]) -> None:
+        """Flush a file before it is renamed, so that it is complete under its new name.
+
+        If the flush fails, the file may still move to a free name, but it must not replace another file.
+        """
+        file, access = self._state.deferred.get((parent.ino, name)), self._state.access
+        if file is None and not all(other_file.is_clean for other_file in self._state.files):
+            entry = access.find_cached_entry(parent.ino, name) or await access.fetch_entry(parent.ino, name)
+            node = None if entry is None else self._state.nodes.find_file(entry.inode.ino)
             file = None if node is None else node.file
-        if file is not None:
-            await self._state.settle(file)
+        if file is None:
+            return
+        await self._state.settle(file)
+        if not file.is_clean and (target in self._state.deferred or await access.fetch_entry(*target)):
+            await file.flush()

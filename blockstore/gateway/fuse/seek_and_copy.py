@@ -69,6 +69,8 @@ class SeekAndCopyHandlers:
         source_handle, start, _, target_handle, target, length, _ = p.COPY_IN.unpack_from(r.body)
         source, file = self._state.handle(source_handle).file, self._state.handle(target_handle).file
         self._state.writable(file.node.id)
+        if not source.node.access.at:
+            self._state.check_intact(source.node.ino, source.node.home)
         await source.flush()
         await file.flush()
         end = min(start + length, source.inode.size, start + SPANS_MAX * SPAN_BYTES)

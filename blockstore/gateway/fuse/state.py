@@ -102,6 +102,8 @@ class MountState:
         """
         self.on_discard: Callable[[int], None] = lambda node: None
         """Is called with a node's ID before its buffered writes are discarded."""
+        self.check_intact: Callable[[int, bytes], None] = lambda ino, home: None
+        """Raises EIO if the file with this inode number and key must not be published, having lost writes."""
 
     def _resolve_versions(self) -> None:
         for file in self.files:

@@ -313,8 +313,8 @@ def umount(directory: Path, lazy: bool) -> None:
         cause = (
             "the store or the quota is full"
             if sync_error == errno.ENOSPC
-            else "another client changed the same files, the tree was demoted, or the mount lost its lock or "
-            "its connection"
+            else "the mount's server crashed, another client changed the same files, the tree was demoted, "
+            "or the mount lost its lock or its connection"
         )
         raise changes_lost(
             f"{escape_name(str(directory))} was unmounted, but some changes were not stored: {cause}."

@@ -248,3 +248,19 @@ def test_exported_mount_reports_refused_writes_to_a_later_fsync(
         os.fsync(reopened.fileno())
     assert tree.read("file").startswith(b"again")
     assert mounted.end() == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)])
+def test_file_that_cannot_be_stored_replaces_no_other(store, place, mount, options) -> None:
+    tree = store.create_file_tree(f"replacing{len(options)}")
+    tree.write("doc", b"precious")
+    tree.write("doc.tmp", b"")
+    root = mount(place, tree.name, *options).directory
+    file = os.open(root / "doc.tmp", os.O_WRONLY)
+    os.write(file, CONTENT[: 512 * KiB])
+    tree.set_quota(bytes=64 * KiB)
+    with suppress(OSError):
+        (root / "doc.tmp").rename(root / "doc")  # succeeds only if the periodic write-back came first
+    assert tree.read("doc") in (b"precious", CONTENT[: 512 * KiB])
+    with suppress(OSError):
+        os.close(file)

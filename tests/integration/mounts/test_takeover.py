@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import fcntl
 import mmap
@@ -25,7 +26,7 @@ from blockstore.codec.files.takeover_file import DirtyRecord, RequestRecord
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.mounting import unmount
-from blockstore.gateway.fuse.protocol import FuseOp
+from blockstore.gateway.fuse.protocol import RENAME_EXCHANGE, FuseOp
 from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME, read_records
 from blockstore.ids import MiB
 from blockstore.models.tree import MOUNTS
@@ -278,6 +279,69 @@ def test_rewriting_a_file_ends_its_loss(held) -> None:
     new = held.open("a", NEW | os.O_TRUNC)
     os.write(new, b"again")
     assert errno_of(os.fsync, new) == 0
+
+
+def exchange(first: Path, second: Path) -> None:
+    current_directory, libc = -100, ctypes.CDLL(None, use_errno=True)
+    if libc.renameat2(current_directory, bytes(first), current_directory, bytes(second), RENAME_EXCHANGE):
+        raise OSError(ctypes.get_errno(), "renameat2")
+
+
+@pytest.mark.parametrize("ending", ["fsync", "truncation", "removal"])
+def test_file_with_a_loss_is_not_published(held, ending) -> None:
+    doc, temporary = held.path / "doc", held.path / "doc.tmp"
+    doc.write_bytes(b"precious")
+    temporary.write_bytes(b"new")
+    writer = held.open("doc.tmp")
+    os.pwrite(writer, b" version", 3)
+    held.crash()
+    held.close_file(writer)
+    for _ in range(2):
+        assert errno_of(os.rename, temporary, doc) == errno.EIO
+        assert errno_of(exchange, temporary, doc) == errno_of(exchange, doc, temporary) == errno.EIO
+        assert errno_of(os.link, temporary, held.path / "link") == errno.EIO
+        source, target = held.open("doc.tmp", os.O_RDONLY), held.open("copy")
+        assert errno_of(os.copy_file_range, source, target, 3) == errno.EIO
+        held.hand_over()
+    assert held.stored("doc") == b"precious"
+    wait_for(lambda: held.find_unreported_loss() == errno.EIO)  # only `close` has told the writer
+    if ending == "fsync":
+        assert errno_of(os.fsync, source) == errno.EIO
+    else:
+        if ending == "removal":
+            temporary.unlink()
+        temporary.write_bytes(b"new")
+    temporary.rename(doc)
+    assert held.stored("doc") == b"new"
+
+
+def test_repeated_rename_does_not_publish_a_loss(begin) -> None:
+    held = begin(fault="read:RENAME")
+    held.tree.write("doc", b"precious")
+    os.write(held.open("doc.tmp"), b"new")
+    assert held.call_across_crash(os.rename, held.path / "doc.tmp", held.path / "doc") == errno.EIO
+    assert held.stored("doc") == b"precious"
+
+
+@pytest.mark.parametrize("options", [(), ("--alone",), ("--stored-by-fsync",)])
+def test_rename_stores_buffered_data_first(begin, options) -> None:
+    held = begin(*options)
+    held.tree.write("doc", b"precious")
+    writer = held.open("doc.tmp")
+    os.write(writer, b"new")
+    (held.path / "doc.tmp").rename(held.path / "doc")
+    held.crash()
+    assert (held.stored("doc"), held.close_file(writer)) == (b"new", 0)
+
+
+@pytest.mark.parametrize("flags", [NEW, NEW | os.O_TRUNC])
+def test_synced_unlinked_file_survives_a_crash(held, flags) -> None:
+    file = held.open("a", flags)
+    (held.path / "a").unlink()
+    os.write(file, b"synced")
+    os.fsync(file)
+    held.crash()
+    assert (os.pread(file, 100, 0), held.close_file(file)) == (b"synced", 0)
 
 
 def test_lost_creation_and_truncation_fail_their_writers(held) -> None:

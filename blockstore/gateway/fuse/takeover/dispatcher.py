@@ -28,6 +28,8 @@ _WITH_FILE_HANDLE = frozenset({
     FuseOp.COPY_FILE_RANGE, FuseOp.GETLK, *_LOCK_CHANGES,
 })  # fmt: skip
 _STORING_BY_NAME = (FuseOp.RENAME, FuseOp.RENAME2, FuseOp.LINK)
+_UNNOTICED_FAILURES = (FuseOp.READ, FuseOp.FLUSH, FuseOp.RELEASE)
+"""A READ may be the kernel's read-ahead, and shells ignore errors of `close`."""
 
 
 def _find_handles(r: FuseRequest) -> tuple[int, ...]:
@@ -95,7 +97,7 @@ class RecordingDispatcher(ExportDispatcher):
         except OSError:
             if r.op == FuseOp.WRITE and p.WRITE_IN.unpack_from(r.body)[3] & p.WRITE_CACHE:
                 files.record_handle_errors()
-            elif r.op not in (FuseOp.READ, FuseOp.RELEASE):  # a READ may be the kernel's read-ahead
+            elif r.op not in _UNNOTICED_FAILURES:
                 for number in files.failed.keys() & numbers:
                     files.record_report(number)
             raise

@@ -21,10 +21,12 @@ from blockstore.errors import BlockStoreError, NotFound, Unavailable
 from blockstore.gateway.fuse.cache.batch_driver import BatchFailure
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
+from blockstore.gateway.fuse.lost_writes_driver import format_node_path
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState
 from blockstore.gateway.fuse.takeover.rules import must_fail
 from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
 from blockstore.models.tree import orphan_key
+from blockstore.models.tree_rules import refuse
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -44,6 +46,7 @@ class RecordedFiles:
         self.failed: dict[int, int] = {}
         """The errno of each inherited handle whose writes were lost or whose file no longer exists."""
         mounted.on_discard = self._record_loss
+        mounted.check_intact = self._check_intact
 
     # --- recording
 
@@ -52,7 +55,7 @@ class RecordedFiles:
         self._records.put(HandleRecord((number,), handle.node.id, handle.node.ino, handle.flags, unique))
 
     def record_release(self, number: int) -> None:
-        """Forget a handle. If no call has reported its loss, unmounting will."""
+        """Forget a handle. If no call but `close` has reported its loss, unmounting will."""
         record = self._records.find(HandleRecord, number)
         if record is not None and record.has_lost_writes and not record.is_loss_reported:
             self._fail_unmount(record)
@@ -137,6 +140,13 @@ class RecordedFiles:
     def has_loss(self, node_id: int) -> bool:
         """Return True if a file has lost changes that the next fsync must report."""
         return self._records.find(LossRecord, node_id) is not None
+
+    def _check_intact(self, ino: int, home: bytes) -> None:
+        """Refuse to rename, link or copy a file with a loss, because it could replace a good version."""
+        if self.has_loss(ino):
+            path = format_node_path(FuseNode(ino, self._state.access, ino, home))
+            log.error("incomplete_file_refused path=%r reason='writes to it were lost'", path)
+            refuse(errno.EIO, "it")
 
     def forget_loss(self, node_id: int) -> None:
         self._records.remove(LossRecord, node_id)
