@@ -15,6 +15,7 @@ import shutil
 import socket
 import stat
 import subprocess
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -38,6 +39,46 @@ class MountEntry(NamedTuple):
     options: frozenset[str] = frozenset()
 
 
+class OwnMount:
+    """The mount that this process makes on a directory, as opposed to others that appear there.
+
+    Its device number identifies it only until its connection ends, because the kernel then reuses the number.
+    """
+
+    def __init__(self, directory: Path) -> None:
+        self._directory, self._mount_point, self._device = directory, "", ""
+
+    def mount(self, name: str, flags: int, *, allow_other: bool) -> int:
+        """Mount like the function `mount`."""
+        self._mount_point = os.path.realpath(self._directory)  # later, this would block on our own reply
+        file = mount(self._directory, name, flags, allow_other=allow_other)
+        self._device = read_mounts().get(self._mount_point, MountEntry()).device
+        return file
+
+    def is_attached(self) -> bool:
+        """Return True if it is on its directory in this mount namespace, possibly below another mount."""
+        return any(
+            (mount_point, entry.device) == (self._mount_point, self._device)
+            for mount_point, entry in _read_mount_table()
+        )
+
+    def is_topmost(self) -> bool:
+        entry = read_mounts().get(self._mount_point)
+        return entry is not None and entry.device == self._device
+
+    def try_unmount(self, *, lazily: bool = False) -> bool:
+        """Unmount it. Return False if it is in use, below another mount, or not on its directory."""
+        if not self.is_topmost():
+            return False
+        try:
+            unmount(Path(self._mount_point), lazily=lazily)
+        except OSError as error:
+            if error.errno != errno.EBUSY and self.is_topmost():
+                raise
+            return False
+        return True
+
+
 def mount(directory: Path, name: str, flags: int, *, allow_other: bool) -> int:
     """Mount on `directory` and return the `/dev/fuse` descriptor. Raise InvalidRequest on failure."""
     if not os.path.exists("/dev/fuse"):
@@ -50,13 +91,16 @@ def mount(directory: Path, name: str, flags: int, *, allow_other: bool) -> int:
     if os.geteuid():
         return _mount_by_helper(directory, name, flags, allow_other=allow_other)
     mount_point = os.path.realpath(directory)  # after mounting, this would block on our own reply
-    file = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
+    try:
+        file = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
+    except OSError as error:
+        raise _mount_error(directory, f"failed to open /dev/fuse: {error.strerror}") from error
     options = f"fd={file},rootmode=40000,user_id=0,group_id=0"
     options += ALLOW_OTHER * allow_other
     target = os.fsencode(directory)
     if _LIBC.mount(name.encode(), target, TYPE.encode(), flags, options.encode()):
         os.close(file)
-        raise _mount_error(directory, ctypes.get_errno())
+        raise _mount_error(directory, os.strerror(ctypes.get_errno()))
     set_read_ahead(read_mounts().get(mount_point, MountEntry()).device)
     return file
 
@@ -105,14 +149,16 @@ def is_tree_mounted(directory: Path) -> bool:
 
 def read_mounts() -> dict[str, MountEntry]:
     """Return the topmost mount on each mount point."""
-    mounts: dict[str, MountEntry] = {}
+    return dict(_read_mount_table())
+
+
+def _read_mount_table() -> Iterator[tuple[str, MountEntry]]:
     for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
         fields = line.split()
         mount_point = re.sub(rb"\\(\d{3})", lambda match: bytes([int(match[1], 8)]), fields[4])
         options = frozenset(os.fsdecode(fields[5] + b"," + fields[-1]).split(","))
         file_system = fields[fields.index(b"-") + 1].decode()
-        mounts[os.fsdecode(mount_point)] = MountEntry(fields[2].decode(), file_system, options)
-    return mounts
+        yield os.fsdecode(mount_point), MountEntry(fields[2].decode(), file_system, options)
 
 
 def _detach_dead_mount(directory: Path) -> None:
@@ -125,9 +171,20 @@ def _detach_dead_mount(directory: Path) -> None:
                 unmount(directory, lazily=True)
 
 
-def _mount_error(directory: Path, code: int) -> InvalidRequest:
-    """Build the error for a mount that failed with the errno `code`."""
-    return InvalidRequest(f"Cannot mount on {directory}: {os.strerror(code)}.")
+def _mount_error(directory: Path, reason: str) -> InvalidRequest:
+    """Build the error for a mount that the kernel or fusermount3 has refused."""
+    error = InvalidRequest(f"Cannot mount on {directory}: {reason.rstrip('.')}.")
+    if "/dev/fuse" in reason:
+        error.next_step = (
+            "Ask the administrator for read and write access to /dev/fuse, whose usual mode is 666. "
+            "A container must be given the device."
+        )
+    else:
+        error.next_step = (
+            "Check that this user may mount there. Root needs CAP_SYS_ADMIN. Other users need write access "
+            "to the directory, and for --allow-other the line user_allow_other in /etc/fuse.conf."
+        )
+    return error
 
 
 def _find_fusermount() -> str:
@@ -152,7 +209,7 @@ def _mount_by_helper(directory: Path, name: str, flags: int, *, allow_other: boo
             capture_output=True, text=True, check=False,
         )  # fmt: skip
         if result.returncode:
-            raise InvalidRequest(f"Cannot mount on {directory}: {result.stderr.strip()}")
+            raise _mount_error(directory, result.stderr.strip())
         files = array.array("i")
         _, ancillary, _, _ = parent_socket.recvmsg(1, socket.CMSG_LEN(files.itemsize))
         files.frombytes(ancillary[0][2][: files.itemsize])

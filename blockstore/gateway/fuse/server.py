@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import errno
 import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -22,7 +21,7 @@ from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
-from blockstore.gateway.fuse.mounting import is_tree_mounted, mount, unmount
+from blockstore.gateway.fuse.mounting import OwnMount
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.state import MountState
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
@@ -143,12 +142,13 @@ async def serve(
     mounted.has_local_locks |= is_mirror
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, follow_space(store, mounted))
+    own_mount = OwnMount(directory)
     if not is_fixed:
         await operations.locks.enter()
     try:
         with trio.open_signal_receiver(*shutdown_signals()) as signals:
             file = await trio.to_thread.run_sync(
-                lambda: mount(directory, tree.name, flags | READ_ONLY * is_fixed, allow_other=allow_other)
+                lambda: own_mount.mount(tree.name, flags | READ_ONLY * is_fixed, allow_other=allow_other)
             )
             connection = FuseConnection(file, operations, background)
             mounted.invalidate_data = connection.invalidate_data
@@ -160,14 +160,9 @@ async def serve(
                         with suppress(OSError, BlockStoreError):  # the final flush retries
                             await background.flush_all()
                         await mounted.access.batches.drain()
-                        try:
-                            await trio.to_thread.run_sync(unmount, directory, abandon_on_cancel=True)
-                        except OSError as error:
-                            if error.errno != errno.EBUSY and is_tree_mounted(directory):
-                                raise
-                            on_busy()  # it is in use, possibly after a lazy unmount
-                        else:
+                        if await trio.to_thread.run_sync(own_mount.try_unmount, abandon_on_cancel=True):
                             return  # shutdown has begun; ignore further signals
+                        on_busy()  # it is in use, possibly after a lazy unmount
 
                 nursery.start_soon(heed)
                 start_background_tasks(nursery, mounted, background)

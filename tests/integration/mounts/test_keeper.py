@@ -6,19 +6,23 @@ import errno
 import json
 import os
 import random
+import select
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
 import blockstore
-from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.errors import InvalidRequest, NoSpace, NotFound, Unavailable
 from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
+from blockstore.gateway.fuse.takeover.restarts import HOPELESS_ATTEMPTS
 from tests.support.mounts.crash_workload import FIXED_CONTENT, WORKLOADS
 from tests.support.mounts.exported import COMMAND, errno_of, signal_and_wait
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
@@ -158,6 +162,99 @@ def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> No
     began = time.monotonic()
     assert mount(place, kept.name).end() == 0
     assert time.monotonic() - began < 25
+
+
+@pytest.fixture
+def copy_mounts() -> Iterator[Callable[[], None]]:
+    """A function that copies all mounts to another namespace, which lasts until the test ends."""
+    with ExitStack() as stack:
+
+        def copy() -> None:
+            command = ["unshare", "--mount", "sh", "-c", "echo; read line"]
+            holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+            assert stack.enter_context(holder).stdout.readline()
+
+        yield copy
+
+
+def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, place, copy_mounts) -> None:
+    keeper = kept.start("--alone")
+    copy_mounts()
+    assert run_umount(kept.path) == 0
+    refusal = kept.run(kept.name, kept.path)
+    assert refusal.returncode == Unavailable.exit_code
+    assert f"kill {keeper.process.pid}" in refusal.stderr
+    store.create_file_tree(f"{kept.name}-other")
+    other = MountProcess(place, f"{kept.name}-other", kept.path)
+    kept.keepers.append(other)
+    assert keeper.end() == 0
+    assert is_tree_mounted(kept.path)
+    assert other.end() == 0
+    began = time.monotonic()
+    kept.keepers.append(MountProcess(place, kept.name, kept.path))
+    assert time.monotonic() - began < 20  # the old lock would expire after 30 s
+
+
+def test_one_sigterm_unmounts_and_ends_all_copies(kept, copy_mounts) -> None:
+    keeper = kept.start()
+    copy_mounts()
+    assert keeper.end() == 0
+    assert not is_tree_mounted(kept.path)
+
+
+def test_sigterm_after_a_lazy_unmount_stores_open_files(kept, store) -> None:
+    keeper = kept.start()
+    file = os.open(kept.path / "a", os.O_WRONLY | os.O_CREAT)
+    os.write(file, b"buffered")
+    unmount(kept.path, lazily=True)
+    assert keeper.end() == 0
+    assert errno_of(os.close, file) in (errno.ENOTCONN, errno.ECONNABORTED)
+    assert store.file_tree(kept.name).read("a") == b"buffered"
+
+
+@pytest.mark.parametrize("is_exported", [True, False])
+def test_mount_on_top_is_not_unmounted(kept, place, is_exported) -> None:
+    if not is_exported:
+        kept.keepers.append(MountProcess(place, kept.name, kept.path, stderr=subprocess.PIPE))
+    below = kept.start() if is_exported else kept.keepers[0]
+    subprocess.run(["mount", "-t", "tmpfs", "other", kept.path], check=True)
+    below.process.terminate()
+    assert select.select([below.process.stderr], [], [], 20)[0]
+    assert "still in use" in below.process.stderr.readline()
+    assert not is_tree_mounted(kept.path)
+    unmount(kept.path)
+    assert below.end() == 0
+
+
+def test_mount_recovers_from_a_full_state_disk(kept, store) -> None:
+    def write_until_freed() -> dict[str, bool]:
+        """Return for each file whether all calls succeeded."""
+        results: dict[str, bool] = {}
+        while filler.exists():
+            name = str(len(results))
+            results[name] = not errno_of((kept.path / name).write_bytes, b"content")
+        return results
+
+    kept.state.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4M", "state", kept.state], check=True)
+    filler = kept.state / "filler"
+    try:
+        keeper = kept.start()
+        unsynced = os.open(kept.path / "unsynced", os.O_WRONLY | os.O_CREAT)
+        os.write(unsynced, b"content")
+        assert errno_of(filler.write_bytes, bytes(4 << 20)) == errno.ENOSPC
+        with ThreadPoolExecutor(1) as pool:
+            writing = pool.submit(write_until_freed)
+            deaths = (line for line in keeper.process.stderr if "server_died" in line)
+            codes = [line.split("=")[-1] for line in islice(deaths, HOPELESS_ATTEMPTS + 2)]
+            filler.unlink()
+            results = writing.result(60) | {"unsynced": not errno_of(os.close, unsynced)}
+        (kept.path / "after").write_bytes(b"content")
+        assert int(codes[-1]) == NoSpace.exit_code
+        for name in ["after", *(name for name, is_stored in results.items() if is_stored)]:
+            assert store.file_tree(kept.name).read(name) == b"content"
+    finally:
+        unmount(kept.state, lazily=True)
 
 
 def test_snapshot_mount_survives_a_crash(kept, store) -> None:

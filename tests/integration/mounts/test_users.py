@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import tempfile
@@ -13,6 +14,9 @@ from pathlib import Path
 
 import pytest
 
+import blockstore
+from blockstore.gateway.fuse.mounting import is_tree_mounted
+from tests.support.mounts.exported import COMMAND, signal_and_wait
 from tests.support.processes.waiting import wait_until
 
 USER = 1_000
@@ -47,3 +51,38 @@ def test_unprivileged_user_can_write_to_own_mount(own: Path) -> None:
         mount.terminate()
     assert (result.stdout, result.stderr) == (f"1\n{USER}\n", "")
     wait_until(lambda: not os.listdir(own / "m"))
+
+
+def test_unprivileged_keeper_survives_a_handover_and_a_crash(own: Path) -> None:
+    environment = {**os.environ, "PATH": f"{Path(__file__).parent}:{os.environ['PATH']}", "HOME": str(own)}
+    as_user = partial(os.setresuid, 0, USER, 0)
+    command = [*COMMAND, "--store", own / "store"]
+    subprocess.run([*command, "fs", "create", "home"], env=environment, preexec_fn=as_user, check=True)
+    (own / "m").mkdir()
+    program = """
+        exec 3> "$0/kept"; echo one >&3; echo ready; read line
+        echo two >&3; sync "$0/kept"; echo ready; read line
+        echo three >&3
+    """
+    with subprocess.Popen(
+        [*command, "mount", "home", own / "m", "--export", own / "state"],
+        env=environment, preexec_fn=as_user, stdout=subprocess.PIPE,
+    ) as keeper:  # fmt: skip
+        try:
+            assert bytes(own / "m") in keeper.stdout.readline()
+            with subprocess.Popen(
+                ["sh", "-ec", program, own / "m"], user=USER, group=USER, bufsize=0,
+                stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+            ) as writer:  # fmt: skip
+                for number in (signal.SIGTERM, signal.SIGKILL):
+                    assert writer.stdout.readline()
+                    assert (own / "state/server.pid").stat().st_uid == USER
+                    signal_and_wait(int((own / "state/server.pid").read_text()), number)
+                    writer.stdin.write(b"\n")
+            keeper.terminate()
+            assert (writer.returncode, keeper.wait(60)) == (0, 0)
+        finally:
+            keeper.kill()
+    assert not is_tree_mounted(own / "m")
+    with blockstore.open(own / "store") as store:
+        assert store.file_tree("home").read("kept") == b"one\ntwo\nthree\n"

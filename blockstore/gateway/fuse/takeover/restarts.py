@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import signal
+
 from blockstore.backoff import Backoff
 from blockstore.errors import InvalidRequest, NotFound, UnknownFormat
 
+FINISH_SIGNAL = signal.SIGUSR1
+"""Makes a server hand over and then clean up as after an unmount, because it will have no successor."""
 HANDOVER_SECONDS = 20.0
 """Time limit for a handover. It is shorter than the lifetime of a lock and than a pod's grace period."""
 GIVE_UP_SECONDS = 300.0

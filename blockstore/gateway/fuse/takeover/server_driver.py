@@ -44,7 +44,7 @@ from blockstore.gateway.fuse.takeover.dispatcher import RecordingDispatcher
 from blockstore.gateway.fuse.takeover.kernel_driver import is_nfs_server_running, read_token, set_token
 from blockstore.gateway.fuse.takeover.recorded_files_driver import RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks, delete_recorded_locks
-from blockstore.gateway.fuse.takeover.restarts import HANDOVER_SECONDS
+from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, HANDOVER_SECONDS
 from blockstore.gateway.fuse.takeover.state_dir_driver import (
     TakeoverLog,
     map_request_buffer,
@@ -85,7 +85,7 @@ async def serve_descriptor(
     """Serve a mounted descriptor until the tree is unmounted or this server has handed over.
 
     The caller must hold `claim_state_dir`. SIGTERM, SIGINT and SIGHUP start a handover. One that takes longer
-    than `HANDOVER_SECONDS` ends the process.
+    than `HANDOVER_SECONDS` ends the process. After `FINISH_SIGNAL`, the server also releases the tree.
 
     Raises:
         InvalidRequest: The descriptor was served with another state directory.
@@ -168,16 +168,17 @@ class _DescriptorServer:
         mounted.invalidate_data = self._connection.invalidate_data
         mounted.invalidate_attributes = self._connection.invalidate_attributes
         self._failure: Exception | None = None  # raised when the server ends
+        self._is_last = False
 
     async def run(self, on_ready: Callable[[], None]) -> None:
         if not self._state.is_fixed:
             await self._locks.take_over_mount_lock()
         await self._locks.take_over_file_locks(await self._files.take_over(self._connection.unanswered))
-        with trio.open_signal_receiver(*shutdown_signals()) as signals:
+        with trio.open_signal_receiver(*shutdown_signals(), FINISH_SIGNAL) as signals:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals, signals)
                 await self._serve(on_ready)
-                if not self._connection.has_handed_over:
+                if self._is_last or not self._connection.has_handed_over:
                     await self._finish()
                 nursery.cancel_scope.cancel()
         if self._failure is not None:
@@ -194,7 +195,7 @@ class _DescriptorServer:
 
     async def _handle_signals(self, signals: AsyncIterator[int]) -> None:
         """Start a handover at the first signal, and turn it into a crash if it takes too long."""
-        await anext(signals)
+        self._is_last = await anext(signals) == FINISH_SIGNAL
         self._connection.hand_over()
         with trio.move_on_after(HANDOVER_SECONDS):
             async for _ in signals:

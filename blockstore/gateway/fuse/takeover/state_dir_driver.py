@@ -5,6 +5,7 @@ They survive the server's death but not the machine's, like the kernel connectio
 
 from __future__ import annotations
 
+import errno
 import logging
 import mmap
 import os
@@ -23,7 +24,16 @@ from blockstore.codec.files.takeover_file import (
     encode_record,
     kind_of,
 )
-from blockstore.errors import DiskFailed, InvalidRequest, StoreLocked, in_use
+from blockstore.errors import (
+    BlockStoreError,
+    DiskFailed,
+    InvalidRequest,
+    NoSpace,
+    PermissionDenied,
+    StoreLocked,
+    Unavailable,
+    in_use,
+)
 from blockstore.gateway.fuse.protocol import REQUEST_BYTES_MAX
 from blockstore.ids import MiB
 from blockstore.runtime.disk.directory_lock import DirectoryLock
@@ -37,8 +47,22 @@ GARBAGE_BYTES_MAX = 4 * MiB
 RecordT = TypeVar("RecordT", bound=TakeoverRecord)
 
 
-def unusable_state_dir(state_dir: Path, error: OSError) -> InvalidRequest:
-    return InvalidRequest(f"Cannot use {state_dir} as the state directory: {error.strerror}.")
+def unusable_state_dir(state_dir: Path, error: OSError) -> BlockStoreError:
+    """Return the error for a failed access. A keeper retries all of them but InvalidRequest."""
+    message = f"Cannot use {state_dir} as the state directory: {error.strerror}."
+    failure: BlockStoreError
+    if error.errno in (errno.ENOSPC, errno.EDQUOT):
+        failure = NoSpace(f"the file system of the state directory {state_dir}")
+        failure.next_step = "Free some space there, or choose another state directory."
+    elif error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
+        failure = PermissionDenied(message)
+        failure.next_step = "Make the directory writable for this user, or choose another one."
+    elif error.errno in (errno.EEXIST, errno.ENOTDIR, errno.ELOOP, errno.ENAMETOOLONG):
+        failure = InvalidRequest(message)
+    else:
+        failure = Unavailable(message)
+        failure.next_step = "Check the file system that holds it, or choose another state directory."
+    return failure
 
 
 def state_dir_in_use(state_dir: Path) -> Exception:
@@ -63,6 +87,8 @@ def claim_state_dir(state_dir: Path) -> Generator[None]:
         lock = DirectoryLock.take(state_dir)
     except StoreLocked as error:
         raise state_dir_in_use(state_dir) from error
+    except OSError as error:
+        raise unusable_state_dir(state_dir, error) from error
     with lock:
         try:
             os.close(_replace_file(state_dir / SERVER_PID_NAME, b"%d\n" % os.getpid()))
@@ -157,6 +183,7 @@ def _replace_file(path: Path, content: bytes) -> int:
         temporary.replace(path)
     except OSError:
         os.close(file)
+        temporary.unlink(missing_ok=True)  # it may have taken the last free space
         raise
     return file
 

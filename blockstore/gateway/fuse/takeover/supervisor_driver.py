@@ -14,14 +14,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
-from blockstore.gateway.fuse.takeover.restarts import RestartPolicy
+from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, RestartPolicy
 from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME
 
 log = logging.getLogger("blockstore.fuse")
 
 
 class SupervisionEnd(Enum):
-    UNMOUNTED = "the tree was unmounted, and a server has cleaned up"
+    UNMOUNTED = "the tree was unmounted or `finish` was called, and a server has cleaned up"
     STOPPED = "`stop` was called, and the descriptor is ready for another supervisor"
     FIRST_START_FAILED = "the first server exited before it was ready"
     GAVE_UP = "no server can start; callers hang until every copy of the descriptor is closed"
@@ -72,6 +72,8 @@ class ServerSupervisor:
         self._stopping = threading.Event()
         self._mutex = threading.RLock()  # signal handlers may call `stop`
         self._process: subprocess.Popen[bytes] | None = None
+        self._serving: subprocess.Popen[bytes] | None = None  # until it is told to finish
+        self._is_finishing = False
 
     def hand_over(self) -> None:
         """Replace the current server with one that runs the newest installed code."""
@@ -84,12 +86,20 @@ class ServerSupervisor:
         self._stopping.set()
         self.hand_over()
 
+    def finish(self) -> None:
+        """Make a server store everything and release the tree, although the connection has not ended."""
+        self._is_finishing = True
+        with self._mutex:
+            process, self._serving = self._serving, None
+        if process is not None:
+            process.send_signal(FINISH_SIGNAL)
+
     def run(self) -> SupervisionResult:
         """Keep a server running. If this process dies, its server hands over and exits."""
         policy = RestartPolicy(time.monotonic())
         while True:
             exit_code, served_seconds = self._run_server(policy.deadline)
-            is_unmounted = has_ended(self._file)
+            is_unmounted = self._is_finishing or has_ended(self._file)
             if is_unmounted and not (self._state_dir / LOG_NAME).exists():
                 return SupervisionResult(SupervisionEnd.UNMOUNTED, exit_code)
             if self._stopping.is_set():
@@ -124,7 +134,11 @@ class ServerSupervisor:
             line, ready_at = self._wait_until_ready(process, deadline), time.monotonic()
             if line:
                 self._is_established = True
+                with self._mutex:
+                    self._serving = process
                 self._on_ready(line)
+                if self._is_finishing:
+                    self.finish()
             exit_code = process.wait()
         return exit_code, time.monotonic() - ready_at if line else None
 
