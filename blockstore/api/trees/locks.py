@@ -29,7 +29,8 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import ABSENT, ADD, Entry, KeyMutation, ListKeys
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import BlockStoreError, Corrupt
+from blockstore.errors import BlockStoreError, Corrupt, PreconditionFailed
+from blockstore.ids import VolumeId
 from blockstore.models.deadlock import LockRequest, is_deadlock_victim
 from blockstore.models.tree_rules import TreeTransaction
 
@@ -167,11 +168,7 @@ class LockWaiter:
             if renewals != lock.renewals:
                 self._seen[lock.key] = lock.renewals, now
             elif now - since >= EXPIRE_SECONDS:
-                deletions = {lock.key: KeyMutation(lock.key, expected=lock.sequence)}
-                table = lock.key[:9]
-                if table != lock_prefix(0):
-                    deletions[table] = KeyMutation(table, b"")
-                await try_commit(self._session, TreeTransaction(mutations=deletions), OPERATION_SECONDS)
+                await _break_lock(self._session, lock)
 
     async def check_deadlock(self, now: float) -> None:
         """Publish or renew the request, and raise `EDEADLK` if it is the victim of a deadlock."""
@@ -211,6 +208,25 @@ class LockWaiter:
         """Try to delete the record that says this request is waiting for a lock."""
         key = self._request.request_key
         await try_commit(self._session, TreeTransaction(mutations={key: KeyMutation(key)}), OPERATION_SECONDS)
+
+
+async def _break_lock(session: VolumeSession, lock: StoredLock) -> None:
+    """Delete another client's lock or request, unless it has changed since it was listed."""
+    deletions = {lock.key: KeyMutation(lock.key, expected=lock.sequence)}
+    table = lock.key[:9]
+    if table != lock_prefix(0):
+        deletions[table] = KeyMutation(table, b"")
+    await try_commit(session, TreeTransaction(mutations=deletions), OPERATION_SECONDS)
+
+
+async def break_copied_mount_locks(
+    session: VolumeSession, volume: VolumeId, locks: Sequence[StoredLock]
+) -> None:
+    """Delete the mount locks that name another volume. They came with a clone and have no holder."""
+    with suppress(PreconditionFailed):  # A lock has just been renewed.
+        for lock, value in zip(locks, await _values(session, [lock.key for lock in locks]), strict=True):
+            if len(value) == OWNER.size and value != OWNER.pack(volume):
+                await _break_lock(session, lock)
 
 
 async def _values(session: VolumeSession, keys: Sequence[bytes]) -> list[bytes]:

@@ -29,6 +29,7 @@ from blockstore.api.trees.locks import (
     RENEW_SECONDS,
     HeldLock,
     LockWaiter,
+    break_copied_mount_locks,
     delete_lock,
     take_lock,
 )
@@ -299,6 +300,7 @@ class LockHandlers:
                     f"File tree {self._state.tree.name!r} is mounted elsewhere{reason}",
                     "Unmount it there first, or mount a snapshot with --at.",
                 )
+            await break_copied_mount_locks(session, self._state.tree.view.volume, blocking)
             await waiting.expire_stale_locks(blocking, self._state.access.now())
             await trio.sleep(POLL_SECONDS_MAX)
         self._use_mount_lock(mount_lock)

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from blockstore.api.trees.locks import EXPIRE_SECONDS
 from blockstore.api.trees.storage import commit
 from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
 from blockstore.models.tree import Inode, entry_key, orphan_key
@@ -345,6 +346,20 @@ def test_alone_option_excludes_other_mounts(
     assert mounted.end(signal.SIGHUP) == 0
     remounted = mount(place, "mine")  # The lock was released, so this does not wait.
     assert (remounted.directory / "e" / "f").read_text() == "1"
+
+
+def test_clone_does_not_wait_for_the_mounts_of_its_source(
+    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+) -> None:
+    source = store.create_file_tree("cloned")
+    mounted = mount(place, "cloned", "--alone")
+    source.snapshot("now")
+    source.clone("now", "copy")
+    began = time.monotonic()
+    (mount(place, "copy", "--alone").directory / "f").write_text("clone")
+    assert time.monotonic() - began < EXPIRE_SECONDS
+    (mounted.directory / "f").write_text("source")
+    assert (source.read("f"), store.file_tree("copy").read("f")) == (b"source", b"clone")
 
 
 def test_mount_helper_accepts_fstab_options(
