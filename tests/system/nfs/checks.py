@@ -91,10 +91,10 @@ def check_disruption(server: NfsServer, stage: str) -> None:
     programs = clients.BUSY if stage == "replaced-mount" else clients.IDLE | clients.BUSY
     for name, program in programs.items():
         versions = [version for version in VERSIONS if name != "lock" or "nolock" not in VERSIONS[version]]
-        started = [ClientProcess(stage, version, name, program) for version in versions]
-        for process in started:
-            process.wait_until_ready()
-        processes += started
+        # Version 3 starts last, because nfsd closes its files after two seconds, which stores their data.
+        for version in reversed(versions):
+            processes.append(ClientProcess(stage, version, name, program))
+            processes[-1].wait_until_ready()
     began = time.monotonic()
     DISRUPTIONS[stage](server)
     passed(f"{stage}: the server is back", began)
