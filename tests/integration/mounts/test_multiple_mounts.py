@@ -341,7 +341,7 @@ def test_alone_option_excludes_other_mounts(
         "--store",
         place,
     ]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (result.returncode, "'mine'" in result.stderr, "--alone" in result.stderr) == (75, True, True)
     assert mounted.end(signal.SIGHUP) == 0
     remounted = mount(place, "mine")  # The lock was released, so this does not wait.
@@ -351,15 +351,15 @@ def test_alone_option_excludes_other_mounts(
 def test_clone_does_not_wait_for_the_mounts_of_its_source(
     store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
 ) -> None:
-    source = store.create_file_tree("cloned")
-    mounted = mount(place, "cloned", "--alone")
+    source = store.create_file_tree("original")
+    mounted = mount(place, "original", "--alone")
     source.snapshot("now")
-    source.clone("now", "copy")
+    source.clone("now", "duplicate")
     began = time.monotonic()
-    (mount(place, "copy", "--alone").directory / "f").write_text("clone")
+    (mount(place, "duplicate", "--alone").directory / "f").write_text("clone")
     assert time.monotonic() - began < EXPIRE_SECONDS
     (mounted.directory / "f").write_text("source")
-    assert (source.read("f"), store.file_tree("copy").read("f")) == (b"source", b"clone")
+    assert (source.read("f"), store.file_tree("duplicate").read("f")) == (b"source", b"clone")
 
 
 def test_mount_helper_accepts_fstab_options(
