@@ -34,6 +34,7 @@ SECTIONS = {
     "checkpoint": "checkpoint:measure",
     "mounts": "builtin:measure_mounts",
     "small_files": "small_files:measure",
+    "file_handles": "file_handles:measure",
     "s3": "s3_rates:measure",
     "nbd": "nbd_rates:measure",
     "aging": "aging:measure",
