@@ -4,6 +4,8 @@ The plugin stores nothing. Each call derives its work from the mount table and t
 that was interrupted can be repeated.
 
 - A pod's path is only ever bound to a mount that a server has answered, never to a directory of the node.
+- A live mount is replaced only if the store has confirmed that its volume was deleted. Its pods keep it, so
+  several live mounts can belong to one staging path.
 - Only mounts of the requested volume are unmounted, and only an empty target directory is removed.
 """
 
@@ -44,6 +46,11 @@ from blockstore.gateway.fuse.mounting import unmount
 
 STATS_SECONDS: Final = 5.0
 GROUP_SECONDS: Final = 20.0
+VERIFY_SECONDS: Final = 20.0
+_ADVICE: Final = {
+    errno.ENOTCONN: "Recreate the pods that use it.",
+    errno.ESTALE: "Its tree or snapshot was deleted. Recreate the pods that use it.",
+}
 
 log = logging.getLogger("blockstore.csi")
 
@@ -72,7 +79,7 @@ class NodeService:
         staging_path = _resolve(request.staging_target_path)
         use = plan_use(request.volume_id, request.volume_capability, request.volume_context)
         with self._hold(request.volume_id, staging_path):
-            self._ensure_staged(use, staging_path, StatusCode.ALREADY_EXISTS)
+            self._ensure_staged(use, staging_path, StatusCode.ALREADY_EXISTS, verify=True)
         return Message()
 
     def _publish(self, request: messages.NodePublishVolumeRequest) -> Message:
@@ -90,9 +97,11 @@ class NodeService:
             existing = find_top(read_mount_table(), target_path)
             if existing and existing.volume_id != request.volume_id:
                 raise CsiError(StatusCode.ALREADY_EXISTS, f"Something else is mounted on {target_path}.")
-            # The kubelet does not stage a volume again after its mount has died.
-            staged = self._ensure_staged(use, staging_path, StatusCode.FAILED_PRECONDITION)
-            is_published = existing is not None and existing.device == staged.device
+            is_published = existing is not None and existing.device in self._find_live_mounts(staging_path)
+            # The kubelet does not stage a volume again after its mount has died or become stale.
+            staged = self._ensure_staged(
+                use, staging_path, StatusCode.FAILED_PRECONDITION, verify=not is_published
+            )
             if existing and is_published and existing.attributes != use.attributes:
                 raise CsiError(StatusCode.ALREADY_EXISTS, f"{target_path} is published with other options.")
             binds = find_binds(read_mount_table(), staged.device, besides=(staging_path, target_path))
@@ -127,12 +136,13 @@ class NodeService:
         require(volume_id=request.volume_id, staging_target_path=request.staging_target_path)
         staging_path = _resolve(request.staging_target_path)
         with self._hold(request.volume_id, staging_path):
-            live = self._find_live_mount(staging_path)
-            if live and live.volume_id != request.volume_id:
+            mounts = self._find_live_mounts(staging_path)
+            if any(live.volume_id != request.volume_id for live in mounts.values()):
                 return Message()
-            if live and (binds := find_binds(read_mount_table(), live.device, besides=[staging_path])):
-                raise _failed_precondition(f"{request.volume_id} is still published at {binds[0].path}.")
-            _unmount_volume(request.volume_id, staging_path, lazily=live is None)
+            for device in mounts:
+                if binds := find_binds(read_mount_table(), device, besides=[staging_path]):
+                    raise _failed_precondition(f"{request.volume_id} is still published at {binds[0].path}.")
+            _unmount_volume(request.volume_id, staging_path, lazily=not mounts)
             self._mounter.release(staging_path)
         return Message()
 
@@ -149,8 +159,7 @@ class NodeService:
         try:
             total, available, has_lost_writes = self._roots.fetch_space(entry, STATS_SECONDS)
         except OSError as error:
-            is_dead = error.errno == errno.ENOTCONN
-            advice = "Recreate the pods that use it." if is_dead else "Check the mounter and the store."
+            advice = _ADVICE.get(error.errno or 0, "Check the mounter and the store.")
             condition = VolumeCondition(True, f"The mount has failed: {error.strerror}. {advice}")
             return messages.NodeGetVolumeStatsResponse((), condition)
         condition = VolumeCondition(False, "The mount is responding.")
@@ -164,16 +173,44 @@ class NodeService:
         with self._locks.hold(volume_id), self._locks.hold(path):
             yield
 
-    def _find_live_mount(self, staging_path: str) -> StagedMount | None:
-        mounts = self._mounter.find_live_mounts().values()
-        return next((mount for mount in mounts if mount.staging_path == staging_path), None)
+    def _find_live_mounts(self, staging_path: str) -> dict[int, StagedMount]:
+        """Return the live mounts that were created for a staging path, by device and oldest first."""
+        mounts = self._mounter.find_live_mounts()
+        return {device: mount for device, mount in mounts.items() if mount.staging_path == staging_path}
 
-    def _ensure_staged(self, use: VolumeUse, staging_path: str, conflict: StatusCode) -> NodeMount:
-        """Return the live mount on the staging path. Create it if it is missing or dead."""
+    def _ensure_staged(
+        self, use: VolumeUse, staging_path: str, conflict: StatusCode, *, verify: bool
+    ) -> NodeMount:
+        """Return the mount on the staging path. Create it if it is missing, dead or, with `verify`, stale."""
+        staged = self._restore_staged(use, staging_path, conflict)
+        if staged is None:
+            self._mounter.release(staging_path)  # The server of an interrupted call may still hold the tree.
+        elif not (verify and self._is_stale(staged)):
+            return staged
+        return self._mount(use, staging_path, replaces_stale=staged is not None)
+
+    def _is_stale(self, staged: NodeMount) -> bool:
+        """Return True if the mount's tree or snapshot was deleted. Raise UNAVAILABLE if that is unknown."""
+        try:
+            self._roots.check_existence(staged, VERIFY_SECONDS)
+        except OSError as error:
+            if error.errno == errno.ESTALE:
+                return True
+            raise CsiError(
+                StatusCode.UNAVAILABLE,
+                f"Cannot verify that {staged.volume_id} exists: {error.strerror}. "
+                "Check the mounter and the store.",
+            ) from error
+        return False
+
+    def _restore_staged(self, use: VolumeUse, staging_path: str, conflict: StatusCode) -> NodeMount | None:
+        """Return the live mount of the staging path, attached there, or None if the path needs a new one."""
         volume_id = str(use.handle)
-        live = self._find_live_mount(staging_path)
+        mounts = self._find_live_mounts(staging_path)
         table = read_mount_table()
+        attached = [mount for mount in mounts.values() if find_binds(table, mount.device, besides=())]
         top = find_top(table, staging_path)
+        live = (top and mounts.get(top.device)) or (attached[-1] if attached else None)
         is_staged = top is not None and live is not None and top.device == live.device
         binds = find_binds(table, live.device, besides=()) if live else []
         if (top and top.volume_id != volume_id) or (live and binds and live.volume_id != volume_id):
@@ -195,10 +232,9 @@ class NodeService:
                 raise _failed_precondition(f"{volume_id} was unmounted, but {binds[0].path} still uses it.")
             _bind(source, staging_path, FORCED_ATTRIBUTES)
             return NodeMount(staging_path, source.device, volume_id, True, FORCED_ATTRIBUTES)
-        self._mounter.release(staging_path)  # The server of an interrupted call may still hold the tree.
-        return self._mount(use, staging_path)
+        return None
 
-    def _mount(self, use: VolumeUse, staging_path: str) -> NodeMount:
+    def _mount(self, use: VolumeUse, staging_path: str, *, replaces_stale: bool) -> NodeMount:
         volume_id, snapshot = str(use.handle), use.handle.snapshot or ""
         with create_mount(volume_id, is_read_only=bool(snapshot)) as (mount, descriptor):
             device = mount.read_device()
@@ -206,6 +242,9 @@ class NodeService:
                 secrets.token_hex(16), use.handle.tree, snapshot, use.is_alone, staging_path, device
             )
             self._mounter.serve(staged, descriptor)
+            if replaces_stale:  # Its server exits when its last pod is unpublished.
+                log.warning("stale_mount_replaced volume=%s path=%r", volume_id, staging_path)
+                _unmount_volume(volume_id, staging_path, lazily=True)
             mount.attach(staging_path, FORCED_ATTRIBUTES)
         log.info("volume_staged volume=%s path=%r", volume_id, staging_path)
         return NodeMount(staging_path, device, volume_id, True, FORCED_ATTRIBUTES)

@@ -27,6 +27,7 @@ from typing import Final
 
 from blockstore.gateway.csi.node import ALL_ATTRIBUTES, NodeMount, parse_mount_table
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR
 from blockstore.gateway.fuse.mounting import set_read_ahead
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
@@ -38,7 +39,10 @@ _AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _AT_STATX_DONT_SYNC = -100, 0x1
 _PRIVATE: Final = 1 << 18
 _STATX_DEVICE: Final = struct.Struct("136xII112x")
 
-_MEASURE: Final = f"""
+_CHECK_EXISTENCE: Final = f"""
+os.getxattr(root, {EXISTENCE_XATTR!r})
+"""
+_MEASURE: Final = f"""{_CHECK_EXISTENCE}
 space, has_lost_writes = os.fstatvfs(root), False
 try:
     os.getxattr(root, {LOST_WRITES_XATTR!r})
@@ -115,17 +119,24 @@ def clone_mount(entry: NodeMount) -> Iterator[DetachedMount]:
     flags = _CLONE | os.O_CLOEXEC | _AT_SYMLINK_NOFOLLOW
     with DetachedMount(_call(_OPEN_TREE, _AT_FDCWD, os.fsencode(entry.path), flags)) as mount:
         if mount.read_device() != entry.device:
-            raise OSError(errno.ESTALE, "The volume is no longer mounted", entry.path)
+            raise OSError(errno.ENODEV, "The volume is no longer mounted", entry.path)
         yield mount
 
 
 class RootDirectories:
-    """Calls on the root directory of a mount. They raise OSError, with ETIMEDOUT if it does not respond."""
+    """Calls on the root directory of a mount.
+
+    They raise OSError: ETIMEDOUT if it does not respond, and ESTALE if its tree or snapshot was deleted.
+    """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._stuck: list[tuple[int, subprocess.Popen[bytes]]] = []
         """Killed children that still wait for a frozen server, by device. That device gets no new child."""
+
+    def check_existence(self, entry: NodeMount, timeout_seconds: float) -> None:
+        """Return when the store has confirmed that the mount's tree or snapshot exists."""
+        self._run(entry, _CHECK_EXISTENCE, timeout_seconds)
 
     def fetch_space(self, entry: NodeMount, timeout_seconds: float) -> tuple[int, int, bool]:
         """Return the total bytes, the available bytes, and whether the mount has lost written data."""

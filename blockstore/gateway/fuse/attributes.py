@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from blockstore.api.trees.storage import is_stored_at
+from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SET
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
@@ -21,7 +22,7 @@ from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
 from blockstore.gateway.fuse.files import FileHandlers
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
-from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, MountDescription
+from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, EXISTENCE_XATTR, MountDescription
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
@@ -38,6 +39,7 @@ from blockstore.models.tree import (
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 XATTR_CREATE, XATTR_REPLACE = 1, 2
+EXISTENCE_SECONDS = 10.0
 
 UNSUPPORTED_XATTRS = (b"system.posix_acl_", b"security.selinux")
 """Extended attributes that are reported as unsupported.
@@ -148,6 +150,8 @@ class AttributeHandlers:
         """Reply to GETXATTR or LISTXATTR from the cache, or return None on a cache miss."""
         if _asks_for_description(r):
             return self._describe_mount(r)
+        if _asks_for_existence(r):
+            return None
         inode = self._state.find_cached_inode(self._state.nodes.find(r.node))
         return None if inode is None or _asks_for_lost_writes(r) else _encode_xattrs(r, inode)
 
@@ -155,6 +159,9 @@ class AttributeHandlers:
         """Reply with the value of one extended attribute or with the list of names."""
         if _asks_for_description(r):
             return self._describe_mount(r)
+        if _asks_for_existence(r):
+            await self._check_existence()
+            return _fit_xattr_reply(b"", p.GETXATTR_IN.unpack_from(r.body)[0])
         if _asks_for_lost_writes(r):
             for file in list(self._state.files):
                 if not file.n_open:  # wait for the outcome of its RELEASE
@@ -162,6 +169,16 @@ class AttributeHandlers:
                         await file.flush()
             refuse(self._state.lost_writes.code or errno.ENODATA, "it")
         return _encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
+
+    async def _check_existence(self) -> None:
+        """Raise NotFound or ESTALE if the mounted tree or snapshot was deleted. No cache is consulted."""
+        tree = self._state.tree
+        if (await tree._session.fetch_view(EXISTENCE_SECONDS)).volume != tree.view.volume:
+            refuse(errno.ESTALE, "it")
+        if tree.record is not None:
+            records = await fetch_snapshots(tree._session, EXISTENCE_SECONDS)
+            if (tree.record.name, tree.record.sequence) not in {(r.name, r.sequence) for r in records}:
+                refuse(errno.ESTALE, "it")
 
     def _describe_mount(self, r: FuseRequest) -> bytes:
         state, node = self._state, self._state.nodes.find(r.node)
@@ -218,6 +235,10 @@ class AttributeHandlers:
 
 def _asks_for_description(r: FuseRequest) -> bool:
     return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == DESCRIPTION_XATTR
+
+
+def _asks_for_existence(r: FuseRequest) -> bool:
+    return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == EXISTENCE_XATTR
 
 
 def _asks_for_lost_writes(r: FuseRequest) -> bool:

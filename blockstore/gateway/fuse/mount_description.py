@@ -6,6 +6,11 @@ import msgspec
 
 DESCRIPTION_XATTR = b"system.blockstore.mount"
 """An unlisted attribute of every file and directory. Its value is a `MountDescription` in JSON."""
+EXISTENCE_XATTR = b"system.blockstore.exists"
+"""An unlisted, empty attribute. Reading it asks the store whether the mounted tree or snapshot still exists.
+
+Only a deletion gives ESTALE, even if the name is in use again. An unreachable store gives EIO.
+"""
 
 
 class MountDescription(msgspec.Struct, frozen=True):

@@ -226,6 +226,73 @@ def test_pods_get_errors_when_their_tree_is_gone_after_a_restart(node, tree) -> 
     assert node.is_idle()
 
 
+@pytest.mark.parametrize("suffix", ["", "@latest"])
+def test_new_pods_get_the_volume_that_now_has_the_name(node, store, tree, suffix) -> None:
+    volume_id = tree.name + suffix
+    tree.write("file", b"old")
+    tree.snapshot("latest")
+    node.stage(volume_id)
+    old = node.publish(volume_id, "old")
+    assert (old / "file").read_bytes() == b"old"  # The kernel and the server now cache the root.
+    if suffix:
+        tree.delete_snapshot("latest")
+    else:
+        store.delete_file_tree(tree.name)
+    assert node.stats(volume_id, old).volume_condition.abnormal
+    with pytest.raises(CsiError) as caught:
+        node.publish(volume_id, "new")
+    assert caught.value.code == StatusCode.NOT_FOUND
+
+    tree = tree if suffix else store.create_file_tree(tree.name)
+    tree.write("file", b"new")
+    tree.snapshot("latest")
+    new = node.publish(volume_id, "new")
+    node.plugin.stop()
+    node.plugin.start()
+    later = node.publish(volume_id, "later")
+    node.publish(volume_id, "old")
+    assert (new / "file").read_bytes() == (later / "file").read_bytes() == b"new"
+    assert len(node.mounter.children()) == 2
+    assert not node.stats(volume_id, new).volume_condition.abnormal
+    assert "deleted" in node.stats(volume_id, old).volume_condition.message
+    for path in (new, later):
+        node.unpublish(volume_id, path)
+    with pytest.raises(CsiError, match="still published"):
+        node.unstage(volume_id)
+    node.unpublish(volume_id, old)
+    wait_until(lambda: len(node.mounter.children()) == 1)
+    node.unstage(volume_id)
+    assert node.is_idle()
+
+
+def test_an_unreachable_store_causes_no_replacement(node, cluster, tree) -> None:
+    node.stage(tree.name)
+    first = node.publish(tree.name, "first")
+    servers = node.mounter.children()
+    with frozen(cluster):
+        with pytest.raises(CsiError) as caught:
+            node.publish(tree.name, "second")
+        assert caught.value.code == StatusCode.UNAVAILABLE
+        assert node.mounter.children() == servers
+    wait_until(lambda: not node.stats(tree.name, first).volume_condition.abnormal)
+    assert node.publish(tree.name, "second").stat().st_dev == first.stat().st_dev
+
+
+def test_the_condition_reports_a_write_that_was_lost_in_a_crash(node, tree) -> None:
+    node.stage(tree.name)
+    target = node.publish(tree.name, "pod")
+    pod = node.start_pod(target)
+    (server,) = node.mounter.children()
+    pod("(file := os.open('file', os.O_WRONLY | os.O_CREAT)), os.fsync(file)")
+    assert not node.stats(tree.name, target).volume_condition.abnormal
+    pod(f"os.write(file, b'buffered'), os.kill({server}, {signal.SIGKILL.value})")
+    node.mounter.wait_for_log("write_lost")
+    pod.end()  # Like a shell, it never learns of the loss.
+    wait_until(lambda: "not stored" in node.stats(tree.name, target).volume_condition.message)
+    assert node.stats(tree.name, target).volume_condition.abnormal
+    assert tree.read("file") == b""
+
+
 @pytest.mark.parametrize("victim", ["plugin", "mounter"])
 def test_a_kill_during_staging(node, cluster, tree, victim) -> None:
     mode = AccessMode.SINGLE_NODE_SINGLE_WRITER
