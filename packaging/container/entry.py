@@ -139,7 +139,14 @@ def print_credential(name: str, role: str) -> int:
 
 def run_client(key: Path, arguments: list[str]) -> NoReturn:
     """Run the command with a copy of `key`, because it rejects the group-readable file of a secret."""
+    from blockstore.codec.credential import parse_bundle
+    from blockstore.errors import InvalidRequest
+
     content = wait_for(key, role="ROLE")
+    try:
+        parse_bundle(content, str(key))  # The command's own message would name the copy.
+    except InvalidRequest as error:
+        exit_with_usage_error(str(error))
     descriptor, copy = tempfile.mkstemp(suffix=".pem")
     with os.fdopen(descriptor, "wb") as private:
         private.write(content)

@@ -109,6 +109,20 @@ spec:
           args: [blockstore-container, client, /key/mounter.pem, csi, mounter, --state=/state]
           envFrom:
             - configMapRef: { name: blockstore-csi }
+          readinessProbe:  # fails, with the reason, while the mounter cannot serve a volume of its node
+            exec:
+              command:
+                - /opt/blockstore/bin/python
+                - -ISc
+                - |
+                  import socket, sys
+                  probe = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+                  probe.connect(sys.argv[1])
+                  answer = probe.recv(8192).decode(errors="replace")
+                  sys.exit(0 if answer == "ready" else answer)
+                - /state/ready.sock
+            periodSeconds: 5
+            timeoutSeconds: 5
           resources:  # no memory limit, because exceeding it would kill the servers of all volumes
             requests: { cpu: 100m, memory: 512Mi }
           securityContext:

@@ -17,12 +17,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import yaml
+
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_client import CsiClient, mount_capability
 from tests.support.processes.waiting import wait_until
 
 COMMAND = (sys.executable, "-m", "blockstore_cli.main", "csi")
+PACKAGING = Path(__file__).parents[2] / "packaging"
 _INTERPRETER = """
 import os, sys
 names = {"os": os}
@@ -157,6 +160,15 @@ class CsiNode:
 
     def stats(self, volume_id: str, path: Path) -> messages.NodeGetVolumeStatsResponse:
         return self.client.call(messages.NODE_GET_VOLUME_STATS, volume_id=volume_id, volume_path=str(path))
+
+    def probe_mounter(self) -> str:
+        """Run the manifest's readiness probe. Return "" if it passes, and otherwise its message."""
+        *_, daemon_set = yaml.safe_load_all((PACKAGING / "kubernetes/csi.yaml").read_text())
+        (container,) = daemon_set["spec"]["template"]["spec"]["containers"]
+        _, *args, path = container["readinessProbe"]["exec"]["command"]
+        command = [sys.executable, *args, self.state / Path(path).relative_to("/state")]
+        result = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+        return result.stderr or "failed" if result.returncode else ""
 
     def start_pod(self, directory: Path, user: int = 0, groups: Sequence[int] = ()) -> PodProcess:
         self.pods.append(PodProcess(directory, user, groups))

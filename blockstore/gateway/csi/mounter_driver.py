@@ -1,6 +1,6 @@
 """The mounter, which serves the mounts that the node plugin creates. It needs no privileges.
 
-Its state directory holds the socket, a lock, and `mounts/MOUNT_ID` for each mount's servers. The mounter
+Its state directory holds the sockets, a lock, and `mounts/MOUNT_ID` for each mount's servers. The mounter
 never accesses a mount point, and deletes a mount's directory only when no descriptor of that mount can be
 served again.
 """
@@ -14,7 +14,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -33,6 +33,7 @@ from blockstore.gateway.csi.exchange import (
     Synced,
 )
 from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange
+from blockstore.gateway.csi.mounter_readiness_driver import READY_SOCKET_NAME, Readiness
 from blockstore.gateway.csi.mounter_server_driver import VolumeServers
 from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
 from blockstore.gateway.fuse.takeover.supervisor_driver import SupervisionEnd
@@ -64,6 +65,7 @@ class Mounter(DescriptorExchange):
         self._store_options = store_options
         self._supervised: dict[str, _SupervisedMount] = {}
         self._is_stopping = False
+        self._knows_all_mounts = False
         self._lock: DirectoryLock | None = None
 
     def lock(self) -> None:
@@ -76,9 +78,19 @@ class Mounter(DescriptorExchange):
         for mount_id in self._list_state():
             _wait_for_lock(self._directory / "mounts" / mount_id).release()
 
-    def start(self) -> None:
-        """Listen for the plugin. Call `lock` first."""
-        path = self._directory / SOCKET_NAME
+    def start(self, check_store: Callable[[], None]) -> None:
+        """Listen for the plugin and for readiness probes. Call `lock` first."""
+        readiness = Readiness(check_store, self._find_problem)
+        targets: dict[str, Callable[[], None]] = {
+            "plugin-link": partial(self._accept, self._listen(SOCKET_NAME)),
+            "probes": partial(readiness.answer_probes, self._listen(READY_SOCKET_NAME)),
+            "store-check": readiness.wait_for_store,
+        }
+        for name, target in targets.items():
+            threading.Thread(target=target, name=name, daemon=True).start()
+
+    def _listen(self, name: str) -> socket.socket:
+        path = self._directory / name
         if path.is_socket():
             path.unlink()
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -86,7 +98,17 @@ class Mounter(DescriptorExchange):
             listener.bind(address)
         path.chmod(0o600)  # No process can connect before `listen`.
         listener.listen()
-        threading.Thread(target=self._accept, args=(listener,), name="plugin-link", daemon=True).start()
+        return listener
+
+    def _find_problem(self) -> str | None:
+        """Return why some mount of the node may be without a server."""
+        with self._changed:
+            if self._is_stopping:
+                return "The mounter is stopping."
+            if not self._knows_all_mounts:
+                return "The node plugin has not connected yet."
+            problems = (supervised.servers.find_problem() for supervised in self._supervised.values())
+            return next(filter(None, problems), None)
 
     def hand_over(self) -> None:
         """Stop all servers concurrently, and return when the plugin keeps the descriptors for a successor."""
@@ -113,6 +135,7 @@ class Mounter(DescriptorExchange):
                 if not self._is_stopping:
                     self._supervise(mount_id)
             case Synced():
+                self._knows_all_mounts = True
                 for mount_id in self._list_state():
                     if mount_id not in self._held:
                         self._delete_state(mount_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -30,7 +31,10 @@ class VolumeServers:
         is_in_use: bool,
         on_ready: Callable[[], None],
     ) -> None:
-        """Prepare to serve a mount. Unless it `is_in_use`, a first server that cannot start ends it."""
+        """Prepare to serve a mount. Unless it `is_in_use`, a first server that cannot start ends it.
+
+        Later failures are retried without a time limit, because pods cannot mount a volume again.
+        """
         self.mount, self.descriptor = held
         self._on_ready = on_ready
         self._reported: CsiError | None = None
@@ -43,7 +47,7 @@ class VolumeServers:
         ]  # fmt: skip
         self._supervisor = ServerSupervisor(
             self.descriptor, state_directory, arguments, on_ready=self._note_ready,
-            retries_first_start=is_in_use, stderr=self._log_writer,
+            retries_first_start=is_in_use, give_up_seconds=math.inf, stderr=self._log_writer,
         )  # fmt: skip
 
     def run(self) -> tuple[SupervisionEnd, CsiError | None]:
@@ -60,6 +64,12 @@ class VolumeServers:
         return end, self._reported or CsiError(
             StatusCode.UNAVAILABLE, f"The volume's server exited with status {exit_code}."
         )
+
+    def find_problem(self) -> str | None:
+        """Return why the users of the mount are waiting for a server, if they are."""
+        if not self._supervisor.is_interrupted:
+            return None
+        return f"The volume {self.mount.volume_id} has no server. {self._reported or 'One is starting.'}"
 
     def stop(self) -> None:
         """Make the server store everything and exit, and start no other."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 import logging
 import os
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
+from blockstore.codec.credential import read_bundle
 from blockstore.errors import InvalidRequest, of_path
 from blockstore.gateway.csi.identity import identity_routes
 from blockstore.gateway.csi.messages import RegistrationStatus
@@ -61,15 +62,26 @@ def run_node_plugin(
         stop.wait()
 
 
-def run_mounter(state_directory: Path, store_options: Sequence[str]) -> None:
-    """Serve the plugin's mounts until a signal arrives."""
+def run_mounter(
+    state_directory: Path,
+    store_options: Sequence[str],
+    credentials: str | None,
+    check_store: Callable[[], None],
+) -> None:
+    """Serve the plugin's mounts until a signal arrives. Readiness requires that `check_store` passes.
+
+    Raises:
+        InvalidRequest: The credential file is missing or malformed. The plugin keeps the mounts.
+    """
+    if credentials is not None:
+        read_bundle(credentials)
     configure_logging()
     raise_descriptor_limit()
     mounter = Mounter(state_directory, store_options)
     try:
         mounter.lock()
         stop = _StopRequest()
-        mounter.start()
+        mounter.start(check_store)
     except OSError as error:
         raise of_path(error, str(state_directory)) from None
     stop.wait()

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import click
 
+from blockstore.api.location import ClusterLocation
 from blockstore.errors import InvalidRequest
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
@@ -105,7 +106,14 @@ def mounter(state: Path) -> None:
     from blockstore.gateway.csi.node_process_driver import run_mounter
 
     config = settings()
-    config.location()  # A missing store or credential is reported now, and not for each volume.
+    location = config.location()  # A malformed address is reported now, and not for each volume.
+    credentials = location.credentials if isinstance(location, ClusterLocation) else None
+
+    def check_store() -> None:
+        if isinstance(location, ClusterLocation):  # This process must not become an embedded store's server.
+            with config.open() as store:
+                store.file_trees()
+
     options = {"--store": config.store, "--credentials": config.credentials}
     store_options = [f"{option}={value}" for option, value in options.items() if value]
-    run_mounter(state, store_options + ["--read-only"] * config.read_only)
+    run_mounter(state, store_options + ["--read-only"] * config.read_only, credentials, check_store)

@@ -6,6 +6,7 @@ import errno
 import os
 import subprocess
 import sys
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.errors import InvalidRequest, NotFound, in_use
+from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
 from blockstore.gateway.fuse.mount_sync_driver import sync_mount
@@ -209,9 +210,16 @@ def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> 
 async def _serve_descriptor(
     config: CliSettings, options: MountOptions, state_dir: Path, file: int, is_supervised: bool
 ) -> None:
-    """Serve a descriptor that another process has mounted. Looking at the mount point would deadlock."""
-    from blockstore.gateway.fuse.takeover.kernel_driver import check_descriptor
-    from blockstore.gateway.fuse.takeover.server_driver import serve_descriptor, terminate_when_closed
+    """Serve a descriptor that another process has mounted. Looking at the mount point would deadlock.
+
+    The exit code of NotFound makes the keeper give up, so it must not result from a wrong store location.
+    """
+    from blockstore.gateway.fuse.takeover.kernel_driver import check_descriptor, read_token
+    from blockstore.gateway.fuse.takeover.server_driver import (
+        check_same_store,
+        serve_descriptor,
+        terminate_when_closed,
+    )
     from blockstore.gateway.fuse.takeover.state_dir_driver import claim_state_dir
 
     def on_ready() -> None:
@@ -223,13 +231,23 @@ async def _serve_descriptor(
     os.set_inheritable(file, False)
     if is_supervised:
         terminate_when_closed(0)
-    with claim_state_dir(state_dir):
-        async with open_async_store(config) as store:
+    async with AsyncExitStack() as stack:
+        stack.enter_context(claim_state_dir(state_dir))
+        try:
+            store = await stack.enter_async_context(open_async_store(config))
+        except NotAStore as error:
+            if read_token(file):
+                raise Unavailable(str(error)) from error
+            raise
+        try:
             await serve_descriptor(
                 store, await _open_tree(store, options), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
                 on_ready=on_ready,
             )  # fmt: skip
+        except NotFound:
+            check_same_store(store, file, state_dir)
+            raise
 
 
 def _announce(config: CliSettings, options: MountOptions) -> None:

@@ -26,6 +26,9 @@ from blockstore.gateway.fuse.takeover.restarts import HOPELESS_ATTEMPTS
 from tests.support.mounts.crash_workload import FIXED_CONTENT, WORKLOADS
 from tests.support.mounts.exported import COMMAND, errno_of, signal_and_wait
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
+from tests.support.processes.fixtures import cluster
+
+__all__ = ["cluster"]
 
 
 class KeptMount:
@@ -150,6 +153,24 @@ def test_callers_fail_if_no_server_can_start(kept, store) -> None:
     assert errno_of(os.statvfs, kept.path) in (errno.ENOTCONN, errno.ECONNABORTED)
     assert keeper.end(0) == Unavailable.exit_code
     assert is_tree_mounted(kept.path)  # so that nothing is written to the directory below
+
+
+def test_mount_outlasts_a_broken_credential_file(namespace, cluster, tmp_path) -> None:
+    key = tmp_path / "key.pem"
+    with blockstore.open(cluster.location, credentials=cluster.credentials) as store:
+        store.create_file_tree("home").write("a", b"content")
+        store.create_credential("keeper", "edit", key)
+    kept, correct = KeptMount(cluster.location, "home", tmp_path), key.read_bytes()
+    try:
+        keeper = kept.start("--credentials", str(key))
+        key.write_text("garbage")
+        signal_and_wait(kept.read_pid("server"), signal.SIGTERM)
+        deaths = (line for line in keeper.process.stderr if "server_died" in line)
+        assert len(list(islice(deaths, HOPELESS_ATTEMPTS + 1))) > HOPELESS_ATTEMPTS
+        key.write_bytes(correct)
+        assert (kept.path / "a").read_bytes() == b"content"
+    finally:
+        kept.close()
 
 
 def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> None:

@@ -16,7 +16,7 @@ from typing import TypeVar
 T = TypeVar("T")
 R = TypeVar("R")
 
-COPIED = ("blockstore", "cli", "tests", "chaos", "docs")
+COPIED = ("blockstore", "cli", "tests", "chaos", "docs", "packaging")
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 
 import pytest
@@ -14,7 +15,7 @@ from blockstore.codec.files.takeover_file import (
     decode_takeover_log,
     encode_record,
 )
-from blockstore.errors import Corrupt, NotFound, Unavailable, UnknownFormat
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.takeover.restarts import GIVE_UP_SECONDS, HOPELESS_ATTEMPTS, RestartPolicy
 from blockstore.gateway.fuse.takeover.rules import choose_locks
 from blockstore.gateway.fuse.takeover.state_dir_driver import (
@@ -90,10 +91,19 @@ def run_until_given_up(exit_code: int, served_seconds: float | None) -> tuple[in
     return 1_000, now
 
 
+@pytest.mark.parametrize("error", [Unavailable, InvalidRequest, PermissionDenied, UnknownFormat])
 @pytest.mark.parametrize("served_seconds", [None, 0.5])
-def test_failing_servers_are_retried_until_the_deadline(served_seconds) -> None:
-    _, seconds = run_until_given_up(Unavailable.exit_code, served_seconds)
+def test_failing_servers_are_retried_until_the_deadline(served_seconds, error) -> None:
+    _, seconds = run_until_given_up(error.exit_code, served_seconds)
     assert seconds == pytest.approx(GIVE_UP_SECONDS, abs=3)
+
+
+def test_retries_can_be_unlimited() -> None:
+    policy = RestartPolicy(0.0, math.inf)
+    assert policy.next_delay(1, -9, 0.5, is_unmounted=False) is not None
+    assert (
+        policy.next_delay(100 * GIVE_UP_SECONDS, Unavailable.exit_code, None, is_unmounted=False) is not None
+    )
 
 
 def test_deleted_tree_ends_the_retries_early() -> None:

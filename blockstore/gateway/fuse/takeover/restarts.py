@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 
 from blockstore.backoff import Backoff
-from blockstore.errors import InvalidRequest, NotFound, UnknownFormat
+from blockstore.errors import NotFound
 
 FINISH_SIGNAL = signal.SIGUSR1
 """Makes a server hand over and then clean up as after an unmount, because it will have no successor."""
@@ -17,12 +17,13 @@ HEALTHY_SECONDS = 10.0
 """A server that dies sooner is restarted with a growing delay."""
 DELAY_SECONDS_MAX = 2.0
 HOPELESS_ATTEMPTS = 3
-_PERMANENT_CODES = (InvalidRequest.exit_code, NotFound.exit_code, UnknownFormat.exit_code)
+"""The attempts after the tree was unmounted or found to be gone. An operator can correct all other errors."""
 
 
 class RestartPolicy:
-    def __init__(self, now: float) -> None:
-        self.deadline = now + GIVE_UP_SECONDS
+    def __init__(self, now: float, give_up_seconds: float = GIVE_UP_SECONDS) -> None:
+        self._give_up_seconds = give_up_seconds
+        self.deadline = now + give_up_seconds
         """The time by which a server must be ready."""
         self._backoff = Backoff(0.02, DELAY_SECONDS_MAX)
         self._n_hopeless = 0
@@ -42,13 +43,13 @@ class RestartPolicy:
             self._n_hopeless = 0
             # A server that fails by itself right after every start does not help the callers.
             if served_seconds >= HEALTHY_SECONDS or exit_code <= 0:
-                self.deadline = now + GIVE_UP_SECONDS
+                self.deadline = now + self._give_up_seconds
             if served_seconds >= HEALTHY_SECONDS or exit_code == 0:
                 self._backoff.reset()
                 return 0.0
-        elif is_unmounted or exit_code in _PERMANENT_CODES:
+        elif is_unmounted or exit_code == NotFound.exit_code:
             self._n_hopeless += 1
             if served_seconds is not None:
-                self.deadline = now + GIVE_UP_SECONDS
+                self.deadline = now + self._give_up_seconds
         delay = self._backoff.next()
         return None if self._n_hopeless >= HOPELESS_ATTEMPTS or now + delay >= self.deadline else delay

@@ -71,6 +71,19 @@ def terminate_when_closed(pipe: int) -> None:
     threading.Thread(target=wait, name="lifeline", daemon=True).start()
 
 
+def check_same_store(store: Store, file: int, state_dir: Path) -> None:
+    """Raise InvalidRequest if the descriptor was served from another store, which may still have its tree."""
+    if not (token := read_token(file)):
+        return
+    for record in read_records(state_dir):
+        if not isinstance(record, ConnectionRecord) or record.token != token:
+            continue
+        if record.cluster_id != store._ready.cluster.cluster_id:
+            raise InvalidRequest(
+                "The tree was mounted from another store. Correct the store's location and the credential."
+            )
+
+
 async def serve_descriptor(
     store: Store,
     tree: FileTree,

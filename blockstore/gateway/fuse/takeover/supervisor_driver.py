@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
-from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, RestartPolicy
+from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, GIVE_UP_SECONDS, RestartPolicy
 from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME
 
 log = logging.getLogger("blockstore.fuse")
@@ -54,6 +54,7 @@ class ServerSupervisor:
         *,
         on_ready: Callable[[str], None] = lambda line: None,
         retries_first_start: bool = False,
+        give_up_seconds: float = GIVE_UP_SECONDS,
         stderr: int | None = None,
     ) -> None:
         """Create a supervisor. The caller keeps owning `file`.
@@ -64,9 +65,10 @@ class ServerSupervisor:
             arguments: The arguments of `blockstore mount`, such as `TREE DIR --export STATE_DIR`.
             on_ready: Called with the line that each server prints when it serves.
             retries_first_start: Treat the first server like later ones, because the mount is already in use.
+            give_up_seconds: How long to retry errors that an operator can correct. It may be infinite.
             stderr: The descriptor for the messages of all servers, instead of this process's.
         """
-        self._stderr = stderr
+        self._stderr, self._give_up_seconds = stderr, give_up_seconds
         self._file, self._state_dir, self._arguments = file, state_dir, arguments
         self._on_ready, self._is_established = on_ready, retries_first_start
         self._stopping = threading.Event()
@@ -74,6 +76,12 @@ class ServerSupervisor:
         self._process: subprocess.Popen[bytes] | None = None
         self._serving: subprocess.Popen[bytes] | None = None  # until it is told to finish
         self._is_finishing = False
+
+    @property
+    def is_interrupted(self) -> bool:
+        """Whether the mount may have callers, but no server answers them."""
+        process = self._serving
+        return self._is_established and (process is None or process.returncode is not None)
 
     def hand_over(self) -> None:
         """Replace the current server with one that runs the newest installed code."""
@@ -96,7 +104,7 @@ class ServerSupervisor:
 
     def run(self) -> SupervisionResult:
         """Keep a server running. If this process dies, its server hands over and exits."""
-        policy = RestartPolicy(time.monotonic())
+        policy = RestartPolicy(time.monotonic(), self._give_up_seconds)
         while True:
             exit_code, served_seconds = self._run_server(policy.deadline)
             is_unmounted = self._is_finishing or has_ended(self._file)
@@ -147,7 +155,7 @@ class ServerSupervisor:
         assert process.stdout is not None
         poll = select.poll()
         poll.register(process.stdout, select.POLLIN)
-        if not poll.poll(max(0.0, deadline - time.monotonic()) * 1000):
+        if not poll.poll(min(max(0.0, deadline - time.monotonic()), GIVE_UP_SECONDS) * 1000):
             process.kill()
             return ""
         return process.stdout.readline().decode(errors="replace").rstrip("\n")
