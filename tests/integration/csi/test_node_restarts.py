@@ -269,11 +269,11 @@ def test_an_unreachable_store_causes_no_replacement(node, cluster, tree) -> None
     node.stage(tree.name)
     first = node.publish(tree.name, "first")
     servers = node.mounter.children()
-    with frozen(cluster):
-        with pytest.raises(CsiError) as caught:
-            node.publish(tree.name, "second")
-        assert caught.value.code == StatusCode.UNAVAILABLE
-        assert node.mounter.children() == servers
+    with ThreadPoolExecutor(1) as pool, frozen(cluster):
+        published = pool.submit(node.publish, tree.name, "second")
+        wait_until(lambda: published.done() or node.mounter.children() != servers)
+        assert node.mounter.children() == servers  # A second server would take over once the store is back.
+        assert published.exception().code == StatusCode.UNAVAILABLE
     wait_until(lambda: not node.stats(tree.name, first).volume_condition.abnormal)
     assert node.publish(tree.name, "second").stat().st_dev == first.stat().st_dev
 
