@@ -22,8 +22,8 @@ VERSIONS = {"3": "vers=3,nolock", "4.2": "vers=4.2"}
 DISRUPTIONS: dict[str, Callable[[NfsServer], None]] = {
     "dropped-cache": NfsServer.drop_caches,
     "killed-server": NfsServer.kill_server_process,
-    "killed-mount": NfsServer.kill_mount,
     "replaced-mount": NfsServer.replace_mount,
+    "killed-mount": NfsServer.kill_mount,  # last, because unmounting reports the losses of the two above
 }
 STAGES = (*DISRUPTIONS, "unmounted")
 FINISHED = "== all checks have run"
