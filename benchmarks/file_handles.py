@@ -108,8 +108,8 @@ def run_steps(mount: ExportedMount, n_files: int) -> None:
     with mount.running():
         with mount.measured("list the root of a new mount"):
             os.listdir(mount.path)
-        with mount.measured(f"`stat` all {n_files:,} files"):
-            for index in range(n_files):
+        with mount.measured(f"`stat` {n_files // 20:,} files"):
+            for index in range(n_files // 20):
                 os.stat(mount.path / format_path(index))
         handles = [get_handle(path) for path in paths]
         for path in paths[N_HANDLES:]:

@@ -60,12 +60,13 @@ def measure(other_python: str, n_rounds: int) -> str:
         create_source(Path(name), N_FILES)
         directory = Path(name, "mount")
         directory.mkdir()
-        sides = [[sys.executable], [os.path.abspath(other_python)], [sys.executable, "--export", "state"]]
+        sides = [[sys.executable], [os.path.abspath(other_python)], [sys.executable, "--export"]]
         for number in range(n_rounds):
             for side in ((number + step) % len(sides) for step in range(len(sides))):
                 python, *options = sides[side]
                 tree = store.create_file_tree(f"tree-{number}-{side}")
                 command = [python, "-m", "blockstore_cli.main", "mount", tree.name, str(directory), *options]
+                command += [f"state-{number}"] if options else []
                 command += ["--store", cluster.location, "--credentials", str(cluster.credentials)]
                 results[side].append(run_workloads(command, directory))
     rows = []
