@@ -48,7 +48,7 @@ RecordT = TypeVar("RecordT", bound=TakeoverRecord)
 
 
 def unusable_state_dir(state_dir: Path, error: OSError) -> BlockStoreError:
-    """Return the error for a failed access. A keeper retries all of them but InvalidRequest."""
+    """Return the error for a failed access to the state directory."""
     message = f"Cannot use {state_dir} as the state directory: {error.strerror}."
     failure: BlockStoreError
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
