@@ -82,8 +82,13 @@ class SnapshotDirectories:
         return {record.name.encode(): record for record in records}
 
     async def _fetch_snapshots(self) -> list[SnapshotRecord]:
+        """Fetch all snapshots, and drop the caches of deleted ones."""
+        cached = set(self._snapshots)  # the response may lack a snapshot that is cached during the request
         snapshots = await self._state.tree.snapshots(timeout=TIMEOUT_SECONDS)
-        return [snapshot.record for snapshot in snapshots if snapshot.record is not None]
+        records = [snapshot.record for snapshot in snapshots if snapshot.record is not None]
+        for sequence in cached - {record.sequence for record in records}:
+            self._snapshots.pop(sequence, None)
+        return records
 
     def _as_of(self, record: SnapshotRecord) -> TreeAccess:
         """Return the cached `TreeAccess` for a snapshot, creating it on first use."""

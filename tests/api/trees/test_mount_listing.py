@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import struct
+import weakref
 from pathlib import Path
 
 import pytest
@@ -96,3 +98,23 @@ def test_exported_listing_fetches_each_name_about_once(
     monkeypatch.setattr(TreeAccess, "list_names", count_names)
     trio.run(check)
     assert len(names) <= sum(page_sizes) < 1.1 * len(names)
+
+
+def test_caches_of_deleted_snapshots_are_freed(tmp_path: Path) -> None:
+    """A share stays mounted for months, while a schedule takes and deletes snapshots."""
+
+    async def check() -> None:
+        async with blockstore.aio.open(tmp_path / "store") as store:
+            tree = await store.create_file_tree("home")
+            mounted = MountState(tree)
+            snapshots, caches = SnapshotDirectories(mounted), {}
+            for name in ("deleted", "kept"):
+                sequence = (await tree.snapshot(name)).record.sequence
+                caches[name] = weakref.ref(await snapshots.fetch_access(sequence))
+            await tree.delete_snapshot("deleted")
+            entries = await snapshots.list_entries(mounted.nodes.note_snapshot_list(mounted.nodes.root))
+            assert [name for name, _, _ in entries] == [b"kept"]
+            gc.collect()
+            assert [name for name, cache in caches.items() if cache()] == ["kept"]
+
+    trio.run(check)
