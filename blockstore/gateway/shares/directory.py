@@ -80,9 +80,10 @@ def format_mount_unit(mount_point: str) -> str:
     return unit
 
 
-def format_dependencies(service: str, mount_unit: str) -> list[str]:
-    """Return comment lines with a drop-in that runs `service` only while the tree is mounted."""
+def format_header(service: str, mount_unit: str) -> list[str]:
+    """Return the first lines, with a drop-in that runs `service` only while the tree is mounted."""
     return [
+        "",  # The text is appended to a file whose last line may lack a newline.
         f"# Run the server only while the tree is mounted. Add this with `systemctl edit {service}`:",
         "#   [Unit]",
         f"#   BindsTo={mount_unit}",

@@ -13,7 +13,7 @@ from blockstore.gateway.shares.directory import (
     SharedDirectory,
     check_shareable,
     find_permission_warnings,
-    format_dependencies,
+    format_header,
     format_mount_unit,
     refusal,
 )
@@ -41,7 +41,7 @@ def configure_nfs(directory: SharedDirectory, clients: Sequence[str]) -> ShareCo
     line = " ".join([path, *(f"{client}({','.join(options)})" for client in clients)])
     mount_unit = format_mount_unit(directory.mount_point)
     return ShareConfiguration(
-        "\n".join([*format_dependencies(SERVICE, mount_unit), line]),
+        "\n".join([*format_header(SERVICE, mount_unit), line]),
         {"clients": clients, "options": options, "fsid": fsid},
         SERVICE,
         mount_unit,

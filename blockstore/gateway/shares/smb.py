@@ -13,7 +13,7 @@ from blockstore.gateway.shares.directory import (
     SharedDirectory,
     check_shareable,
     find_permission_warnings,
-    format_dependencies,
+    format_header,
     format_mount_unit,
     refusal,
 )
@@ -47,7 +47,7 @@ def configure_smb(directory: SharedDirectory, name: str | None) -> ShareConfigur
         )
     groups = _choose_parameters(directory)
     mount_unit = format_mount_unit(directory.mount_point)
-    lines = [*format_dependencies(SERVICE, mount_unit), *_LAZY_UNMOUNT_ADVICE, f"[{name}]"]
+    lines = [*format_header(SERVICE, mount_unit), *_LAZY_UNMOUNT_ADVICE, f"[{name}]"]
     for comment, parameters in groups.items():
         lines += [f"  # {comment}"] * bool(comment)
         lines += [f"  {key} = {value}" for key, value in parameters.items()]

@@ -26,7 +26,12 @@ def test_export_line() -> None:
     options = "(rw,sync,no_subtree_check,mountpoint,fsid=67f2f52a-ae6b-5c28-ac35-3d6aa6829193)"
     *comments, line = configure_nfs(mounted('/srv/a b#"é'), ["host", "fd00::/64"]).text.splitlines()
     assert line == rf"/srv/a\040b\043\042\303\251 host{options} fd00::/64{options}"
-    assert all(comment.startswith("#") for comment in comments)
+    assert all(comment.startswith("#") for comment in comments if comment)
+
+
+def test_appending_keeps_an_unterminated_last_line() -> None:
+    for configuration in (configure_smb(mounted(), None), configure_nfs(mounted(), ["host"])):
+        assert f"path = /srv/old{configuration.text}".splitlines()[0] == "path = /srv/old"
 
 
 def test_fsid_follows_the_identity() -> None:
