@@ -82,7 +82,10 @@ class DirtyRecord(TakeoverRecord, frozen=True, tag="dirty"):
 
 
 class LossRecord(TakeoverRecord, frozen=True, tag="loss"):
-    """A file whose lost changes no fsync through a later handle has reported. The key is its node ID."""
+    """A file whose lost changes no fsync through a later handle has reported. The key is its inode number."""
+
+    home: bytes = b""  # empty if it is unknown
+    is_missing: bool = False  # its creation is among the changes
 
 
 class StatusRecord(TakeoverRecord, frozen=True, tag="status"):

@@ -83,6 +83,8 @@ class FileHandlers:
         if not self._state.access.quota.is_current or not may_buffer(self._state, n_bytes):
             return None
         self._put(file, start, r.body[p.WRITE_IN.size :], appends=appends)
+        if self._state.incomplete.marks and not appends:
+            self._state.incomplete.note_overwrite(file.node.ino, start, start + n_bytes)
         return p.WRITE_OUT.pack(n_bytes, 0)
 
     def _put(self, file: OpenFile[FuseNode], start: int, data: bytes | memoryview, *, appends: bool) -> None:
@@ -112,7 +114,7 @@ class FileHandlers:
                 return None
             # The last close has failed. Drop the writes now, so that the next request does not see them.
             self._state.lost_writes.record(file.node, file.reported_error, is_reported=True)
-            self._state.on_discard(file.node.id)
+            self._state.mark_incomplete(file)
             self._state.lost_writes.mark_stale(file.node)
             self._state.invalidate_attributes(file.node.id)
         del self._state.handles[number]
@@ -158,6 +160,8 @@ class FileHandlers:
         if truncates and file.inode.size:
             async with file.changing():
                 file.truncate(0, time.time_ns())
+        if truncates:
+            self._state.incomplete.note_truncation(node.ino, 0)
         if not self._state.seconds(node.access):
             self._state.invalidate_attributes(node.id)
         return self._finish_open(node, file, flags)
@@ -254,6 +258,7 @@ class FileHandlers:
             return created[0], sequence
 
         file.deferred_create = be_born
+        self._state.incomplete.note_name_used(spot.key)
         self._state.deferred[parent.ino, name] = file
         return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
 
@@ -271,13 +276,13 @@ class FileHandlers:
 
     async def _write(self, r: FuseRequest) -> bytes:
         """Handle WRITE. If it comes from a memory mapping, no caller receives its error."""
-        number, _, _, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
+        number, start, n_bytes, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
         file = self._state.handle(number).file
         try:
             return await self._accept_write(r)
         except (OSError, BlockStoreError) as error:
             if write_flags & p.WRITE_CACHE:
-                self._state.note_lost_pages(file, error)
+                self._state.note_lost_pages(file, start, n_bytes, error)
             raise
 
     async def _accept_write(self, r: FuseRequest) -> bytes:
@@ -292,6 +297,8 @@ class FileHandlers:
                 self._put(file, start, data, appends=appends)
         else:
             await file.write_through(lambda: self._put(file, start, data, appends=appends))
+        if not appends:
+            self._state.incomplete.note_overwrite(file.node.ino, start, start + n_bytes)
         if flags & SYNC_FLAGS:
             await file.flush()
             await self._state.access.sync()
@@ -326,6 +333,8 @@ class FileHandlers:
             except (OSError, BlockStoreError) as error:
                 if handle.is_writable:
                     file.reported_error = error
+                    if r.op == FuseOp.FSYNC:
+                        file.fsync_error = error
                 self._state.invalidate_attributes(file.node.id)  # RELEASE may change the size
                 raise
             is_cache_valid = file.inode.size <= SPAN_BYTES and not file.has_moved
@@ -335,8 +344,22 @@ class FileHandlers:
         else:
             await self._state.access.sync()
         if handle.error_code:
+            if r.op == FuseOp.FSYNC:
+                self._state.incomplete.note_reported(file.node.ino)
             refuse(handle.error_code, "it")
+        if r.op == FuseOp.FSYNC and not file.node.access.at:
+            self._report_loss(file.node.ino)
         return b""
+
+    def _report_loss(self, ino: int) -> None:
+        """End a file's mark at an fsync, and raise EIO unless an earlier fsync has reported the loss.
+
+        On an exported mount, the earlier fsync may have been that of another NFS client.
+        """
+        if (mark := self._state.incomplete.marks.get(ino)) is not None:
+            self._state.incomplete.forget(ino)
+            if not mark.is_reported or self._state.export is not None:
+                refuse(errno.EIO, "it")
 
     async def _release(self, r: FuseRequest) -> bytes:
         """Handle RELEASE. The kernel ignores the result, so a write error goes to `LostWrites`."""
@@ -398,3 +421,4 @@ class FileHandlers:
             file.truncate(size, now)
         if not file.n_open:
             await file.flush()
+        self._state.incomplete.note_truncation(node.ino, size)

@@ -17,6 +17,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.publishing_driver import check_directory_complete, check_file_complete
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
@@ -77,6 +78,7 @@ class NamespaceHandlers:
         finally:
             leases.abort_acquire(parent.ino)
         [inode] = created
+        self._state.incomplete.note_name_used(entry_key(parent.ino, name))
         return self._state.nodes.note(self._state.access, inode, entry_key(parent.ino, name)), inode, sequence
 
     async def _make_special(self, r: FuseRequest) -> bytes:
@@ -127,7 +129,7 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction:
             source = await self._resolve_node(node)
-            self._state.check_intact(node.ino, node.home)
+            await check_file_complete(self._state, node.ino, node.home)
             target = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
             return rules.link(source, target, rules.SUPERUSER, time.time_ns())
 
@@ -160,6 +162,8 @@ class NamespaceHandlers:
     async def _finish_unlink(self, spot: ResolvedPath, *, was_open: bool) -> None:
         """Update a file that was open when it lost a name, so that its handles remain usable."""
         inode = spot.inode
+        if inode is not None and inode.links <= 1 and not was_open:
+            self._state.incomplete.forget(inode.ino)
         if inode is None or inode.is_directory or not was_open:
             return
         if not self._is_open(spot):  # it was closed during the removal
@@ -238,8 +242,10 @@ class NamespaceHandlers:
             source = await self._state.access.resolve(source_parent.ino, names[0], refresh=refresh)
             target = await self._state.access.resolve(target_parent.ino, names[1], refresh=refresh)
             for spot in (source, target) if flags & p.RENAME_EXCHANGE else (source,):
-                if spot.inode is not None:
-                    self._state.check_intact(spot.inode.ino, spot.key)
+                if spot.inode is not None and spot.inode.is_directory:
+                    await check_directory_complete(self._state, spot.inode.ino)
+                elif spot.inode is not None:
+                    await check_file_complete(self._state, spot.inode.ino, spot.key)
             ancestry = TreeTransaction()
             if any(spot.inode is not None and spot.inode.is_directory for spot in (source, target)):
                 source = source._replace(
@@ -274,6 +280,7 @@ class NamespaceHandlers:
         if is_done:
             source, target = spots
             assert source.inode is not None
+            self._state.incomplete.note_name_used(target.key)
             if not flags & p.RENAME_EXCHANGE:
                 if target.inode is not None and target.inode.is_directory:
                     self._state.nodes.removed(target.inode)

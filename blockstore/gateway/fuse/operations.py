@@ -20,6 +20,7 @@ from blockstore.gateway.fuse.listing import ListingHandlers
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.publishing_driver import report_missing_files
 from blockstore.gateway.fuse.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
@@ -184,6 +185,8 @@ class FuseDispatcher:
     async def _sync_directory(self, r: FuseRequest) -> bytes:
         """Handle FSYNCDIR by storing the pending changes of the entire mount."""
         await self._state.access.sync()
+        if self._state.incomplete.missing:
+            await report_missing_files(self._state, r.node)
         return b""
 
     async def _no_op(self, r: FuseRequest) -> bytes:

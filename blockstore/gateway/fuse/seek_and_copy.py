@@ -14,6 +14,7 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.publishing_driver import check_file_complete
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models.tree import SPAN_BYTES, span_of, span_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
@@ -70,7 +71,7 @@ class SeekAndCopyHandlers:
         source, file = self._state.handle(source_handle).file, self._state.handle(target_handle).file
         self._state.writable(file.node.id)
         if not source.node.access.at:
-            self._state.check_intact(source.node.ino, source.node.home)
+            await check_file_complete(self._state, source.node.ino, source.node.home)
         await source.flush()
         await file.flush()
         end = min(start + length, source.inode.size, start + SPANS_MAX * SPAN_BYTES)

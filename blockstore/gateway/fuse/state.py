@@ -20,6 +20,7 @@ from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
+from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.models.tree import (
@@ -86,6 +87,7 @@ class MountState:
         self.nodes = _create_node_table(self.access, export)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.lost_writes = LostWrites()
+        self.incomplete = IncompleteFiles()
         self.read_ahead = FileReadAhead()
         self.small_files = SmallFileReadAhead(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
@@ -100,10 +102,6 @@ class MountState:
 
         A process that opens or locks a file must see its current size.
         """
-        self.on_discard: Callable[[int], None] = lambda node: None
-        """Is called with a node's ID before its buffered writes are discarded."""
-        self.check_intact: Callable[[int, bytes], None] = lambda ino, home: None
-        """Raises EIO if the file with this inode number and key must not be published, having lost writes."""
 
     def _resolve_versions(self) -> None:
         for file in self.files:
@@ -200,11 +198,12 @@ class MountState:
             if isinstance(handle, FuseFileHandle) and handle.file is file and handle.is_writable
         ]
 
-    def note_lost_pages(self, file: OpenFile[FuseNode], error: Exception) -> None:
+    def note_lost_pages(self, file: OpenFile[FuseNode], start: int, n_bytes: int, error: Exception) -> None:
         """Record that the kernel could not write back pages of a memory mapping.
 
         The kernel does not try again, and tells only the next close, which may be that of a duplicate.
         """
+        self.incomplete.add(file.node.ino, LossMark(file.node.home, start, start + n_bytes))
         writers = self.find_writers(file)
         if not writers or not all(handle.error_code for handle in writers):
             self.lost_writes.record(file.node, error, is_reported=False)
@@ -212,14 +211,22 @@ class MountState:
             handle.error_code = find_errno(error)
         self.lost_writes.mark_stale(file.node)
 
+    def mark_incomplete(self, file: OpenFile[FuseNode]) -> None:
+        """Mark a file whose buffered changes are about to be discarded."""
+        node, is_missing = file.node, file.deferred_create is not None
+        start, end = (None if is_missing else file.changed_range) or (0, UNKNOWN_END)
+        is_reported = file.reported_error is not None and file.fsync_error is not None
+        self.incomplete.add(node.ino, LossMark(node.home, start, end, is_missing, is_reported))
+        if is_missing and is_reported:  # its writer knows, and has no file to remove
+            self.incomplete.forget_home(node.ino)
+
     async def discard_changes(self, file: OpenFile[FuseNode], error: Exception) -> None:
         """Discard the buffered writes that `error` kept from being stored, and the kernel's cached pages.
 
         The writer or `blockstore umount` gets an error for these writes, so they must not be stored later.
         """
         self.lost_writes.record(file.node, error, is_reported=file.reported_error is not None)
-        self.on_discard(file.node.id)
-        await file.discard_changes()
+        await file.discard_changes(lambda: self.mark_incomplete(file))
         file.node.cached = None
         await self.invalidate_data(file.node.id)
 

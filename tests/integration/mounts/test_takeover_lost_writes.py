@@ -129,6 +129,26 @@ def test_file_with_a_loss_is_not_published(held, ending) -> None:
     assert held.stored("doc") == b"new"
 
 
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_directory_with_a_loss_is_not_published(capfd, begin, is_stored) -> None:
+    held = begin()
+    (held.path / "out.tmp/sub").mkdir(parents=True)
+    if is_stored:
+        (held.path / "out.tmp/sub/a").touch()
+    writer = held.open("out.tmp/sub/a", NEW | os.O_TRUNC)
+    os.write(writer, b"lost")
+    held.crash()
+    held.close_file(writer)
+    for _ in range(2):
+        assert errno_of(os.rename, held.path / "out.tmp", held.path / "out") == errno.EIO
+        assert "incomplete_file_refused path='/out.tmp/sub/a'" in capfd.readouterr().err
+        held.hand_over()
+    accepted = held.open("out.tmp/sub/a" if is_stored else "out.tmp/sub", os.O_RDONLY)
+    assert errno_of(os.fsync, accepted) == errno.EIO
+    held.crash()
+    (held.path / "out.tmp").rename(held.path / "out")
+
+
 def test_repeated_rename_does_not_publish_a_loss(begin) -> None:
     held = begin(fault="read:RENAME")
     held.tree.write("doc", b"precious")

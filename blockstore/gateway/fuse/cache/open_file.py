@@ -82,6 +82,8 @@ class OpenFile(Generic[NodeT]):
         """
         self.reported_error: Exception | None = None
         """The error that a writer's close or fsync got, unless the file was written or stored since."""
+        self.fsync_error: Exception | None = None
+        """The last error that a writer's fsync got. It is current only while `reported_error` is set."""
         self.guards: list[Guard] = []
         """Conditions that make every flush depend on the locks that local processes hold on the file."""
 
@@ -107,6 +109,14 @@ class OpenFile(Generic[NodeT]):
     def padding_bytes_max(self) -> int:
         """An upper bound for the zeros that are stored around buffered writes into holes."""
         return min(len(self._dirty) * SPAN_BYTES, self.inode.size)
+
+    @property
+    def changed_range(self) -> tuple[int, int] | None:
+        """The start and end of the bytes that buffered writes and truncations affect, if there are any."""
+        bounds = [offset for start, part in self._dirty for offset in (start, start + len(part))]
+        if self._size is not None:
+            bounds += [self._base_bytes, self._stored.size, self.inode.size]
+        return (min(bounds), max(bounds)) if bounds else None
 
     @property
     def _base_bytes(self) -> int:
@@ -224,7 +234,7 @@ class OpenFile(Generic[NodeT]):
     def _note_written(self, size: int, now: int) -> None:
         """Update the local size, times and mode after a write, and mark the file dirty."""
         self._attributes.pop("mtime", None)
-        self.reported_error = None
+        self.reported_error = self.fsync_error = None
         self.inode = self.inode._replace(size=size, mtime=now, ctime=now, mode=without_suid(self.inode.mode))
         self.dirty_since = min(self.dirty_since, self._access.now())
 
@@ -278,9 +288,15 @@ class OpenFile(Generic[NodeT]):
             await self._store_large()
         self.dirty_since = float("inf")
 
-    async def discard_changes(self) -> None:
-        """Discard buffered changes that cannot be stored. The writer must get an error for them."""
+    async def discard_changes(self, note_loss: Callable[[], None]) -> None:
+        """Discard buffered changes that cannot be stored. The writer must get an error for them.
+
+        `note_loss` is called before the wait for the lock, and again for the changes made meanwhile.
+        """
+        note_loss()
         async with self.busy:
+            if not self.is_clean:
+                note_loss()
             self._forget_changes()
 
     def _forget_changes(self) -> None:

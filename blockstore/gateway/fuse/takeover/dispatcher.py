@@ -7,7 +7,6 @@ brought up to date. A mount without `--export` does not use this class.
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -46,14 +45,6 @@ def _find_handles(r: FuseRequest) -> tuple[int, ...]:
     return p.HANDLE_IN.unpack_from(r.body) if r.op in _WITH_FILE_HANDLE else ()
 
 
-def _empties_file(r: FuseRequest) -> bool:
-    if r.op == FuseOp.SETATTR:
-        valid, _, _, size, *_ = p.SETATTR_IN.unpack_from(r.body)
-        return bool(valid & p.VALID_SIZE and not size)
-    flags = p.OPEN_IN.unpack_from(r.body)[0] if r.op == FuseOp.OPEN else 0
-    return bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
-
-
 class RecordingDispatcher(ExportDispatcher):
     def __init__(
         self,
@@ -72,7 +63,7 @@ class RecordingDispatcher(ExportDispatcher):
             return None if has_failed else super().handle_now(r)
         [number] = p.HANDLE_IN.unpack_from(r.body)
         handle = self._state.handles.get(number)
-        if handle is None or number in files.failed or (r.op == FuseOp.WRITE and files.has_loss(r.node)):
+        if handle is None or number in files.failed or self._is_write_after_loss(r):
             return None
         reply = super().handle_now(r)
         if reply is not None and r.op == FuseOp.WRITE:
@@ -122,19 +113,13 @@ class RecordingDispatcher(ExportDispatcher):
         for number in numbers:
             if number in files.failed:
                 return await self._handle_failed(r, number)
-        if not files.has_loss(r.node):
-            return await super().respond(r)
-        if r.op == FuseOp.WRITE and leaves_hole(r, self._state.handle(numbers[0]).file.inode.size):
+        if self._is_write_after_loss(r) and leaves_hole(r, self._state.handle(numbers[0]).file.inode.size):
             self._note_refused_write(r, numbers[0])
             refuse(errno.EIO, "it")
-        reply = await super().respond(r)
-        if r.op == FuseOp.FSYNC and files.has_loss(r.node):
-            files.forget_loss(r.node)
-            refuse(errno.EIO, "it")
-        if _empties_file(r):
-            files.record_state(r.node)  # the truncation may be only buffered
-            files.forget_loss(r.node)
-        return reply
+        return await super().respond(r)
+
+    def _is_write_after_loss(self, r: FuseRequest) -> bool:
+        return r.op == FuseOp.WRITE and r.node in self._state.incomplete.marks
 
     async def _handle_failed(self, r: FuseRequest, number: int) -> Reply:
         """Fail a request through a failed handle, but first release the locks that it gives up."""
@@ -153,5 +138,6 @@ class RecordingDispatcher(ExportDispatcher):
 
     def _note_refused_write(self, r: FuseRequest, number: int) -> None:
         """Fail all writers if the data is from a memory mapping, because any of them may have written it."""
-        if p.WRITE_IN.unpack_from(r.body)[3] & p.WRITE_CACHE:
-            self._state.note_lost_pages(self._state.handle(number).file, CRASH_ERROR)
+        _, start, n_bytes, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
+        if write_flags & p.WRITE_CACHE:
+            self._state.note_lost_pages(self._state.handle(number).file, start, n_bytes, CRASH_ERROR)

@@ -21,20 +21,17 @@ from blockstore.errors import BlockStoreError, NotFound, Unavailable
 from blockstore.gateway.fuse.cache.batch_driver import BatchFailure
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
-from blockstore.gateway.fuse.lost_writes_driver import format_node_path
+from blockstore.gateway.fuse.incomplete_files import LossMark
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState
 from blockstore.gateway.fuse.takeover.rules import must_fail
 from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
 from blockstore.models.tree import orphan_key
-from blockstore.models.tree_rules import refuse
 
 log = logging.getLogger("blockstore.fuse")
 
 SWEEP_SECONDS = 0.2
 """How long a record may outlast changes that were stored in the background."""
 CONCURRENT_REOPENS = 32
-LOSSES_MAX = 100_000
-"""The number of files whose loss is remembered for a later fsync. The oldest are forgotten first."""
 CRASH_ERROR = OSError(errno.EIO, os.strerror(errno.EIO))
 
 
@@ -45,8 +42,9 @@ class RecordedFiles:
         self._needs_sweep = trio.Event()
         self.failed: dict[int, int] = {}
         """The errno of each inherited handle whose writes were lost or whose file no longer exists."""
-        mounted.on_discard = self._record_loss
-        mounted.check_intact = self._check_intact
+        for loss in records.find_all(LossRecord):
+            mounted.incomplete.add(loss.key[0], LossMark(loss.home, is_missing=loss.is_missing))
+        mounted.incomplete.on_change = self._record_mark
 
     # --- recording
 
@@ -124,32 +122,13 @@ class RecordedFiles:
 
     # --- losses
 
-    def _record_loss(self, node_id: int) -> None:
-        """Make the next fsync of a file fail, even if `close` has reported the loss.
-
-        An NFS server ignores errors of `close`, and reopens the file when its client commits the writes.
-        """
-        self._records.put(LossRecord((node_id,)))
-        self._forget_oldest_losses()
-
-    def _forget_oldest_losses(self) -> None:
-        if self._records.count(LossRecord) > LOSSES_MAX:
-            for loss in self._records.find_all(LossRecord)[:-LOSSES_MAX]:
-                self.forget_loss(loss.key[0])
-
-    def has_loss(self, node_id: int) -> bool:
-        """Return True if a file has lost changes that the next fsync must report."""
-        return self._records.find(LossRecord, node_id) is not None
-
-    def _check_intact(self, ino: int, home: bytes) -> None:
-        """Refuse to rename, link or copy a file with a loss, because it could replace a good version."""
-        if self.has_loss(ino):
-            path = format_node_path(FuseNode(ino, self._state.access, ino, home))
-            log.error("incomplete_file_refused path=%r reason='writes to it were lost'", path)
-            refuse(errno.EIO, "it")
-
-    def forget_loss(self, node_id: int) -> None:
-        self._records.remove(LossRecord, node_id)
+    def _record_mark(self, ino: int, mark: LossMark | None) -> None:
+        """Record that a file is incomplete, or no longer is. The lost range is not recorded."""
+        if mark is not None:
+            self._records.put(LossRecord((ino,), mark.home, mark.is_missing))
+        else:
+            self.record_state(ino)  # the change that ends the mark may be only buffered
+            self._records.remove(LossRecord, ino)
 
     def has_lost_writes(self, number: int) -> bool:
         record = self._records.find(HandleRecord, number)
@@ -182,7 +161,6 @@ class RecordedFiles:
         for dirty in self._records.find_all(DirtyRecord):
             self._declare_lost(dirty, by_node.get(dirty.key[0], []), files.get(dirty.key[0]))
         losses = self._records.find_all(LossRecord)
-        self._forget_oldest_losses()
         handles = self._records.find_all(HandleRecord)
         for record in handles:
             self._restore_handle(record, files.get(record.node))
@@ -215,7 +193,7 @@ class RecordedFiles:
         for handle in failing:
             self._records.put(replace(handle, has_lost_writes=True))
         if not is_unlinked:
-            self._records.put(LossRecord(dirty.key))
+            self._state.incomplete.add(dirty.ino, LossMark(dirty.home, is_missing=dirty.is_deferred))
         node = FuseNode(node_id, self._state.access, dirty.ino, dirty.home)
         self._state.lost_writes.record(node, CRASH_ERROR, is_reported=bool(failing))
         self._record_status()
