@@ -25,6 +25,7 @@ from typing import NamedTuple
 
 from blockstore.api.trees.storage import fetch_values, try_commit
 from blockstore.backoff import Backoff
+from blockstore.bounded_cache import BoundedDict
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import ABSENT, ADD, Entry, KeyMutation, ListKeys
@@ -47,6 +48,7 @@ _REQUEST = struct.Struct("<2Q")  # The waiting owner and the inode number.
 DEADLOCK_CHECK_SECONDS = 0.1
 """A client that has waited this long publishes its request for deadlock detection."""
 ALWAYS = 1 << 62
+OBSERVED_LOCKS_MAX = 100_000
 
 
 class HeldLock(NamedTuple):
@@ -146,6 +148,30 @@ async def _try_acquire(session: VolumeSession, request: HeldLock, meta: bytes, t
         raise
 
 
+class LockExpiry:
+    """Observations of other clients' locks, which show whether their holders still renew them."""
+
+    def __init__(self, session: VolumeSession) -> None:
+        self._session = session
+        # Each lock's renewal count, and when it was first seen.
+        self._seen: BoundedDict[bytes, tuple[int, float]] = BoundedDict(OBSERVED_LOCKS_MAX)
+
+    def observe(self, locks: Sequence[StoredLock], now: float) -> list[StoredLock]:
+        """Note the locks' renewal counts, and return those not renewed for `EXPIRE_SECONDS`."""
+        stale = []
+        for lock in locks:
+            renewals, since = self._seen.get(lock.key, (-1, now))
+            if renewals != lock.renewals:
+                self._seen.keep(lock.key, (lock.renewals, now))
+            elif now - since >= EXPIRE_SECONDS:
+                stale.append(lock)
+        return stale
+
+    async def expire(self, locks: Sequence[StoredLock], now: float) -> list[StoredLock]:
+        """Delete the locks that have not been renewed for `EXPIRE_SECONDS`, and return them."""
+        return [lock for lock in self.observe(locks, now) if await _break_lock(self._session, lock)]
+
+
 class LockWaiter:
     """The state of a waiting lock request. It expires dead holders and detects deadlocks."""
 
@@ -155,20 +181,14 @@ class LockWaiter:
         """Create a waiter. With `blocks_itself`, the owner's own locks also block the request."""
         self._session, self._request, self._meta = session, request, meta
         self._blocks_itself = blocks_itself
-        # Each lock's renewal count, and when it was first seen.
-        self._seen: dict[bytes, tuple[int, float]] = {}
+        self._expiry = LockExpiry(session)
         self._renewed = float("-inf")
         self.is_published = False
         """Whether the request may have been published."""
 
     async def expire_stale_locks(self, locks: Sequence[StoredLock], now: float) -> None:
         """Delete the locks that have not been renewed for `EXPIRE_SECONDS`."""
-        for lock in locks:
-            renewals, since = self._seen.get(lock.key, (-1, now))
-            if renewals != lock.renewals:
-                self._seen[lock.key] = lock.renewals, now
-            elif now - since >= EXPIRE_SECONDS:
-                await _break_lock(self._session, lock)
+        await self._expiry.expire(locks, now)
 
     async def check_deadlock(self, now: float) -> None:
         """Publish or renew the request, and raise `EDEADLK` if it is the victim of a deadlock."""
@@ -210,13 +230,13 @@ class LockWaiter:
         await try_commit(self._session, TreeTransaction(mutations={key: KeyMutation(key)}), OPERATION_SECONDS)
 
 
-async def _break_lock(session: VolumeSession, lock: StoredLock) -> None:
-    """Delete another client's lock or request, unless it has changed since it was listed."""
+async def _break_lock(session: VolumeSession, lock: StoredLock) -> bool:
+    """Delete another client's lock or request. Return False if it has changed since it was listed."""
     deletions = {lock.key: KeyMutation(lock.key, expected=lock.sequence)}
     table = lock.key[:9]
     if table != lock_prefix(0):
         deletions[table] = KeyMutation(table, b"")
-    await try_commit(session, TreeTransaction(mutations=deletions), OPERATION_SECONDS)
+    return await try_commit(session, TreeTransaction(mutations=deletions), OPERATION_SECONDS)
 
 
 async def break_copied_mount_locks(
@@ -235,15 +255,17 @@ async def _values(session: VolumeSession, keys: Sequence[bytes]) -> list[bytes]:
     return await fetch_values(session, results, 0, OPERATION_SECONDS)
 
 
-async def fetch_lock_entries(session: VolumeSession, prefix: bytes) -> list[Entry]:
-    """List all lock entries under `prefix`.
+async def fetch_lock_entries(
+    session: VolumeSession, prefix: bytes = b"l", at: int = 0, timeout: TimeLimit = OPERATION_SECONDS
+) -> list[Entry]:
+    """List all lock entries under `prefix`, in the snapshot with sequence `at` unless that is 0.
 
     The pages need not be consistent with each other, because the table key is read first and changes with
     every lock.
     """
     entries, start = list[Entry](), b""
     while True:
-        page = await session.fetch_page(ListKeys(prefix=prefix, start=start), OPERATION_SECONDS)
+        page = await session.fetch_page(ListKeys(prefix=prefix, at=at, start=start), timeout)
         entries += page.entries
         if not page.more:
             return entries

@@ -2,13 +2,16 @@
 
 An owner's locks never conflict with each other, and any part of a range can be locked, unlocked or converted.
 These locks share their keys with those of `locks.py`, so the two kinds exclude each other.
+
+The owners of one client can form a *group*. A group lock has its requested mode within the group, and is
+exclusive towards all other clients. It is stored as exclusive, so those need not know about groups.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from blockstore.api.trees.locks import (
@@ -37,8 +40,27 @@ class RangeLock(NamedTuple):
     is_exclusive: bool
 
 
+class LockGroup(NamedTuple):
+    """The group on whose behalf a lock is requested."""
+
+    modes: Mapping[bytes, bool]
+    """Whether each of the group's locks on the file is exclusive within the group, by key."""
+    excludes_others: bool
+    """Whether the requested lock is a group lock."""
+
+
+NO_GROUP = LockGroup({}, excludes_others=False)
+
+
 async def fetch_conflicts(
-    session: VolumeSession, ino: int, held: Sequence[RangeLock], start: int, end: int, *, exclusive: bool
+    session: VolumeSession,
+    ino: int,
+    held: Sequence[RangeLock],
+    start: int,
+    end: int,
+    *,
+    exclusive: bool,
+    group: LockGroup = NO_GROUP,
 ) -> tuple[int, list[StoredLock], list[StoredLock]]:
     """Return the lock table's sequence, all locks of other owners, and those that conflict with the range.
 
@@ -53,15 +75,12 @@ async def fetch_conflicts(
         if stored.pop(lock.key, None) is None:
             raise OSError(errno.ENOLCK, os.strerror(errno.ENOLCK))
     foreign = list(stored.values())
-    return (
-        table,
-        foreign,
-        [
-            lock
-            for lock in foreign
-            if lock.start < end and start < lock.end and (exclusive or lock.is_exclusive)
-        ],
-    )
+    overlapping = [
+        lock._replace(is_exclusive=group.modes.get(lock.key, lock.is_exclusive or group.excludes_others))
+        for lock in foreign
+        if lock.start < end and start < lock.end
+    ]
+    return table, foreign, [lock for lock in overlapping if exclusive or lock.is_exclusive]
 
 
 async def change_locks(
@@ -75,6 +94,7 @@ async def change_locks(
     owner: int,
     new_number: NewNumber,
     timeout: TimeLimit,
+    group: LockGroup = NO_GROUP,
     before_commit: Callable[[Sequence[RangeLock]], None] = lambda locks: None,
 ) -> tuple[list[RangeLock] | None, list[StoredLock]]:
     """Lock the range, or unlock it if `exclusive` is None.
@@ -87,7 +107,7 @@ async def change_locks(
     prefix = lock_prefix(ino)
     while True:
         table, foreign, blocking = await fetch_conflicts(
-            session, ino, held, start, end, exclusive=bool(exclusive)
+            session, ino, held, start, end, exclusive=bool(exclusive), group=group
         )
         if blocking and exclusive is not None:
             return None, blocking
@@ -109,7 +129,9 @@ async def change_locks(
             return remaining, []
         for first, last, is_exclusive in new_ranges:
             key = prefix + (await new_number()).to_bytes(8, "big")
-            change.mutations[key] = KeyMutation(key, LOCK.pack(0, first, last, is_exclusive), expected=ABSENT)
+            is_group_lock = group.excludes_others and (first, last) == (start, end)
+            meta = LOCK.pack(0, first, last, is_exclusive or is_group_lock)
+            change.mutations[key] = KeyMutation(key, meta, expected=ABSENT)
             change.values[key] = OWNER.pack(owner)
             remaining.append(RangeLock(key, first, last, is_exclusive))
         is_last = not remaining and not foreign

@@ -7,6 +7,7 @@ import os
 import stat
 import time
 from collections.abc import Awaitable, Callable
+from functools import partial
 
 from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.errors import BlockStoreError, NoSpace
@@ -47,7 +48,8 @@ class FileHandlers:
         self.handlers: HandlerTable = {
             FuseOp.OPEN: self._open, FuseOp.CREATE: self._create, FuseOp.READ: self._read,
             FuseOp.WRITE: self._write,
-            FuseOp.FLUSH: self._flush, FuseOp.FSYNC: self._flush, FuseOp.RELEASE: self._release,
+            FuseOp.FLUSH: partial(locks.close, self._flush), FuseOp.FSYNC: self._flush,
+            FuseOp.RELEASE: partial(locks.close, self._release),
             FuseOp.FALLOCATE: self._allocate,
         }  # fmt: skip
 
@@ -322,6 +324,8 @@ class FileHandlers:
     async def _flush(self, r: FuseRequest) -> bytes:
         """Store a file's buffered writes, and on FLUSH release the process's locks."""
         [number] = p.HANDLE_IN.unpack_from(r.body)
+        if number not in self._state.handles:  # the caller was killed, and RELEASE has overtaken this task
+            refuse(errno.EINTR, "it")
         handle = self._state.handle(number)
         file = handle.file
         # An unlinked file ends with the mount, so it is worth storing only for a server's successor.

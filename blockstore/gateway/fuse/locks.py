@@ -5,6 +5,8 @@ makes earlier writes of other clients visible, and unlocking flushes the holder'
 are conditional on that lock. If it expired while the mount was suspended, the process gets write errors until
 it unlocks or closes the file.
 
+The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases_driver.py`).
+
 The mount also holds a lock on the tree itself. If that lock expires, the mount acquires a new one and
 continues.
 """
@@ -13,7 +15,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -28,14 +30,17 @@ from blockstore.api.trees.locks import (
     POLL_SECONDS_MAX,
     RENEW_SECONDS,
     HeldLock,
+    LockExpiry,
     LockWaiter,
+    StoredLock,
     break_copied_mount_locks,
     delete_lock,
     take_lock,
 )
-from blockstore.api.trees.range_locks import RangeLock, change_locks, fetch_conflicts
+from blockstore.api.trees.range_locks import NO_GROUP, LockGroup, RangeLock, change_locks, fetch_conflicts
 from blockstore.api.trees.storage import try_commit
 from blockstore.backoff import Backoff
+from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ADD
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.errors import BlockStoreError, ReadOnlyVolume, Unavailable, in_use
@@ -44,6 +49,7 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
+from blockstore.gateway.fuse.wal_databases_driver import REMEMBERED_MAX, WalDatabases, select_index_locks
 from blockstore.models.tree import MOUNTS
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
@@ -78,6 +84,12 @@ class LockHandlers:
         self._pids: dict[FuseLockHolder, int] = {}  # PID of each holder
         self._handles: dict[int, set[FuseLockHolder]] = {}  # holders that locked through each handle
         self._busy = trio.Lock()  # serializes this mount's lock changes
+        self._expiry = LockExpiry(mounted.tree._session)  # outlives a request, which need not wait
+        self._databases = WalDatabases(mounted)
+        self._joining: BoundedDict[FuseLockHolder, bool] = BoundedDict(REMEMBERED_MAX)
+        """Holders that GETLK has told that this mount uses an index, so that they will not rebuild it."""
+        self._closing: dict[trio.Event, set[FuseLockHolder]] = {}  # closes in progress, by completion event
+        self._leaving = trio.Lock()  # serializes releases that store companions, so that one is the last
         self._mount: HeldLock | None = None
         self._is_mounted = False  # stays True even if the mount's lock has expired
         self._entering = trio.Lock()
@@ -95,10 +107,10 @@ class LockHandlers:
         handle, owner, start, last, kind, _, flags, _ = p.LOCK_IN.unpack_from(r.body)
         holder = self._holder(self._state.handle(handle).node, owner, flags)
         end = min(last + 1, END_OF_FILE)
-        held = self._held.get(holder, [])
-        _, _, blocking = await fetch_conflicts(
-            self._state.tree._session, holder.ino, held, start, end, exclusive=kind == WRITE
-        )
+        async with self._busy:
+            blocking = await self._fetch_blocking(holder, start, end, exclusive=kind == WRITE)
+        if self._databases.is_index_lock(holder.ino, start, end):
+            self._joining.keep(holder, bool(blocking) and not blocking[0].is_exclusive)
         if not blocking:
             return p.LOCK_OUT.pack(start, last, UNLOCK, 0)
         conflict = blocking[0]
@@ -109,6 +121,38 @@ class LockHandlers:
         return p.LOCK_OUT.pack(
             conflict.start, conflict.end - 1, WRITE if conflict.is_exclusive else READ, pid
         )
+
+    async def _fetch_blocking(
+        self, holder: FuseLockHolder, start: int, end: int, *, exclusive: bool
+    ) -> list[StoredLock]:
+        """Return the locks that conflict with a request, and expire those of dead clients.
+
+        The caller holds `_busy`, so that this mount's locks are all known.
+        """
+        _, others, blocking = await fetch_conflicts(
+            self._state.tree._session, holder.ino, self._held.get(holder, []), start, end,
+            exclusive=exclusive, group=self._find_group(holder.ino, start, end),
+        )  # fmt: skip
+        local, now = {lock.key for lock in self._find_locks(holder.ino)}, self._state.access.now()
+        # A dead client's other locks are observed too, so that each does not cause its own delay.
+        self._expiry.observe([lock for lock in others if lock.key not in local], now)
+        expired = await self._expiry.expire([lock for lock in blocking if lock.key not in local], now)
+        blocking = [lock for lock in blocking if lock not in expired]
+        is_remote = any(lock.key not in local for lock in blocking)
+        if is_remote and self._databases.is_index_lock(holder.ino, start, end):
+            self._databases.log_refusal(holder.ino)
+        return blocking
+
+    def _find_locks(self, ino: int) -> list[RangeLock]:
+        """Return the locks of all this mount's holders on a file."""
+        return [lock for holder, held in self._held.items() if holder.ino == ino for lock in held]
+
+    def _find_group(self, ino: int, start: int, end: int) -> LockGroup:
+        """Return the group for a request. The holders of a mount share index locks only with each other."""
+        if not self._databases.is_index(ino):
+            return NO_GROUP
+        modes = {lock.key: lock.is_exclusive for lock in self._find_locks(ino)}
+        return LockGroup(modes, excludes_others=self._databases.is_index_lock(ino, start, end))
 
     def _holder(self, node: FuseNode, owner: int, flags: int) -> FuseLockHolder:
         """Build the identity of a lock holder, keeping `flock` and `fcntl` locks apart."""
@@ -130,6 +174,8 @@ class LockHandlers:
         if node.file is not None and node.file.deferred_create is not None:
             await node.file.flush()  # other clients must be able to find the file
         holder, end = self._holder(node, owner, flags), min(last + 1, END_OF_FILE)
+        for done in [done for done, holders in self._closing.items() if holder in holders]:
+            await done.wait()
         if kind == UNLOCK:
             try:
                 await self._store(node)
@@ -139,27 +185,38 @@ class LockHandlers:
                     await self._state.discard_changes(node.file, error)
                 await self._end(holder, start, end)
                 raise
-            await self._change(holder, start, end, None)
+            if self._databases.is_index_lock(holder.ino, start, end):
+                await self._leave(holder, start, end)
+            else:
+                await self._change(holder, start, end, None)
             return
         if node.access.at:
             return  # snapshots are read-only
+        is_index_lock = self._databases.is_index_lock(holder.ino, start, end)
+        if is_index_lock:
+            await self._databases.create_companions(node.ino)
         is_acquired = await self._change(holder, start, end, kind == WRITE)
         if not is_acquired and r.op == FuseOp.SETLK:
             await trio.sleep(RELEASE_DELAY_SECONDS)
-            if not await self._change(holder, start, end, kind == WRITE):
-                refuse(errno.EAGAIN, "it")
-        elif not is_acquired:
+            is_acquired = await self._change(holder, start, end, kind == WRITE)
+        self._joining.pop(holder, None)
+        if not is_acquired and r.op == FuseOp.SETLK:
+            refuse(errno.EAGAIN, "it")
+        if not is_acquired:
             await self._wait(holder, start, end, scope, exclusive=kind == WRITE)
         self._pids[holder] = pid
         self._handles.setdefault(handle, set()).add(holder)
         await self._state.refresh(node)
+        if is_index_lock:
+            await self._databases.refresh_companions(node.ino)
 
     async def undo(self, r: FuseRequest) -> None:
         """Release the range of a lock request whose caller was killed before it got the reply."""
         handle, owner, start, last, *_, flags, _ = p.LOCK_IN.unpack_from(r.body)
         holder = FuseLockHolder(r.node | FLOCK_BIT * (flags & p.LOCK_IS_FLOCK), owner)
         await self._end(holder, start, min(last + 1, END_OF_FILE))
-        if handle not in self._state.handles:
+        # RELEASE may still be flushing, and must then find the holders of the other locks.
+        if handle not in self._state.handles and self._held.keys().isdisjoint(self._handles.get(handle, ())):
             self._handles.pop(handle, None)
 
     async def _change(self, holder: FuseLockHolder, start: int, end: int, exclusive: bool | None) -> bool:
@@ -173,27 +230,56 @@ class LockHandlers:
             held = self._held.get(holder, [])
             if exclusive is None and not held:
                 return True
+            if exclusive is not None and not await self._may_use_database(holder, start, end, exclusive):
+                return False
             try:
                 updated = await self._request_change(holder, held, start, end, exclusive)
             except OSError as error:
                 if error.errno == errno.ENOLCK and exclusive is None:
                     await self._forget_lost(holder, start, end)
                 raise
-            if updated is None:
+            if updated is not None:
+                self._record_locks(holder, updated)
+            return updated is not None
+
+    async def _may_use_database(self, holder: FuseLockHolder, start: int, end: int, exclusive: bool) -> bool:
+        """Return False if the lock would let SQLite use an index that may be out of date.
+
+        With an exclusive lock on the database, SQLite deletes the log if the index shows nothing new in it.
+
+        Raises:
+            OSError: With ENOLCK if one of this mount's locks on the index has expired.
+        """
+        if self._databases.is_index_lock(holder.ino, start, end):
+            locks = select_index_locks(self._find_locks(holder.ino))
+            if self._joining.get(holder) and not exclusive and not locks:
                 return False
-            self._record_locks(holder, updated)
-            return True
+        else:
+            locks = self._find_covering_locks(holder.ino) if exclusive else []
+        if locks and None in await self._state.access.fetch_sequences([lock.key for lock in locks]):
+            refuse(errno.ENOLCK, "it")
+        return True
+
+    def _find_covering_locks(self, ino: int) -> list[RangeLock]:
+        """Return the index locks that cover a database or its log."""
+        indexes = self._databases.find_indexes(ino)
+        return [lock for index in indexes for lock in select_index_locks(self._find_locks(index))]
 
     async def _request_change(
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None
     ) -> list[RangeLock] | None:
         """Send a lock change to the store and return the holder's updated locks, or None."""
         tree = self._state.tree
-        updated, _ = await change_locks(
+        updated, blocking = await change_locks(
             tree._session, holder.ino, held, start, end, exclusive=exclusive, owner=self._number(holder),
             new_number=lambda: tree._new_number(TIMEOUT_SECONDS), timeout=TIMEOUT_SECONDS,
+            group=self._find_group(holder.ino, start, end),
             before_commit=partial(self._note_proposal, holder),
         )  # fmt: skip
+        if blocking and not {lock.key for lock in blocking} <= {
+            lock.key for lock in self._find_locks(holder.ino)
+        }:
+            await self._fetch_blocking(holder, start, end, exclusive=bool(exclusive))  # for the next attempt
         return updated
 
     def _note_proposal(self, holder: FuseLockHolder, proposed: Sequence[RangeLock] | None) -> None:
@@ -219,19 +305,24 @@ class LockHandlers:
 
     def _record_locks(self, holder: FuseLockHolder, locks: list[RangeLock]) -> None:
         """Record the holder's locks, and make the file's writes conditional on them."""
+        previous = self._held.get(holder, [])
         if locks:
             self._held[holder] = locks
         else:
             self._held.pop(holder, None)
             self._pids.pop(holder, None)
-        node = self._state.nodes.find_file(holder.ino & ~FLOCK_BIT)
-        if node is not None and node.file is not None:
-            node.file.guards = [
-                (lock.key, 0, 0, ALWAYS)
-                for other_holder, held in self._held.items()
-                if other_holder.ino & ~FLOCK_BIT == node.ino
-                for lock in held
-            ][:GUARDS_MAX]
+        affected = {holder.ino & ~FLOCK_BIT}
+        if self._databases.is_index(holder.ino) and select_index_locks(previous) != select_index_locks(locks):
+            is_locked = bool(select_index_locks(self._find_locks(holder.ino)))
+            affected |= self._databases.note_index_locks(holder.ino, is_locked=is_locked)
+        for ino in affected:
+            node = self._state.nodes.find_file(ino)
+            if node is not None and node.file is not None:
+                own = [
+                    lock for key, held in self._held.items() if key.ino & ~FLOCK_BIT == ino for lock in held
+                ]
+                guarding = [*self._find_covering_locks(ino), *own][:GUARDS_MAX]
+                node.file.guards = [(lock.key, 0, 0, ALWAYS) for lock in guarding]
 
     def _number(self, holder: FuseLockHolder) -> int:
         """Return the number that identifies the holder's lock owner in the store."""
@@ -248,11 +339,6 @@ class LockHandlers:
         began, backoff = now(), Backoff(0.01, POLL_SECONDS_MAX)
         try:
             while not await self._change(holder, start, end, exclusive):
-                held = self._held.get(holder, [])
-                _, _, blocking = await fetch_conflicts(
-                    session, holder.ino, held, start, end, exclusive=exclusive
-                )
-                await waiting.expire_stale_locks(blocking, now())
                 if now() - began >= DEADLOCK_CHECK_SECONDS:
                     await waiting.check_deadlock(now())
                 scope.shield = False
@@ -351,6 +437,21 @@ class LockHandlers:
         """Return True if locks have been acquired through this file handle."""
         return handle in self._handles
 
+    async def close(self, handler: Callable[[FuseRequest], Awaitable[bytes]], r: FuseRequest) -> bytes:
+        """Run the handler of FLUSH or RELEASE, and delay lock requests of the holders that it releases.
+
+        A killed process does not wait for its close. The kernel then gives its owner ID to a new process,
+        whose locks that close must not release.
+        """
+        handle, *_, owner = p.FLUSH_IN.unpack_from(r.body)  # RELEASE has these fields in the same places
+        done = trio.Event()
+        self._closing[done] = {FuseLockHolder(r.node, owner), *self._handles.get(handle, ())}
+        try:
+            return await handler(r)
+        finally:
+            del self._closing[done]
+            done.set()
+
     async def release_process_locks(self, node: FuseNode, owner: int) -> None:
         """Release a process's fcntl() locks when it closes the file, whichever handle acquired them."""
         holder = FuseLockHolder(node.ino, owner)
@@ -366,12 +467,22 @@ class LockHandlers:
     async def _end(self, holder: FuseLockHolder, start: int = 0, end: int = END_OF_FILE) -> None:
         """Release the holder's locks in the range, tolerating expired locks."""
         try:
-            await self._change(holder, start, end, None)
+            await self._leave(holder, start, end)
         except ReadOnlyVolume:  # the stored locks expire at the new primary
             self._record_locks(holder, [])
         except OSError as error:
             if error.errno != errno.ENOLCK:  # with ENOLCK it had expired, and its writes were rejected
                 raise
+
+    async def _leave(self, holder: FuseLockHolder, start: int, end: int) -> None:
+        """Unlock a range, after storing the files that SQLite writes under it without locking them."""
+        if holder not in self._held or not self._databases.find_companions(holder.ino):
+            await self._change(holder, start, end, None)
+            return
+        async with self._leaving:
+            is_last = all(other == holder for other in self._held if other.ino == holder.ino)
+            await self._databases.store_companions(holder.ino, is_last=is_last)
+            await self._change(holder, start, end, None)
 
     async def renew(self) -> None:
         """Renew all locks periodically until cancelled."""

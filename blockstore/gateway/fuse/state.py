@@ -172,8 +172,11 @@ class MountState:
         """Refetch an inode and invalidate the kernel's cache, to expose other clients' writes."""
         result = await node.access.find(node)
         seen = None if result is None else result[1]
-        if seen is not None and node.file is not None:
-            node.file.adopt(seen)
+        if seen is not None and (file := node.file) is not None:
+            file.adopt(seen)
+            if file.is_clean and file.version < seen.sequence:  # another task had the file locked
+                async with file.busy:
+                    await file.reload()
         if seen is None or content_stamp(seen.inode) != node.cached:
             await self.invalidate_data(node.id)  # also invalidates the attributes
             node.cached = None if seen is None else content_stamp(seen.inode)

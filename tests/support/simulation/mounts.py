@@ -88,9 +88,11 @@ class SimKernel:
         finally:
             await self.request(FuseOp.RELEASE, 0, p.RELEASE_IN.pack(handle, 0, 0, 1))
 
-    async def lock(self, handle: int, kind: int) -> None:
-        """Lock or unlock the entire file, like fcntl()."""
-        fixed = p.LOCK_IN.pack(handle, 1, 0, END_OF_FILE, kind, 0, 0, 0)
+    async def lock(
+        self, handle: int, kind: int, start: int = 0, last: int = END_OF_FILE, owner: int = 1
+    ) -> None:
+        """Lock or unlock a range without waiting, like fcntl()."""
+        fixed = p.LOCK_IN.pack(handle, owner, start, last, kind, 0, 0, 0)
         await self.request(FuseOp.SETLK, 0, fixed)
 
     async def unlink(self, directory: int, name: str, op: int = FuseOp.UNLINK) -> None:

@@ -1,0 +1,251 @@
+"""SQLite in WAL mode works through one mount at a time, and no other mount can damage its database."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import itertools
+import os
+import random
+import struct
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from tests.support.mounts.exported import HeldMount, errno_of
+from tests.support.mounts.fixtures import NUMBERS, MountProcess
+from tests.support.mounts.sqlite_client import SqliteClient
+
+Connect = Callable[[Path], SqliteClient]
+REFUSED = "SQLITE_PROTOCOL"
+"""The result of a statement after SQLite has tried for ten seconds to lock the index."""
+
+
+@pytest.fixture(scope="module")
+def second(home: MountProcess, place: str, mount: Callable[..., MountProcess]) -> MountProcess:
+    return mount(place, "home")
+
+
+@pytest.fixture
+def connect() -> Iterator[Connect]:
+    clients: list[SqliteClient] = []
+
+    def start(path: Path) -> SqliteClient:
+        clients.append(SqliteClient(path))
+        return clients[-1]
+
+    yield start
+    for client in clients:
+        client.kill()
+
+
+def create_database(connect: Connect, path: Path) -> None:
+    client = connect(path)
+    assert client.run("pragma journal_mode=wal") == [["wal"]]
+    assert client.run("create table t (n integer primary key, padding)") == []
+    client.close()
+
+
+@pytest.fixture
+def paths(here: Path, second: MountProcess, connect: Connect) -> tuple[Path, Path]:
+    """An empty database, as two mounts see it."""
+    create_database(connect, here / "db")
+    return here / "db", second.directory / here.name / "db"
+
+
+def insert(number: int, n_bytes: int = 100) -> str:
+    return f"insert into t values ({number}, randomblob({n_bytes}))"
+
+
+def read_numbers(connect: Connect, path: Path) -> list[int]:
+    """Check the database's integrity and return its rows."""
+    client = connect(path)
+    assert client.run("pragma integrity_check") == [["ok"]]
+    rows = client.run("select n from t order by n")
+    client.close()
+    return [number for [number] in rows]
+
+
+def lock(file: int, kind: int, start: int = 128) -> int:
+    """Try to lock one byte for an open file description, and return the errno."""
+    return errno_of(fcntl.fcntl, file, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", kind, 0, start, 1, 0))
+
+
+def test_second_mount_is_refused_and_damages_nothing(
+    paths: tuple[Path, Path], here: Path, place: str, mount: Callable[..., MountProcess], connect: Connect
+) -> None:
+    other = mount(place, "home", stderr=subprocess.PIPE)
+    first, refused = connect(paths[0]), connect(other.directory / here.name / "db")
+    assert first.run(insert(1)) == []
+    assert refused.run(insert(2)) == REFUSED
+    refused.close()
+    assert sorted(os.listdir(here)) == ["db", "db-shm", "db-wal"]
+    assert first.run(insert(3)) == []
+    first.kill()
+    assert read_numbers(connect, paths[1]) == [1, 3]
+    other.process.terminate()
+    [event] = [
+        line for line in other.process.communicate(timeout=30)[1].splitlines() if "database_in_use" in line
+    ]
+    assert f"{here.name}/db'" in event
+
+
+def test_processes_of_one_mount_share_the_database(paths: tuple[Path, Path], connect: Connect) -> None:
+    clients = [connect(paths[0]) for _ in range(4)]
+    for number in range(40):
+        clients[number % 4].send(insert(number))
+    assert [client.receive() for client in clients for _ in range(10)] == [[]] * 40
+    assert [client.run("select count(*) from t") for client in clients] == [[[40]]] * 4
+
+
+@pytest.mark.parametrize("end", [SqliteClient.close, SqliteClient.kill])
+def test_waiting_mount_gets_unsynced_commits(
+    paths: tuple[Path, Path], connect: Connect, end: Callable[[SqliteClient], None]
+) -> None:
+    """The next connection has opened the files before the last commits and checkpoints."""
+    current, numbers = connect(paths[0]), itertools.count()
+    assert current.run(insert(next(numbers))) == []
+    for turn in range(1, 7):
+        waiting = connect(paths[turn % 2])
+        waiting.send(insert(next(numbers)))
+        assert current.run("pragma synchronous=off") == []
+        for step in range(6):
+            assert current.run(insert(next(numbers), 100_000)) == []
+            if step == turn:
+                current.run("pragma wal_checkpoint(restart)")
+        end(current)
+        assert waiting.receive() == []
+        current = waiting
+    end(current)
+    assert read_numbers(connect, paths[1]) == list(range(next(numbers)))
+
+
+@pytest.mark.parametrize("locked", ["db-shm", "db"])
+def test_log_is_stored_before_a_close_releases_the_database(
+    store: blockstore.Store, here: Path, locked: str
+) -> None:
+    """SQLite closes the index before the log, and a killed process closes the database first."""
+    with (here / "db-wal").open("wb", buffering=0) as log:
+        os.fsync(log.fileno())
+        with (here / locked).open("w+b") as file:
+            fcntl.lockf(file, fcntl.LOCK_SH, 1, 128)
+            log.write(b"commit")
+        assert store.file_tree("home").read(f"{here.name}/db-wal") == b"commit"
+
+
+def test_only_the_index_byte_excludes_other_mounts(here: Path, second: MountProcess) -> None:
+    for name, start, expected in [("a-shm", 128, errno.EAGAIN), ("b-shm", 127, 0), ("c", 128, 0)]:
+        (here / name).touch()
+        with (
+            (here / name).open("r+b") as first,
+            (here / name).open("r+b") as local,
+            (second.directory / here.name / name).open("r+b") as remote,
+        ):
+            assert lock(first.fileno(), fcntl.F_WRLCK, start) == 0
+            assert lock(local.fileno(), fcntl.F_RDLCK, start) == errno.EAGAIN
+            assert lock(first.fileno(), fcntl.F_RDLCK, start) == 0
+            assert lock(local.fileno(), fcntl.F_WRLCK, start) == errno.EAGAIN
+            assert lock(local.fileno(), fcntl.F_RDLCK, start) == 0
+            assert lock(first.fileno(), fcntl.F_UNLCK, start) == 0
+            assert lock(remote.fileno(), fcntl.F_RDLCK, start) == expected
+
+
+def test_clients_without_the_rule_exclude_and_are_excluded(store: blockstore.Store, here: Path) -> None:
+    """The Python API treats the byte like any other, as the mounts of earlier releases do."""
+    (here / "db-shm").touch()
+    tree, path = store.file_tree("home"), f"{here.name}/db-shm"
+    with (here / "db-shm").open("r+b") as file:
+        with tree.locked(path, start=128, length=1, shared=True):
+            assert lock(file.fileno(), fcntl.F_RDLCK) == errno.EAGAIN
+        assert lock(file.fileno(), fcntl.F_RDLCK) == 0
+        with pytest.raises(BlockingIOError), tree.locked(path, start=128, length=1, shared=True, wait=0):
+            pass
+
+
+def test_connection_cannot_join_an_index_that_was_abandoned_since_its_query(here: Path) -> None:
+    """Another mount may have used the database meanwhile, so SQLite must start over and rebuild the index."""
+    with (here / "db-shm").open("w+b") as first, (here / "db-shm").open("r+b") as late:
+        assert lock(first.fileno(), fcntl.F_RDLCK) == 0
+        reply = fcntl.fcntl(late, fcntl.F_OFD_GETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 128, 1, 0))
+        assert struct.unpack_from("h", reply) == (fcntl.F_RDLCK,)
+        assert lock(first.fileno(), fcntl.F_UNLCK) == 0
+        assert lock(late.fileno(), fcntl.F_RDLCK) == errno.EAGAIN
+        assert lock(late.fileno(), fcntl.F_WRLCK) == 0
+
+
+@pytest.mark.parametrize("restart", [HeldMount.crash, HeldMount.hand_over])
+def test_rule_holds_after_takeover(
+    paths: tuple[Path, Path],
+    here: Path,
+    place: str,
+    tmp_path: Path,
+    connect: Connect,
+    restart: Callable[[HeldMount], None],
+) -> None:
+    held = HeldMount(place, "home", tmp_path)
+    try:
+        held.start()
+        first = connect(held.path / here.name / "db")
+        assert first.run(insert(1)) == []
+        with (held.path / here.name / "db-shm").open("r+b") as index:
+            os.fsync(index.fileno())  # A crash fails the handles of files with unstored changes.
+        restart(held)
+        waiting, joining = connect(paths[1]), connect(held.path / here.name / "db")
+        waiting.send("select count(*) from t")
+        with paths[1].with_name("db-shm").open("rb") as index:
+            assert lock(index.fileno(), fcntl.F_RDLCK) == errno.EAGAIN
+        assert joining.run(insert(2)) == []
+        joining.close()
+        assert first.run("pragma synchronous=off") == []
+        assert first.run(insert(3)) == []
+        first.kill()
+        assert waiting.receive() == [[3]]
+    finally:
+        held.close()
+
+
+@pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)], ids=["default", "batches"])
+def test_random_connections_on_two_mounts_keep_every_commit(
+    store: blockstore.Store,
+    place: str,
+    mount: Callable[..., MountProcess],
+    connect: Connect,
+    options: tuple[str, ...],
+) -> None:
+    name = f"databases{next(NUMBERS)}"
+    store.create_file_tree(name)
+    mounts = [mount(place, name, *options) for _ in range(2)]
+    create_database(connect, mounts[0].directory / "db")
+    acknowledged, uncertain, numbers = set[int](), set[int](), itertools.count()
+
+    def work(seed: int) -> None:
+        rng = random.Random(seed)
+        for _ in range(8):
+            client = connect(rng.choice(mounts).directory / "db")
+            result = client.run(f"pragma synchronous={rng.choice(['off', 'normal', 'full'])}")
+            assert result in ([], REFUSED)
+            for _ in range(0 if result else rng.randrange(5)):
+                n_before, number = len(acknowledged), next(numbers)
+                assert client.run("select count(*) from t")[0][0] >= n_before
+                assert client.run(insert(number, rng.choice([10, 5000, 400_000]))) == []
+                acknowledged.add(number)
+                if rng.random() < 0.2:
+                    mode = rng.choice(["passive", "restart", "truncate"])
+                    assert isinstance(client.run(f"pragma wal_checkpoint({mode})"), list)
+            if result or rng.random() < 0.5:
+                client.close()
+                continue
+            uncertain.add(number := next(numbers))
+            client.send(insert(number, 50_000))
+            os.listdir(mounts[0].directory)  # The kill then hits a random step of the commit.
+            client.kill()
+
+    with ThreadPoolExecutor(4) as pool:
+        list(pool.map(work, range(4)))
+    assert len(acknowledged) > 20
+    for mounted in mounts:
+        assert set(read_numbers(connect, mounted.directory / "db")) - uncertain == acknowledged
