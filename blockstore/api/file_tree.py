@@ -28,6 +28,7 @@ from blockstore.api.trees.atomic_write import (
 from blockstore.api.trees.batch_read import read_many, read_small_files
 from blockstore.api.trees.check import OnChecked, check_and_repair
 from blockstore.api.trees.client_state import TreeClientState
+from blockstore.api.trees.cloning import clone_without_locks
 from blockstore.api.trees.content.versions import upgrade
 from blockstore.api.trees.context import (
     allocate_number,
@@ -49,7 +50,6 @@ from blockstore.api.trees.path_resolution import WalkResult
 from blockstore.api.trees.removal import OnRemoved, remove_tree
 from blockstore.api.trees.restore import PathRestore
 from blockstore.api.trees.rollback import OnRestored, roll_back
-from blockstore.api.volumes.cloning import create_clone
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.history import SnapshotSelector
@@ -58,7 +58,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.models.object_history import Restored
-from blockstore.models.tree import KIND, AnyPath, path_text
+from blockstore.models.tree import AnyPath, path_text
 from blockstore.models.tree_rules import SUPERUSER, PosixUser
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import background_tasks, task_id
@@ -649,7 +649,7 @@ class FileTree(QuotaVolume["FileTree"]):
             NotFound: The snapshot does not exist.
             AlreadyExists: A volume with this name already exists.
         """
-        session = await create_clone(self._session, KIND, snapshot, name, timeout)
+        session = await clone_without_locks(self._session, snapshot, name, timeout)
         return type(self)(session, await session.fetch_view(timeout), None, None, self._who)
 
     # --- Maintenance

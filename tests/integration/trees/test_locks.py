@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import random
+from contextlib import AsyncExitStack
 from typing import Any
 
 import pytest
@@ -11,7 +12,7 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.trees import locks
+from blockstore.api.trees import cloning, locks
 from blockstore.codec.messages import ListKeys
 from tests.support.simulation.scenario import SimScenario, run
 
@@ -181,5 +182,43 @@ def test_deadlock_fails_exactly_one_waiter() -> None:
             assert caught.value.errno == errno.EDEADLK, "it would wait for itself"
         keys = [entry.key for entry in (await tree.session.fetch_page(ListKeys(prefix=b"l"), 5.0)).entries]
         assert keys == [], "nothing is left behind"
+
+    run("replicated(3)", 3, script)
+
+
+def test_clone_starts_without_the_locks_of_its_snapshot(store: blockstore.Store, tree, other) -> None:
+    tree.write("/f", b"1")
+    with tree.locked("/f"):
+        other.snapshot("locked")
+        other.clone("locked", f"{tree.name}-clone")
+        clone = store.file_tree(f"{tree.name}-clone")
+        with clone.locked("/f", wait=0):
+            clone.write("/f", b"2")
+        with pytest.raises(BlockingIOError), other.locked("/f", wait=0):
+            pass
+        tree.write("/f", b"3")
+    assert clone.check() == ([], 0)
+
+
+def test_cloning_keeps_a_lock_that_was_acquired_in_the_clone(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(case: SimScenario) -> None:
+        tree = await case.store.create_file_tree("t", timeout=60.0)
+        await tree.write("/f", b"12")
+        async with tree.locked("/f", 0, 1):
+            await tree.snapshot("locked")
+        create_clone = cloning.create_clone
+        async with AsyncExitStack() as stack:
+
+            async def create_and_lock(*arguments: Any) -> Any:
+                session = await create_clone(*arguments)
+                await stack.enter_async_context((await case.store.file_tree("c")).locked("/f", 1, 1))
+                return session
+
+            monkeypatch.setattr(cloning, "create_clone", create_and_lock)
+            clone = await tree.clone("locked", "c")
+            async with clone.locked("/f", 0, 1, wait=0):
+                pass
+            with pytest.raises(BlockingIOError):
+                await stack.enter_async_context(clone.locked("/f", 1, 1, wait=0))
 
     run("replicated(3)", 3, script)
