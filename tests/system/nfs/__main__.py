@@ -21,7 +21,7 @@ import blockstore
 from tests.support.bare_debian import stop
 from tests.support.paths import ROOT
 from tests.system.machines.report import FAILED, PASSED
-from tests.system.nfs import checks, clients, guest
+from tests.system.nfs import checks, clients, guest, other_writer
 from tests.system.nfs.server import SNAPSHOT, TREE
 
 SECONDS_MAX = 2_400
@@ -59,6 +59,8 @@ def create_store(work: Path) -> None:
     for disruption in checks.DISRUPTIONS:
         for version in checks.VERSIONS:
             clients.create_files(files / disruption / version)
+    for version in checks.VERSIONS:
+        other_writer.create_files(files / checks.OTHER_WRITER / version)
     for path in files.rglob("*"):
         path.chmod(0o777)  # the server maps the clients' root to nobody
     with blockstore.open(work / "store") as store:

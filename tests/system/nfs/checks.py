@@ -15,8 +15,8 @@ from pathlib import Path
 
 from tests.support.bare_debian import run
 from tests.system.machines.report import FAILED, passed
-from tests.system.nfs import clients
-from tests.system.nfs.server import MOUNT_POINT, NfsServer
+from tests.system.nfs import clients, other_writer
+from tests.system.nfs.server import MOUNT_POINT, OTHER_MOUNT_POINT, NfsServer, mount_as_other_writer
 
 VERSIONS = {"3": "vers=3,nolock", "4.2": "vers=4.2"}
 DISRUPTIONS: dict[str, Callable[[NfsServer], None]] = {
@@ -25,7 +25,8 @@ DISRUPTIONS: dict[str, Callable[[NfsServer], None]] = {
     "replaced-mount": NfsServer.replace_mount,
     "killed-mount": NfsServer.kill_mount,  # last, because unmounting reports the losses of the two above
 }
-STAGES = (*DISRUPTIONS, "unmounted")
+OTHER_WRITER = "other-writer"
+STAGES = (OTHER_WRITER, *DISRUPTIONS, "unmounted")
 FINISHED = "== all checks have run"
 CLIENT_SECONDS = 300.0
 REFUSAL_SECONDS = 15.0
@@ -33,13 +34,14 @@ REFUSAL_SECONDS = 15.0
 
 
 class ClientProcess:
-    """A program of `clients` in a child process. The main process must never block on the NFS mounts."""
+    """A program in a child process. The main process must never block on the NFS mounts."""
 
     def __init__(self, stage: str, version: str, name: str, program: clients.Program) -> None:
         self._description, self._began = f"{stage}, version {version}: {name}", time.monotonic()
         self._pipe, pipe = multiprocessing.Pipe()
         path = Path(stage, version, name)
-        arguments = (program, Path("/mnt", version, path), MOUNT_POINT / path, pipe)
+        mount_point = OTHER_MOUNT_POINT if stage == OTHER_WRITER else MOUNT_POINT
+        arguments = (program, Path("/mnt", version, path), mount_point / path, pipe)
         self._process = multiprocessing.get_context("fork").Process(target=_run_program, args=arguments)
         self._process.start()
         pipe.close()
@@ -85,18 +87,35 @@ def format_mount_command(version: str, directory: Path) -> list[str]:
     return ["mount.nfs", f"127.0.0.1:{MOUNT_POINT}", str(directory), "-o", options]
 
 
+def find_versions(name: str) -> list[str]:
+    """Return the versions that support a program."""
+    return [version for version in VERSIONS if name != "lock" or "nolock" not in VERSIONS[version]]
+
+
+def check_other_writer(server: NfsServer) -> None:
+    with mount_as_other_writer():
+        for name, program in other_writer.IMMEDIATE.items():
+            for version in find_versions(name):
+                ClientProcess(OTHER_WRITER, version, name, program).report()
+        run_disrupted(OTHER_WRITER, other_writer.PAUSING, server.drop_caches)
+
+
 def check_disruption(server: NfsServer, stage: str) -> None:
-    processes: list[ClientProcess] = []
     # nfsd keeps the open files and locks of version 4 in the dead mount, so only durability is checked there.
     programs = clients.BUSY if stage == "replaced-mount" else clients.IDLE | clients.BUSY
+    run_disrupted(stage, programs, lambda: DISRUPTIONS[stage](server))
+
+
+def run_disrupted(stage: str, programs: dict[str, clients.Program], disrupt: Callable[[], None]) -> None:
+    """Run all programs up to their pause, call `disrupt`, and let them finish."""
+    processes: list[ClientProcess] = []
     for name, program in programs.items():
-        versions = [version for version in VERSIONS if name != "lock" or "nolock" not in VERSIONS[version]]
         # Version 3 starts last, because nfsd closes its files after two seconds, which stores their data.
-        for version in reversed(versions):
+        for version in reversed(find_versions(name)):
             processes.append(ClientProcess(stage, version, name, program))
             processes[-1].wait_until_ready()
     began = time.monotonic()
-    DISRUPTIONS[stage](server)
+    disrupt()
     passed(f"{stage}: the server is back", began)
     for process in processes:
         process.resume()
@@ -152,6 +171,8 @@ def main(store: str, *stages: str) -> None:
     for stage in stages:
         if stage in DISRUPTIONS:
             check_disruption(server, stage)
+        elif stage == OTHER_WRITER:
+            check_other_writer(server)
         else:
             check_unmounted(server)
     print(FINISHED)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import signal
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from tests.support.bare_debian import run
@@ -12,6 +14,7 @@ from tests.system.machines.report import wait_for
 
 TREE, SNAPSHOT = "home", "monday"
 MOUNT_POINT = Path("/srv/home")
+OTHER_MOUNT_POINT = Path("/srv/other")
 STATE = Path("/var/lib/blockstore/export")
 STORE = Path("/var/lib/blockstore/store")
 
@@ -31,10 +34,7 @@ class NfsServer:
             subprocess.run([daemon], check=True)
 
     def mount_tree(self) -> None:
-        command = ["blockstore", "mount", TREE, MOUNT_POINT, "--store", STORE, "--allow-other"]
-        self._keeper = subprocess.Popen([*command, "--export", STATE], stdout=subprocess.PIPE, text=True)
-        line = self._keeper.stdout.readline()
-        assert "is mounted" in line, line
+        self._keeper = _start_mount(MOUNT_POINT, "--allow-other", "--export", STATE)
 
     def unmount_tree(self) -> None:
         run("umount", MOUNT_POINT)
@@ -88,6 +88,27 @@ class NfsServer:
         os.kill(server, signal.SIGKILL)
         self._keeper.kill()
         self._keeper.wait()
+
+
+@contextmanager
+def mount_as_other_writer() -> Iterator[None]:
+    """Mount the tree a second time, and turn off delegations as the guide requires for other writers."""
+    leases = Path("/proc/sys/fs/leases-enable")
+    leases.write_text("0")
+    OTHER_MOUNT_POINT.mkdir()
+    process = _start_mount(OTHER_MOUNT_POINT)
+    yield
+    run("umount", OTHER_MOUNT_POINT)
+    assert process.wait() == 0
+    leases.write_text("1")
+
+
+def _start_mount(directory: Path, *options: str | Path) -> subprocess.Popen[str]:
+    command = ["blockstore", "mount", TREE, directory, "--store", STORE, *options]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    line = process.stdout.readline()
+    assert "is mounted" in line, line
+    return process
 
 
 def _read_server_pid() -> int:
