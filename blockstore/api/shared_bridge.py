@@ -26,13 +26,12 @@ from blockstore.api.embedded_bridge import STOP_SECONDS, EmbeddedBridge
 from blockstore.api.location import EmbeddedLocation
 from blockstore.api.opening import CONNECT_SECONDS, import_daemon, open_embedded
 from blockstore.api.shared_directory import (
-    REACH_SECONDS,
     LivenessConnection,
     SharedDirectory,
     is_daemon_imported,
 )
 from blockstore.api.shared_opening import open_shared
-from blockstore.api.shared_takeover import serve_or_connect, stand_by
+from blockstore.api.shared_takeover import reach_server, serve_or_connect, stand_by
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest
@@ -195,7 +194,8 @@ class _SharedStore:
                     self._bridge = self._open_read_only()
                 else:
                     deadline = self.now() + self._timeout
-                    blocking_caller.run(serve_or_connect(self._directory, self, self._connect, deadline))
+                    connect = partial(self._connect, deadline)
+                    blocking_caller.run(serve_or_connect(self._directory, self, connect, deadline))
                 self._directory.identify()
             return bridge
 
@@ -209,13 +209,16 @@ class _SharedStore:
         check_real_threads()
         return EmbeddedBridge(partial(open_shared, directory, self._timeout), directory.location.paths[0])
 
-    async def _connect(self) -> None:
+    async def _connect(self, deadline: float) -> None:
         """Become a client of the server that was found, and start the standby thread."""
         assert self._connection is not None
+        directory = self._directory
+
+        async def open_session(timeout_seconds: float) -> ConnectedBridge:
+            return ConnectedBridge(directory.as_cluster, timeout_seconds, directory.describe_lock_holder)
+
         try:
-            client = ConnectedBridge(
-                self._directory.as_cluster, REACH_SECONDS, self._directory.describe_lock_holder
-            )
+            client = await reach_server(self, open_session, self._connection.has_ended, deadline)
         except BaseException:
             self._connection.close()
             raise

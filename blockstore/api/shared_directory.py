@@ -35,9 +35,6 @@ POLL_SECONDS_MIN, POLL_SECONDS_MAX = 0.005, 0.05
 Opening a store takes 0.1 s, and dozens of polling workers must not starve it of CPU.
 """
 
-REACH_SECONDS = 0.5
-"""A server that has just sent its greeting either responds immediately or has died."""
-
 READY_FIRST_SECONDS = 0.1
 """How long a process that has not imported the daemon waits if it finds a stale socket.
 
@@ -59,6 +56,9 @@ class LivenessConnection:
         poll = select.poll()
         poll.register(self.socket, select.POLLIN)
         return bool(poll.poll(None if seconds is None else seconds * 1000))
+
+    def has_ended(self) -> bool:
+        return self.wait(0)
 
     def end(self) -> None:
         """Shut down the connection, which also wakes any thread in `wait`."""
@@ -83,6 +83,8 @@ class SharedDirectory:
         self.is_read_only = read_only
         self._node = NodeDirectory(self.location.paths[0])
         self._socket = self._node.embedded_socket_path()
+        # The first codec of a process is slow to build, and a server drops connections that stay silent.
+        self._wire = FrameWire()
         self._search_started = time.monotonic()  # When the search for a server began.
 
     @property
@@ -137,7 +139,7 @@ class SharedDirectory:
     def _greet(self, connection: LivenessConnection, address: Address, deadline: float) -> None:
         """Perform the handshake and verify that the server has the expected store."""
         hello = Hello(READER if self.is_read_only else "client", RELEASE)
-        greeting = HelloExchange(FrameWire(), hello, address)
+        greeting = HelloExchange(self._wire, hello, address)
         greeting.send(connection.socket)
         while True:
             try:

@@ -26,12 +26,11 @@ from blockstore.api.opening import (
     wait_for_cluster,
 )
 from blockstore.api.shared_directory import (
-    REACH_SECONDS,
     LivenessConnection,
     SharedDirectory,
     is_daemon_imported,
 )
-from blockstore.api.shared_takeover import serve_or_connect, stand_by
+from blockstore.api.shared_takeover import reach_server, serve_or_connect, stand_by
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -55,7 +54,8 @@ async def open_shared(directory: SharedDirectory, timeout: TimeLimit) -> AsyncGe
     async with AsyncExitStack() as stack:
         opener = _Opener(directory, stack)
         deadline = opener.now() + seconds(timeout, CONNECT_SECONDS)
-        await serve_or_connect(directory, opener, opener.connect, deadline, (StoreLocked, Unavailable))
+        connect = partial(opener.connect, deadline)
+        await serve_or_connect(directory, opener, connect, deadline, (StoreLocked, Unavailable))
         directory.identify()
         yield opener.opened
 
@@ -126,15 +126,16 @@ class _Opener(_TrioDriver):
         node = open_embedded(directory.location, directory.take_lock(), read_only=directory.is_read_only)
         self.opened = await self._stack.enter_async_context(node)
 
-    async def connect(self) -> None:
+    async def connect(self, deadline: float) -> None:
         """Open the store as a client of the process that serves it."""
         assert self._connection is not None
-        self.opened = await self._stack.enter_async_context(_as_client(self._directory, self._connection))
+        client = _as_client(self._directory, self._connection, deadline)
+        self.opened = await self._stack.enter_async_context(client)
 
 
 @asynccontextmanager
 async def _as_client(
-    directory: SharedDirectory, connection: LivenessConnection
+    directory: SharedDirectory, connection: LivenessConnection, deadline: float
 ) -> AsyncGenerator[StoreResources]:
     """Yield a client of the serving process, while a standby task waits to take over."""
     location, clock = directory.as_cluster, RealClock()
@@ -154,7 +155,8 @@ async def _as_client(
                 diagnose=directory.describe_lock_holder,
             )
             cluster.reconnect = partial(reconnect, location)
-            await wait_for_cluster(cluster, location, REACH_SECONDS)
+            open_session = partial(wait_for_cluster, cluster, location)
+            await reach_server(standby, open_session, connection.has_ended, deadline)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(standby.run, switchable)
                 try:

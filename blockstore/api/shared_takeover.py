@@ -13,16 +13,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from blockstore.errors import BlockStoreError, StoreLocked, Unavailable
 
 SILENCE_SECONDS = 1.0
-"""How long to wait for a server's greeting. A silent server may have released the lock in the meantime."""
+"""How long to wait for a server's greeting. A silent server may have released the lock in the meantime.
+
+The server may also be slow, so a process that is opening the store waits twice as long each time.
+"""
+
+REACH_SECONDS = 0.5
+"""How long a server gets to open a session, before the client checks whether it has exited."""
 
 PREPARE_SECONDS = 1.0
 """A process that stays a client for this long imports the daemon, which saves 0.25 s at takeover. Most
 commands exit sooner and never pay for the import."""
+
+T = TypeVar("T")
 
 
 class SearchedDirectory(Protocol):
@@ -92,6 +100,29 @@ async def serve_or_connect(
             await _pause(directory, driver, deadline)
 
 
+async def reach_server(
+    driver: TakeoverDriver,
+    open_session: Callable[[float], Awaitable[T]],
+    has_exited: Callable[[], bool],
+    deadline: float,
+) -> T:
+    """Call `open_session` with a growing timeout, because a fixed one would never reach a slow server.
+
+    Raises:
+        Unavailable: The server has exited, or did not respond by the deadline.
+    """
+    timeout_seconds = REACH_SECONDS
+    while True:
+        slow_at = driver.now() + timeout_seconds / 2
+        try:
+            return await open_session(timeout_seconds)
+        except Unavailable:
+            # An early failure is not due to the timeout, so the search starts over after its pause.
+            if has_exited() or not slow_at <= driver.now() < deadline:
+                raise
+        timeout_seconds = min(2 * timeout_seconds, deadline - driver.now())
+
+
 async def stand_by(directory: SearchedDirectory, driver: TakeoverDriver, *, is_daemon_imported: bool) -> None:
     """Follow each server until it exits, and return once this process has taken over or the store is closed.
 
@@ -122,13 +153,18 @@ async def _find_server_or_serve(
     retry_on: tuple[type[BlockStoreError], ...],
 ) -> bool:
     """Return True if another process serves the store. Otherwise serve it and return False."""
+    silence_seconds = SILENCE_SECONDS
     while True:
+        silent_at = driver.now() + silence_seconds
         try:
-            if await driver.find_server(min(deadline, driver.now() + SILENCE_SECONDS)):
+            if await driver.find_server(min(deadline, silent_at)):
                 return True
             await driver.serve()
             return False
         except retry_on:
+            # A standby has no deadline and must notice a close soon. Its sessions do not wait for it.
+            if silent_at <= driver.now() and deadline < math.inf:
+                silence_seconds *= 2
             await _pause(directory, driver, deadline)
 
 

@@ -17,14 +17,17 @@ from collections.abc import Callable, Generator
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api import bridge
+from blockstore.api import bridge, shared_directory, shared_takeover
 from blockstore.api.shared_directory import WRITERS_FIRST_SECONDS, SharedDirectory
+from blockstore.codec.frame import FrameWire
+from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.errors import (
     InvalidRequest,
     NotAStore,
@@ -33,6 +36,7 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder
+from blockstore.runtime.interfaces import Peer
 from tests.support.processes import sharing
 from tests.support.processes.release import released
 from tests.support.sparse_copies import copy_store
@@ -276,6 +280,45 @@ def test_stopped_server_keeps_lock_and_is_named_in_error(directory: Path) -> Non
         assert bucket.get("x") in (b"1", b"2")
         with blockstore.open(directory) as again:
             assert again.bucket("b").get("x") in (b"1", b"2")
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_slow_server_is_reached_within_the_timeout(
+    directory: Path, monkeypatch: pytest.MonkeyPatch, is_async: bool
+) -> None:
+    """The server needs longer for each new connection than the client's first attempts allow."""
+    authorize = EmbeddedBackend._authorize
+
+    def authorize_slowly(*arguments: Any) -> Peer:
+        time.sleep(0.2)
+        return authorize(*arguments)
+
+    async def read_async() -> bytes:
+        async with aio.open(directory, timeout=20) as store:
+            return await (await store.bucket("b")).get("x")
+
+    monkeypatch.setattr(EmbeddedBackend, "_authorize", authorize_slowly)
+    monkeypatch.setattr(shared_takeover, "SILENCE_SECONDS", 0.1)
+    monkeypatch.setattr(shared_takeover, "REACH_SECONDS", 0.1)
+    with blockstore.open(directory):
+        if is_async:
+            assert trio.run(read_async) == b"1"
+        else:
+            with blockstore.open(directory, timeout=20) as client:
+                assert client.bucket("b").get("x") == b"1"
+
+
+def test_slow_client_does_not_blame_the_server(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """On a loaded machine, building a process's first codec can take longer than the timeout."""
+
+    def build_slowly() -> FrameWire:
+        time.sleep(2.5)
+        return FrameWire()
+
+    with held(directory):
+        monkeypatch.setattr(shared_directory, "FrameWire", build_slowly)
+        with blockstore.open(directory, timeout=2) as store:
+            assert store.bucket("b").get("x") == b"1"
 
 
 def test_first_release_and_current_release_exclude_each_other(directory: Path) -> None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from blockstore.api.shared_takeover import serve_or_connect, stand_by
+from blockstore.api.shared_takeover import reach_server, serve_or_connect, stand_by
 from blockstore.errors import NotAStore, StoreLocked, Unavailable
 from blockstore.runtime.net.blocking_caller import run
 
@@ -78,6 +78,22 @@ def test_opening_fails_at_the_deadline():
     with pytest.raises(StoreLocked):
         run(serve_or_connect(driver, driver, driver.connect, 2.0))
     assert not driver.steps
+
+
+@pytest.mark.parametrize(
+    ("has_exited", "expected"), [(False, [0.5, 1.0, 2.0, 1.5]), (True, [0.5])], ids=["slow", "exited"]
+)
+def test_session_timeout_grows_until_the_deadline_or_the_exit(has_exited, expected):
+    driver, timeouts = ScriptedDriver(), []
+
+    async def open_session(timeout_seconds):
+        timeouts.append(timeout_seconds)
+        await driver.sleep(timeout_seconds)
+        raise Unavailable("silent")
+
+    with pytest.raises(Unavailable):
+        run(reach_server(driver, open_session, lambda: has_exited, 5.0))
+    assert timeouts == expected
 
 
 def test_client_follows_servers_until_it_takes_over():
