@@ -71,7 +71,7 @@ class OpenFile(Generic[NodeT]):
         self._writer = FileWriteCache()
         self._appended: BufferedAppend | None = None  # if set, `_dirty` holds only appended data
         self.has_moved = False
-        """True if appended data was stored at a different offset than the kernel assumes."""
+        """True if the kernel's pages are wrong, because a flush met another client's writes or appends."""
         self._truncated_to: int | None = None  # smallest truncation size since the last flush
         self._size: int | None = None  # required size after an explicit truncation
         self._attributes: dict[str, Any] = {}  # attributes set since the last flush
@@ -343,6 +343,10 @@ class OpenFile(Generic[NodeT]):
             refuse(errno.ESTALE, "it")
         looked, (inode, sequence) = result
         self._stored, self._version, self._first_span = inode, sequence, None
+        if self._dirty and inode.writes != self.inode.writes and inode.ctime != self.inode.mtime:
+            # The result includes another client's writes, so it needs times that no cache has seen.
+            now, self.has_moved = time.time_ns(), True
+            self.inode = self.inode._replace(writes=inode.writes, mtime=now, ctime=now)
         if self._appended is not None:
             self._rebase_append(self._appended)
         elif self._size is None:
