@@ -8,6 +8,7 @@ Faults:
     replied:OP  die directly after the reply to this opcode
     nfsd=N      the kernel's NFS server has N threads
     locked      die directly after a lock change has been committed
+    unwatched   the owner's change reports never arrive, and the cache is trusted anyway
     slow_read   reading stored data hangs
     stalled     storing a file hangs, and a handover may take one second
 """
@@ -24,7 +25,7 @@ import trio
 
 from blockstore.api.trees import range_locks
 from blockstore.gateway.fuse import background
-from blockstore.gateway.fuse.cache import batch_driver, tree_access
+from blockstore.gateway.fuse.cache import batch_driver, inodes, tree_access
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.takeover import kernel_driver, server_driver
@@ -39,6 +40,10 @@ def die() -> None:
 
 async def stall(*arguments: Any, **keywords: Any) -> Any:
     await trio.sleep_forever()
+
+
+async def watch_once(self: Any, forget_names: Any) -> None:
+    self._state.access.inode_cache.last_update_at = self._state.access.now()
 
 
 def inject(fault: str) -> None:
@@ -67,6 +72,10 @@ def inject(fault: str) -> None:
         statistics = os.memfd_create("nfsd")
         os.write(statistics, f"rc 0 0 0\nth {kind[5:]} 0 0.000\n".encode())
         kernel_driver.NFSD_STATISTICS = Path(f"/proc/self/fd/{statistics}")
+    elif kind == "unwatched":
+        vars(inodes)["TRUST_SECONDS"] = 1e6
+        background.MountBackgroundTasks.refresh = stall  # type: ignore[method-assign]
+        background.MountBackgroundTasks.follow = watch_once  # type: ignore[method-assign]
     elif kind == "slow_read":
         OpenFile.fetch = stall  # type: ignore[method-assign]
     elif kind == "stalled":

@@ -17,6 +17,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
+from blockstore.gateway.fuse.export.nfs_driver import NfsConsistency
 from blockstore.gateway.fuse.export.node_ids import ENTRY_OPS, stamp_generation
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
 from blockstore.gateway.fuse.locks import LockHandlers
@@ -59,6 +60,9 @@ class ExportDispatcher(FuseDispatcher):
         self._nodes.fetch_snapshot = self._snapshots.fetch_access
         self._look_up_name = self._handlers[FuseOp.LOOKUP]
         self._handlers[FuseOp.LOOKUP] = self._look_up
+        self._nfs = NfsConsistency(mounted)
+        self._get_cached_attributes = self._handlers[FuseOp.GETATTR]
+        self._handlers[FuseOp.GETATTR] = self._get_attributes
 
     async def maintain(self) -> None:
         """Keep the ledger up to date until cancelled, and then close it."""
@@ -84,6 +88,9 @@ class ExportDispatcher(FuseDispatcher):
     def handle_now(self, r: FuseRequest) -> Reply | None:
         if _is_dot_lookup(r) or any(number not in self._nodes for number in find_node_ids(r)):
             return None
+        if self._nfs.must_revalidate(r):
+            return None
+        self._nfs.check_exists(r)
         reply = super().handle_now(r)
         return None if reply is None else self._finish(r, reply)
 
@@ -107,6 +114,12 @@ class ExportDispatcher(FuseDispatcher):
             assert isinstance(reply, bytes)
             return stamp_generation(r.op, reply, self._nodes.generation)
         return reply
+
+    async def _get_attributes(self, r: FuseRequest) -> Reply:
+        if not self._nfs.must_revalidate(r):
+            return await self._get_cached_attributes(r)
+        node = self._nodes.find(r.node)
+        return self._state.attributes(node, await self._nfs.fetch_inode(node))
 
     # --- `.` and `..`
 

@@ -64,7 +64,7 @@ class RecordedConnection(FuseConnection):
         """Create the connection. A handover calls `store_everything` when no request is active."""
         super().__init__(file, operations, background)
         self._buffer, self._records, self._store_everything = buffer, records, store_everything
-        self._notifier = NotifierProcess(file)
+        self._entry_notifier, self._page_notifier = NotifierProcess(file), NotifierProcess(file)
         self._reading = trio.CancelScope()
         self._lock_waits: set[trio.CancelScope] = set()
         self.unanswered = find_unanswered(file, buffer, records)
@@ -78,7 +78,8 @@ class RecordedConnection(FuseConnection):
         try:
             await super().run()
         finally:
-            self._notifier.close()
+            self._entry_notifier.close()
+            self._page_notifier.close()
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         while self.unanswered:
@@ -93,17 +94,22 @@ class RecordedConnection(FuseConnection):
             await self._read_requests(nursery, self._buffer)
             return
         await self._finish_active_requests(nursery)
-        self._notifier.suspend()
+        self._entry_notifier.suspend()
+        self._page_notifier.suspend()
         await self._store_everything()
         self.has_handed_over = not self._has_ended()
 
+    @property
+    def _is_notifying(self) -> bool:
+        return self._entry_notifier.is_busy or self._page_notifier.is_busy
+
     async def _finish_active_requests(self, nursery: trio.Nursery) -> None:
         """Wait for all handlers. Requests that wait for a lock stay unanswered, for the successor."""
-        while self._n_tasks or self._notifier.is_busy:
+        while self._n_tasks or self._is_notifying:
             for scope in self._lock_waits:
                 scope.cancel()
             # A notification may wait for a request that has not been read yet.
-            n_bytes = self._receive(self._buffer, is_busy=False) if self._notifier.is_busy else 0
+            n_bytes = self._receive(self._buffer, is_busy=False) if self._is_notifying else 0
             if n_bytes > 0:
                 self._dispatch(nursery, p.parse_request(memoryview(self._buffer)[:n_bytes]))
             await trio.sleep(0 if n_bytes > 0 else DRAIN_POLL_SECONDS)
@@ -128,6 +134,10 @@ class RecordedConnection(FuseConnection):
             if error.errno != errno.EINVAL:  # INIT has not been answered, so the kernel has cached nothing
                 raise
 
+    async def invalidate_data(self, node: int) -> None:
+        """Do not queue behind an entry's invalidation, which waits for a lock that nfsd may hold."""
+        await self._page_notifier.send(p.encode_inode_invalidation(node))
+
     async def _send_blocking(self, messages: Iterable[Sequence[bytes | memoryview]]) -> None:
         for message in messages:
-            await self._notifier.send(message)
+            await self._entry_notifier.send(message)
