@@ -11,7 +11,7 @@ import threading
 from collections import Counter
 from typing import NamedTuple
 
-from blockstore.api.trees.locks import ALWAYS, HeldLock
+from blockstore.api.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.location_cache import KeyDependencies
 from blockstore.models.tree import FIRST_INO, RANGE_NUMBERS, Inode
@@ -47,6 +47,8 @@ class TreeClientState:
         """Whether the tree's format supports blocks, or None if that has not been fetched yet."""
         self.locks: dict[bytes, HeldLock] = {}
         """The locks that this client holds, by key. Every commit is conditional on them."""
+        self.lock_renewals: ObservedRenewals = BoundedDict(OBSERVED_LOCKS_MAX)
+        """The locks that have blocked this client, which show whether their holders are alive."""
         self._lock = threading.Lock()
         self._next = self._end = self._client_id = 0
         self._has_removed = False

@@ -50,6 +50,9 @@ DEADLOCK_CHECK_SECONDS = 0.1
 ALWAYS = 1 << 62
 OBSERVED_LOCKS_MAX = 100_000
 
+ObservedRenewals = BoundedDict[bytes, tuple[int, float]]
+"""Each lock's renewal count and the time at which that count was first seen, by key."""
+
 
 class HeldLock(NamedTuple):
     """The identity of a lock that this client holds or requests."""
@@ -87,9 +90,18 @@ def lock_prefix(ino: int) -> bytes:
 
 
 async def take_lock(
-    session: VolumeSession, request: HeldLock, start: int, end: int, *, exclusive: bool, wait: TimeLimit
+    session: VolumeSession,
+    request: HeldLock,
+    start: int,
+    end: int,
+    *,
+    exclusive: bool,
+    wait: TimeLimit,
+    observed: ObservedRenewals | None = None,
 ) -> None:
     """Acquire a lock on the range [start, end).
+
+    Calls that share `observed` expire a dead holder's lock even if each of them waits only briefly.
 
     Raises:
         BlockingIOError: The lock was not available within `wait` seconds.
@@ -97,6 +109,7 @@ async def take_lock(
     """
     caller = session.cluster.caller
     waiter = LockWaiter(session, request, LOCK.pack(0, start, end, exclusive))
+    expiry = LockExpiry(session, observed)
     began = caller.now()
     until, backoff = began + seconds(wait), Backoff(0.01, POLL_SECONDS_MAX)
     try:
@@ -107,7 +120,8 @@ async def take_lock(
                     return
                 continue
             now = caller.now()
-            await waiter.expire_stale_locks(conflicts, now)
+            if await expiry.expire(conflicts, now):
+                continue
             if now >= until:
                 raise BlockingIOError(errno.EAGAIN, "locked by another client", request.path)
             if request.owner and now - began >= DEADLOCK_CHECK_SECONDS:
@@ -151,10 +165,9 @@ async def _try_acquire(session: VolumeSession, request: HeldLock, meta: bytes, t
 class LockExpiry:
     """Observations of other clients' locks, which show whether their holders still renew them."""
 
-    def __init__(self, session: VolumeSession) -> None:
+    def __init__(self, session: VolumeSession, observed: ObservedRenewals | None = None) -> None:
         self._session = session
-        # Each lock's renewal count, and when it was first seen.
-        self._seen: BoundedDict[bytes, tuple[int, float]] = BoundedDict(OBSERVED_LOCKS_MAX)
+        self._seen = BoundedDict(OBSERVED_LOCKS_MAX) if observed is None else observed
 
     def observe(self, locks: Sequence[StoredLock], now: float) -> list[StoredLock]:
         """Note the locks' renewal counts, and return those not renewed for `EXPIRE_SECONDS`."""

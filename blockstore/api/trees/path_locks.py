@@ -26,7 +26,9 @@ async def acquire_lock(
     number = await allocate_number(tree, OPERATION_SECONDS)
     held = HeldLock(inode.ino, number, path, tree.names.owner_number(owner, tree._session.cluster.rng))
     end = start + length if length else END_OF_FILE
-    await take_lock(tree._session, held, start, end, exclusive=not shared, wait=wait)
+    await take_lock(
+        tree._session, held, start, end, exclusive=not shared, wait=wait, observed=tree.names.lock_renewals
+    )
     tree.names.locks[held.key] = held
     return held
 

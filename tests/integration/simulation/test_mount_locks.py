@@ -58,6 +58,26 @@ def test_requests_that_do_not_wait_expire_only_dead_locks(op: int) -> None:
     with_mount(work)
 
 
+def test_python_calls_that_do_not_wait_expire_only_dead_locks() -> None:
+    async def work(kernel, tree, *_) -> None:
+        async def is_free(start: int) -> bool:
+            try:
+                async with tree.locked("/f", start, 1, wait=0):
+                    return True
+            except BlockingIOError:
+                return False
+
+        [handle] = await open_files(kernel, tree, "f")
+        dead = HeldLock(await kernel.look_up(1, "f"), 1, "")
+        await take_lock(tree.session, dead, 0, 1, exclusive=True, wait=0)
+        await kernel.lock(handle, WRITE, 1, 1)
+        for seconds, expected in [(0, False), (EXPIRE_SECONDS - 2, False), (3, True)]:
+            await trio.sleep(seconds)
+            assert [await is_free(0), await is_free(1)] == [expected, False]
+
+    with_mount(work)
+
+
 def test_mount_that_lost_its_index_lock_cannot_change_the_database() -> None:
     async def work(kernel, tree, machine, _) -> None:
         database, log, index = await open_files(kernel, tree, "db", "db-wal", "db-shm")
