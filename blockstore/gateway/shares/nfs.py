@@ -23,6 +23,10 @@ _FSID_NAMESPACE = uuid.UUID("8a1d5c0e-6f43-4b7a-9d52-3e0c71b9f6a4")
 """Never change this: file handles contain the `fsid`."""
 _HOSTS = re.compile(r"@?[\w*?][\w*?.-]*", re.ASCII)
 """A host name, a pattern of host names or a netgroup."""
+_DELEGATION_ADVICE = (
+    "# If other machines write to the tree, set `sysctl fs.leases-enable=0` before the server starts.",
+    "# Otherwise, version 4 clients can keep old content.",
+)
 
 
 def configure_nfs(directory: SharedDirectory, clients: Sequence[str]) -> ShareConfiguration:
@@ -40,8 +44,9 @@ def configure_nfs(directory: SharedDirectory, clients: Sequence[str]) -> ShareCo
     path = re.sub(rb"[^\w/.-]", lambda match: b"\\%03o" % match[0][0], os.fsencode(directory.path)).decode()
     line = " ".join([path, *(f"{client}({','.join(options)})" for client in clients)])
     mount_unit = format_mount_unit(directory.mount_point)
+    advice = () if directory.mount.snapshot else _DELEGATION_ADVICE
     return ShareConfiguration(
-        "\n".join([*format_header(SERVICE, mount_unit), line]),
+        "\n".join([*format_header(SERVICE, mount_unit), *advice, line]),
         {"clients": clients, "options": options, "fsid": fsid},
         SERVICE,
         mount_unit,

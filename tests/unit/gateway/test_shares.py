@@ -34,6 +34,11 @@ def test_appending_keeps_an_unterminated_last_line() -> None:
         assert f"path = /srv/old{configuration.text}".splitlines()[0] == "path = /srv/old"
 
 
+def test_delegations_are_mentioned_unless_the_content_is_fixed() -> None:
+    assert "fs.leases-enable=0" in configure_nfs(mounted(), ["host"]).text
+    assert "fs.leases-enable" not in configure_nfs(mounted(snapshot="monday"), ["host"]).text
+
+
 def test_fsid_follows_the_identity() -> None:
     fsids = [
         configure_nfs(directory, ["host"]).settings["fsid"]
