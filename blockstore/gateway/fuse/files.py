@@ -7,6 +7,7 @@ import os
 import stat
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 from blockstore.api.trees.orphans import reclaim_orphan
@@ -226,7 +227,7 @@ class FileHandlers:
         is_reserved = self._state.is_alone or access.leases.is_leased(parent.ino)
         guards = access.guards if flags & os.O_EXCL else []
 
-        async def be_born(inode: Inode, content: bytes) -> tuple[Inode, int]:
+        async def be_born(inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
             created = [inode]
 
             async def judge(refresh: bool) -> TreeTransaction:
@@ -242,6 +243,8 @@ class FileHandlers:
                 if not may_exist and spot.inode.ino != number:
                     self._state.deferred.pop((parent.ino, name), None)  # another file has taken the name
                     refuse(errno.EEXIST, "it")
+                if is_refused and spot.inode.ino != number:
+                    refuse(errno.EEXIST, "it")
                 if spot.inode.is_directory:
                     refuse(errno.EISDIR, "it")
                 existing = spot.inode
@@ -254,7 +257,8 @@ class FileHandlers:
                 node.ino, node.home = existing.ino, spot.inode_key
                 return change
 
-            sequence = await access.change(judge, lambda: file.guards, may_batch=is_reserved)
+            may_batch = is_reserved and not is_refused
+            sequence = await access.change(judge, lambda: file.guards, may_batch=may_batch)
             self._state.deferred.pop((parent.ino, name), None)
             self._state.invalidate_attributes(parent.id)
             return created[0], sequence
@@ -339,6 +343,9 @@ class FileHandlers:
                     file.reported_error = error
                     if r.op == FuseOp.FSYNC:
                         file.fsync_error = error
+                    if isinstance(error, NoSpace):  # as on a local disk, leave a name that can be removed
+                        with suppress(OSError, BlockStoreError):
+                            await file.create_empty()
                 self._state.invalidate_attributes(file.node.id)  # RELEASE may change the size
                 raise
             is_cache_valid = file.inode.size <= SPAN_BYTES and not file.has_moved

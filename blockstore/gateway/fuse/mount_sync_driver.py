@@ -13,7 +13,7 @@ SYNC_SECONDS = 10.0
 _PROGRAM = """
 import errno, os, sys
 try:
-    os.fsync(os.open(sys.argv[1], os.O_RDONLY))
+    os.fdatasync(os.open(sys.argv[1], os.O_RDONLY))
 except OSError as error:
     sys.exit(error.errno)
 try:
@@ -24,9 +24,10 @@ except OSError as error:
 
 
 def sync_mount(directory: Path) -> int:
-    """Call fsync on a mount point, and return 0, the errno, or ETIMEDOUT after `SYNC_SECONDS`.
+    """Call fdatasync on a mount point, and return 0, the errno, or ETIMEDOUT after `SYNC_SECONDS`.
 
-    The errno may also be that of an earlier loss of written data that no call has reported.
+    The errno may also be that of an earlier loss of written data that no call has reported. Unlike
+    fsync, fdatasync does not report and accept the missing files of subdirectories.
     A child process makes the call, because only a fatal signal ends the wait for an unresponsive mount.
     """
     child = subprocess.Popen([sys.executable, "-I", "-S", "-c", _PROGRAM, directory, LOST_WRITES_XATTR])

@@ -70,6 +70,7 @@ WRITE_IN = Struct("=QQIIQII")  # handle, offset, size, write flags, lock owner, 
 RELEASE_IN = Struct("=QIIQ")  # handle, flags, release flags, lock owner
 FLUSH_IN = Struct("=QIIQ")  # handle, padding, padding, lock owner
 FSYNC_IN = Struct("=QII")  # handle, flags, padding
+FSYNC_DATA_ONLY = 1
 SETXATTR_IN = Struct("=II")  # size, flags
 GETXATTR_IN = Struct("=II")  # size, padding
 LOCK_IN = Struct("=QQQQIIII")  # handle, owner, start, end, type, pid, flags, padding

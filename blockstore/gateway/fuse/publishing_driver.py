@@ -50,10 +50,14 @@ async def check_directory_complete(mounted: MountState, directory: int) -> None:
             mounted.incomplete.forget_home(ino)
 
 
-async def report_missing_files(mounted: MountState, directory: int) -> None:
-    """Raise EIO once if the creation of a file in this directory was lost. Such a file has no fsync."""
+async def report_missing_files(mounted: MountState, directory: int, *, is_recursive: bool) -> None:
+    """Raise EIO once if the creation of a file in `directory`, or optionally below it, was lost.
+
+    Such a file has no fsync, and the user may know only the directory that could not be renamed.
+    """
     missing = mounted.incomplete.missing
-    if keys := [key for key in missing if _parent_of(key) == directory]:
+    homes = {ino: key for key, ino in missing.items() if is_recursive or _parent_of(key) == directory}
+    if keys := list((await _fetch_files_below(mounted, directory, homes)).values()):
         entries = await mounted.access.fetch(keys)
         if absent := [key for key, seen in zip(keys, entries, strict=True) if seen is None]:
             for key in absent:

@@ -269,7 +269,7 @@ class MountState:
         self.nodes.mark_unlinked(ino)
         file.inode = file.inode._replace(links=0)
 
-        async def be_born(inode: Inode, content: bytes) -> tuple[Inode, int]:
+        async def be_born(inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
             async def judge(refresh: bool) -> TreeTransaction:
                 change = TreeTransaction()
                 change.put(node.home, inode, content)

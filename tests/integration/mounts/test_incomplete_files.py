@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from blockstore.gateway.fuse.mount_sync_driver import sync_mount
 from blockstore.ids import KiB, MiB
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
@@ -66,11 +67,30 @@ class Site:
 
     def lose(self, name: str, *, stored: bytes | None = b"head") -> None:
         """Lose a write after the `stored` content, or the file's creation if that is None."""
-        if stored is not None:
-            (self.path / name).write_bytes(stored)
-        file = self.write(name, os.O_TRUNC if stored is None else 0, len(stored or b""))
+        if stored is None:
+            with self.uncreatable(name) as file:
+                assert errno_of(os.close, file) == errno.EISDIR
+            return
+        (self.path / name).write_bytes(stored)
+        file = self.write(name, 0, len(stored))
         with self.full():
             assert errno_of(os.close, file) == errno.ENOSPC
+
+    def write_unreserved(self, name: str) -> int:
+        """Return a descriptor of a new file whose name another client can still take."""
+        self.tree.write(f"{self.name}/{name}.other", b"")  # recalls the directory's lease
+        self.tree.unlink(f"{self.name}/{name}.other")
+        return self.write(name, os.O_TRUNC)
+
+    @contextmanager
+    def uncreatable(self, name: str) -> Generator[int]:
+        """Yield a descriptor to close. Its file cannot be stored, because a directory has taken the name."""
+        file = self.write_unreserved(name)
+        self.tree.mkdir(f"{self.name}/{name}")
+        yield file
+        wait_for(self._log.read_text, lambda log: f"write_lost path='/{self.name}/{name}'" in log)
+        wait_for((self.path / name).is_dir, bool)
+        (self.path / name).rmdir()
 
 
 @pytest.fixture(scope="module", params=["plain", "alone", "exported"])
@@ -196,6 +216,47 @@ def test_file_with_refused_pages_is_not_published(site) -> None:
 # --- directories
 
 
+@pytest.mark.parametrize("flags", [os.O_TRUNC, os.O_EXCL], ids=["O_TRUNC", "O_EXCL"])
+def test_new_file_whose_data_is_refused_exists_until_it_is_removed(site, flags) -> None:
+    file = site.write("out.tmp/sub/a", flags)
+    with site.full():
+        assert errno_of(os.close, file) == errno.ENOSPC
+        assert site.stored("out.tmp/sub/a") == (site.path / "out.tmp/sub/a").read_bytes() == b""
+    assert site.sync("out.tmp") == 0
+    assert site.rename("out.tmp/sub/a", "doc") == site.rename("out.tmp", "out") == errno.EIO
+    (site.path / "out.tmp/sub/a").unlink()
+    assert site.rename("out.tmp", "out") == 0
+
+
+def test_new_file_is_completed_if_space_returns_before_its_last_close(site) -> None:
+    file = site.write("out.tmp/a", os.O_TRUNC)
+    with site.full():
+        assert errno_of(os.fsync, file) == errno.ENOSPC
+    os.close(file)
+    assert site.rename("out.tmp", "out") == 0
+    assert site.stored("out/a") == DATA
+
+
+def test_refused_new_file_does_not_empty_another_clients_file(site) -> None:
+    file = site.write_unreserved("a")
+    site.tree.write(f"{site.name}/a", b"theirs")
+    with site.full():
+        assert errno_of(os.close, file) == errno.ENOSPC
+    assert site.stored("a") == b"theirs"
+
+
+@pytest.mark.parametrize("directory", ["out.tmp", ".."])
+def test_missing_file_is_accepted_through_any_directory_above_it(site, directory) -> None:
+    site.sync("..")  # earlier tests share the root
+    (site.path / "other").mkdir()
+    site.lose("out.tmp/sub/a", stored=None)
+    assert site.sync("other") == 0
+    assert sync_mount(site.path.parent) != errno.EIO  # as before unmounting
+    assert site.rename("out.tmp", "out") == errno.EIO
+    assert [site.sync(directory) for _ in range(2)] == [errno.EIO, 0]
+    assert site.rename("out.tmp", "out") == 0
+
+
 @pytest.mark.parametrize("n_bytes", [KiB, 2 * MiB])
 def test_shell_does_not_publish_an_incomplete_directory(site, n_bytes) -> None:
     code = run_until_full(site, 'program "$1" > out.tmp/a && mv out.tmp out', n_bytes)
@@ -259,8 +320,6 @@ def test_directory_waits_for_an_open_file_whose_close_has_failed(site) -> None:
 
 
 def test_missing_file_that_fsync_has_reported_does_not_block_its_directory(site) -> None:
-    file = site.write("out.tmp/a", os.O_TRUNC)
-    with site.full():
-        assert errno_of(os.fsync, file) == errno_of(os.close, file) == errno.ENOSPC
-    (site.path / "out.tmp/a").unlink(missing_ok=True)
+    with site.uncreatable("out.tmp/a") as file:
+        assert errno_of(os.fsync, file) == errno_of(os.close, file) == errno.EISDIR
     assert site.rename("out.tmp", "out") == 0

@@ -16,7 +16,7 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
@@ -56,6 +56,16 @@ class BufferedAppend(NamedTuple):
     """
 
 
+class DeferredCreate(Protocol):
+    async def __call__(self, inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
+        """Create the file with its first MiB, and return the inode and its version.
+
+        `is_refused` means that the real content did not fit. The change must then not replace another
+        file's content, and must not be batched, because it may be refused too.
+        """
+        ...
+
+
 class OpenFile(Generic[NodeT]):
     def __init__(self, access: TreeAccess, node: NodeT, inode: Inode, version: int) -> None:
         self._access, self._session, self.node = access, access.session, node
@@ -75,11 +85,8 @@ class OpenFile(Generic[NodeT]):
         self._truncated_to: int | None = None  # smallest truncation size since the last flush
         self._size: int | None = None  # required size after an explicit truncation
         self._attributes: dict[str, Any] = {}  # attributes set since the last flush
-        self.deferred_create: Callable[[Inode, bytes], Awaitable[tuple[Inode, int]]] | None = None
-        """Set while the file's creation is deferred.
-
-        Creates the file with its first MiB, and returns the inode and its version.
-        """
+        self.deferred_create: DeferredCreate | None = None
+        """Set while the file's creation is deferred."""
         self.reported_error: Exception | None = None
         """The error that a writer's close or fsync got, unless the file was written or stored since."""
         self.fsync_error: Exception | None = None
@@ -256,6 +263,13 @@ class OpenFile(Generic[NodeT]):
         async with self.busy:
             await self._store_changes()
 
+    async def create_empty(self) -> None:
+        """Create a deferred file whose content was refused. The content stays buffered."""
+        async with self.busy:
+            if self.deferred_create is not None and self.inode.size:
+                created = await self.deferred_create(self.inode._replace(size=0), b"", is_refused=True)
+                (self._stored, self._version), self._first_span, self.deferred_create = created, b"", None
+
     async def write_through(self, put: Callable[[], None]) -> None:
         """Buffer a write with `put` and store it. If there is no space, only that write is dropped."""
         async with self.busy:
@@ -315,7 +329,7 @@ class OpenFile(Generic[NodeT]):
             or max(self._dirty.n_bytes, BLOCK_BYTES) * DENSE >= size
         )
 
-    async def _begin(self, create: Callable[[Inode, bytes], Awaitable[tuple[Inode, int]]]) -> None:
+    async def _begin(self, create: DeferredCreate) -> None:
         """Create a deferred file, with its content if that fits in 1 MiB and otherwise empty."""
         is_small = self.inode.size <= SPAN_BYTES
         content = self._dirty.overlay(bytes(self.inode.size), 0) if is_small else b""
