@@ -34,6 +34,18 @@ FILE_DIRTY_BYTES_MAX = 16 * MiB
 """Limit on the buffered writes of one file. Further writes wait for a flush."""
 SYNC_FLAGS = os.O_SYNC | os.O_DSYNC
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
+CREATE_ATTEMPTS_MAX = 16
+"""How often CREATE starts again because other clients create and remove the name."""
+
+
+def _is_surely_permitted(inode: Inode, uid: int, gid: int, flags: int) -> bool:
+    """Return True if the caller may open this regular file, whatever its other groups and capabilities."""
+    needed = {os.O_RDONLY: 0o4, os.O_WRONLY: 0o2}.get(flags & os.O_ACCMODE, 0o6)
+    if uid == inode.uid:
+        granted = inode.mode >> 6
+    else:
+        granted = inode.mode >> 3 if gid == inode.gid else inode.mode >> 3 & inode.mode
+    return stat.S_ISREG(inode.mode) and granted & needed == needed
 
 
 class FileHandlers:
@@ -142,9 +154,11 @@ class FileHandlers:
     async def _open(self, r: FuseRequest) -> bytes:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
-        node = self._state.nodes.find(r.node)
+        return await self._open_node(self._state.nodes.find(r.node), flags)
+
+    async def _open_node(self, node: FuseNode, flags: int) -> bytes:
         if flags & os.O_ACCMODE != os.O_RDONLY:
-            self._state.writable(r.node)
+            self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
         await node.access.wait_until_stored(node.home)
         byte_range = (0, 0) if truncates else (0, SPAN_BYTES)
@@ -196,14 +210,40 @@ class FileHandlers:
             created = await self._create_deferred(r, name, mode, flags, may_exist=bool(is_overwrite))
             if created is not None:
                 return created
+        for _ in range(CREATE_ATTEMPTS_MAX):
+            try:
+                node, inode, sequence = await self._names.create_node(r, name, mode)
+            except FileExistsError:
+                if flags & os.O_EXCL:
+                    raise
+                if (opened := await self._open_existing(r, name, flags)) is not None:
+                    return opened
+            else:
+                file = self._open_file(node, inode, sequence)
+                return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
+        return refuse(errno.ESTALE, "it")
+
+    async def _open_existing(self, r: FuseRequest, name: bytes, flags: int) -> bytes | None:
+        """Reply to CREATE with the file that another client created first, or return None if it is gone.
+
+        The kernel neither checks the permissions of a created file nor truncates it. If that matters, ESTALE
+        makes it repeat the lookup, which it does only once.
+        """
+        access, nodes = self._state.access, self._state.nodes
+        if (entry := await access.fetch_entry(r.node, name)) is None:
+            return None
+        if flags & os.O_TRUNC or not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
+            refuse(errno.ESTALE, "it")
+        node = nodes.note(access, entry.inode, entry.home)
         try:
-            node, inode, sequence = await self._names.create_node(r, name, mode)
-        except FileExistsError:
-            if flags & os.O_EXCL:
-                raise
-            refuse(errno.ESTALE, "it")  # another mount created it first; the kernel repeats the lookup
-        file = self._open_file(node, inode, sequence)
-        return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
+            opened = await self._open_node(node, flags)
+        except BaseException as error:
+            nodes.forget(node.id, 1)
+            if isinstance(error, OSError) and error.errno == errno.ESTALE:
+                return None
+            raise
+        assert node.file is not None
+        return p.encode_entry(node.file.inode, node.id, 0) + opened
 
     async def _create_deferred(
         self, r: FuseRequest, name: bytes, mode: int, flags: int, *, may_exist: bool
