@@ -145,10 +145,15 @@ async def _refuse_file(access: TreeAccess, ino: int, key: bytes) -> NoReturn:
 
 
 async def _fetch_path(access: TreeAccess, key: bytes) -> str:
-    """Return an entry's path. A new server has not seen the names of directories that the kernel caches."""
+    await fetch_directory_names(access, [key])
+    return format_path(key, access.inode_cache.directory_entries)
+
+
+async def fetch_directory_names(access: TreeAccess, keys: Iterable[bytes]) -> None:
+    """Cache the names of the directories above these entries, which a new server has not seen."""
     names = access.inode_cache.directory_entries
-    for directory, parent in (await _fetch_parents(access, [_parent_of(key)])).items():
+    directories = [_parent_of(key) for key in keys if key.startswith(b"e")]
+    for directory, parent in (await _fetch_parents(access, directories)).items():
         async with aclosing(_fetch_entries(access, parent)) as entries:
             while directory not in names and await anext(entries, None) is not None:
                 pass  # listing fills `names`
-    return format_path(key, names)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import mmap
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Generator, Iterator
@@ -49,6 +50,12 @@ class Site:
     def has_logged_refusal(self, name: str) -> bool:
         return f"incomplete_file_refused path='/{self.name}/{name}'" in self._log.read_text()
 
+    def has_logged_loss(self, name: str) -> bool:
+        return f"write_lost path='/{self.name}/{name}'" in self._log.read_text()
+
+    def crash(self) -> None:
+        os.kill(int((self._log.parent / "state/server.pid").read_text()), signal.SIGKILL)
+
     @contextmanager
     def full(self) -> Generator[None]:
         self.tree.set_quota(bytes=1)
@@ -88,7 +95,7 @@ class Site:
         file = self.write_unreserved(name)
         self.tree.mkdir(f"{self.name}/{name}")
         yield file
-        wait_for(self._log.read_text, lambda log: f"write_lost path='/{self.name}/{name}'" in log)
+        wait_for(lambda: self.has_logged_loss(name), bool)
         wait_for((self.path / name).is_dir, bool)
         (self.path / name).rmdir()
 
@@ -317,6 +324,16 @@ def test_directory_waits_for_an_open_file_whose_close_has_failed(site) -> None:
     assert site.rename("out.tmp", "out") == 0
     assert site.stored("out/a") == DATA
     os.close(file)
+
+
+@pytest.mark.parametrize("mounted_tree", ["exported"], indirect=True)
+def test_file_that_a_crash_has_lost_is_logged_and_accepted(site) -> None:
+    file = site.write("out.tmp/sub/a", os.O_TRUNC)
+    site.crash()
+    assert errno_of(os.close, file) == errno.EIO
+    assert site.has_logged_loss("out.tmp/sub/a")
+    assert site.rename("out.tmp", "out") == site.sync("out.tmp") == errno.EIO
+    assert site.rename("out.tmp", "out") == 0
 
 
 def test_missing_file_that_fsync_has_reported_does_not_block_its_directory(site) -> None:

@@ -30,6 +30,7 @@ from blockstore.codec.files.takeover_file import (
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.protocol import IN_HEADER
+from blockstore.gateway.fuse.publishing_driver import fetch_directory_names
 from blockstore.gateway.fuse.server import (
     CLEANUP_SECONDS,
     changes_lost,
@@ -55,6 +56,8 @@ from blockstore.runtime.loop.shutdown_signals import shutdown_signals
 
 log = logging.getLogger("blockstore.fuse")
 
+PATH_SEARCH_SECONDS = 2.0
+"""How long a successor searches for the paths of lost files. After that, it logs inode numbers."""
 CONCURRENT_FLUSHES = 16
 HANDLE_BITS = 40
 """A handle's number starts with its server's generation, so that no two servers issue the same one."""
@@ -186,6 +189,9 @@ class _DescriptorServer:
     async def run(self, on_ready: Callable[[], None]) -> None:
         if not self._state.is_fixed:
             await self._locks.take_over_mount_lock()
+        with trio.move_on_after(PATH_SEARCH_SECONDS), suppress(OSError, BlockStoreError):
+            homes = [dirty.home for dirty in self._records.find_all(DirtyRecord)]
+            await fetch_directory_names(self._state.access, homes)
         await self._locks.take_over_file_locks(await self._files.take_over(self._connection.unanswered))
         with trio.open_signal_receiver(*shutdown_signals(), FINISH_SIGNAL) as signals:
             async with trio.open_nursery() as nursery:
