@@ -71,6 +71,8 @@ class HandleRecord(TakeoverRecord, frozen=True, tag="handle"):
     has_lost_writes: bool = False
     is_loss_reported: bool = False
     is_gone: bool = False  # an earlier server found that the file does not exist
+    database: bytes = b""  # the entry key of the SQLite database whose index this file is
+    is_database_invalid: bool = False
 
 
 class DirtyRecord(TakeoverRecord, frozen=True, tag="dirty"):

@@ -24,6 +24,7 @@ from blockstore.gateway.fuse.publishing_driver import report_missing_files
 from blockstore.gateway.fuse.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
+from blockstore.gateway.fuse.wal_guard_driver import WalGuard
 from blockstore.models.tree import (
     NAME_BYTES_MAX,
 )
@@ -45,6 +46,7 @@ class FuseDispatcher:
         names = NamespaceHandlers(mounted)
         snapshots = self._snapshots = SnapshotDirectories(mounted)
         self.locks = locks or LockHandlers(mounted)
+        self._wal_guard = WalGuard(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
         self._handlers: HandlerTable = {
@@ -65,6 +67,8 @@ class FuseDispatcher:
 
     def handle_now(self, r: FuseRequest) -> Reply | None:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
+        if self._state.wal_indexes.invalid and (reply := self._wal_guard.intercept(r)) is not None:
+            return reply
         if r.op == FuseOp.READ:
             return self._files.read_now(r)
         if r.op == FuseOp.WRITE:
@@ -72,7 +76,9 @@ class FuseDispatcher:
         if r.op == FuseOp.FLUSH:
             return self._files.flush_now(r)
         if r.op == FuseOp.RELEASE:
-            return self._files.release_now(r)
+            if (reply := self._files.release_now(r)) is not None:
+                self._state.wal_indexes.note_release(*p.HANDLE_IN.unpack_from(r.body))
+            return reply
         if r.op in (FuseOp.GETXATTR, FuseOp.LISTXATTR):
             return self._attributes.read_xattrs_now(r)
         if r.op == FuseOp.GETATTR:
@@ -110,7 +116,7 @@ class FuseDispatcher:
     async def respond(self, r: FuseRequest) -> Reply:
         """Handle a request and return the reply. Store errors are converted to OSError."""
         try:
-            return await self._handlers[r.op](r)
+            return await self._wal_guard.respond(self._handlers[r.op], r)
         except NoSpace:
             code = errno.ENOSPC
             self._state.access.quota.expire()

@@ -23,6 +23,7 @@ from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, Resolv
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
 from blockstore.gateway.fuse.protocol import FuseRequest
+from blockstore.gateway.fuse.wal_indexes import WalIndexes
 from blockstore.models.tree import (
     Inode,
 )
@@ -88,6 +89,7 @@ class MountState:
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.lost_writes = LostWrites()
         self.incomplete = IncompleteFiles()
+        self.wal_indexes = WalIndexes()
         self.read_ahead = FileReadAhead()
         self.small_files = SmallFileReadAhead(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
@@ -106,6 +108,8 @@ class MountState:
     def _resolve_versions(self) -> None:
         for file in self.files:
             file.resolve_version()
+        if self.access.batches.failure is not None:
+            self.wal_indexes.note_unknown_loss()
 
     def count_unstored_bytes(self) -> int:
         """Return the size of the acknowledged writes that the owner does not have yet."""
@@ -207,6 +211,7 @@ class MountState:
         The kernel does not try again, and tells only the next close, which may be that of a duplicate.
         """
         self.incomplete.add(file.node.ino, LossMark(file.node.home, start, start + n_bytes))
+        self.wal_indexes.note_loss(file.node.home)
         writers = self.find_writers(file)
         if not writers or not all(handle.error_code for handle in writers):
             self.lost_writes.record(file.node, error, is_reported=False)
@@ -217,6 +222,7 @@ class MountState:
     def mark_incomplete(self, file: OpenFile[FuseNode]) -> None:
         """Mark a file whose buffered changes are about to be discarded."""
         node, is_missing = file.node, file.deferred_create is not None
+        self.wal_indexes.note_loss(node.home)
         start, end = (None if is_missing else file.changed_range) or (0, UNKNOWN_END)
         is_reported = file.reported_error is not None and file.fsync_error is not None
         self.incomplete.add(node.ino, LossMark(node.home, start, end, is_missing, is_reported))

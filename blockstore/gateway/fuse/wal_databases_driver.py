@@ -24,18 +24,14 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.lost_writes_driver import find_errno, format_node_path
 from blockstore.gateway.fuse.state import MountState
+from blockstore.gateway.fuse.wal_indexes import INDEX_SUFFIX, LOG_SUFFIX, is_index_key
 
 log = logging.getLogger("blockstore.fuse")
 
 INDEX_LOCK_RANGE = (128, 129)
-INDEX_SUFFIX, LOG_SUFFIX = b"-shm", b"-wal"
 LOG_INTERVAL_SECONDS = 60.0
 """SQLite tries a hundred times for each statement, so refusals of one database are logged only this often."""
 REMEMBERED_MAX = 1024
-
-
-def _is_named_like_index(node: FuseNode) -> bool:
-    return node.home.startswith(b"e") and node.home.endswith(INDEX_SUFFIX)
 
 
 def select_index_locks(locks: Iterable[RangeLock]) -> list[RangeLock]:
@@ -55,7 +51,7 @@ class WalDatabases:
     def is_index(self, ino: int) -> bool:
         """Return True if the file is an index. SQLite unlinks an index before it unlocks it."""
         node = self._state.nodes.find_file(ino)
-        return ino in self.companions or (node is not None and _is_named_like_index(node))
+        return ino in self.companions or (node is not None and is_index_key(node.home))
 
     def is_index_lock(self, ino: int, start: int, end: int) -> bool:
         return (start, end) == INDEX_LOCK_RANGE and self.is_index(ino)
@@ -70,7 +66,7 @@ class WalDatabases:
         if node is None:
             return []
         homes = [node.home + LOG_SUFFIX]
-        if _is_named_like_index(node):
+        if is_index_key(node.home):
             database = node.home.removesuffix(INDEX_SUFFIX)
             homes = [database, database + LOG_SUFFIX]
         return [

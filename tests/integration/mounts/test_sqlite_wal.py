@@ -5,17 +5,21 @@ from __future__ import annotations
 import errno
 import fcntl
 import itertools
+import json
 import os
 import random
 import struct
 import subprocess
+import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
 import blockstore
+from blockstore.gateway.fuse.wal_indexes import build_invalid_index
 from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.mounts.sqlite_client import SqliteClient
@@ -249,3 +253,213 @@ def test_random_connections_on_two_mounts_keep_every_commit(
     assert len(acknowledged) > 20
     for mounted in mounts:
         assert set(read_numbers(connect, mounted.directory / "db")) - uncertain == acknowledged
+
+
+# --- lost writes
+
+FAILED = ("SQLITE_IOERR", "SQLITE_CANTOPEN")
+MODES = pytest.mark.parametrize("options", [(), ("--alone",)], ids=["shared", "alone"])
+
+
+@pytest.fixture
+def held(
+    store: blockstore.Store, place: str, tmp_path: Path, options: tuple[str, ...]
+) -> Iterator[HeldMount]:
+    name = f"databases{next(NUMBERS)}"
+    store.create_file_tree(name)
+    held = HeldMount(place, name, tmp_path, *options)
+    try:
+        held.start()
+        yield held
+    finally:
+        held.close()
+
+
+def has_failed(result: object) -> bool:
+    return isinstance(result, str) and result.startswith(FAILED)
+
+
+def sync_files(*paths: Path) -> None:
+    for path in paths:
+        with path.open("rb") as file:
+            os.fsync(file.fileno())
+
+
+def reuse_log(connect: Connect, path: Path) -> SqliteClient:
+    """Return a connection whose next commit overwrites a stored frame of the table `other`."""
+    client = connect(path)
+    assert client.run("pragma journal_mode=wal") == [["wal"]]
+    assert client.run("pragma synchronous=normal") == []
+    assert client.run("create table account as select 100 as value") == []
+    assert client.run("create table other as select 0 as value") == []
+    for n_updates in (10, 1):
+        assert client.run("pragma wal_checkpoint(restart)")[0][0] == 0
+        for _ in range(n_updates):
+            assert client.run("update other set value = value + 1") == []
+    sync_files(path, path.with_name("db-wal"), path.with_name("db-shm"))
+    return client
+
+
+def check_recovery(connect: Connect, path: Path) -> None:
+    client = connect(path)
+    assert client.run("select * from account, other") in ([[100, 11]], [[101, 11]])
+    assert client.run("update account set value = 102") == []
+    assert client.run("pragma wal_checkpoint(truncate)") == [[0, 0, 0]]
+    assert client.run("pragma integrity_check") == [["ok"]]
+    client.close()
+
+
+@MODES
+@pytest.mark.parametrize("end", [SqliteClient.close, SqliteClient.kill])
+def test_index_that_outlives_its_frames_is_not_used(
+    held: HeldMount, connect: Connect, end: Callable[[SqliteClient], None]
+) -> None:
+    path = held.path / "db"
+    first = reuse_log(connect, path)
+    assert first.run("update account set value = 101") == []
+    for restart in (held.crash, held.hand_over, held.crash):
+        restart()
+        late = connect(path)
+        with suppress(json.JSONDecodeError, BrokenPipeError):  # it exits if it cannot open the database
+            assert has_failed(late.run("select * from account"))
+            assert has_failed(late.run("pragma wal_checkpoint"))
+        late.kill()
+        assert errno_of(sync_files, held.path / "db-wal") == errno.EIO
+    assert has_failed(first.run("select * from account"))
+    end(first)
+    check_recovery(connect, path)
+
+
+@MODES
+def test_index_that_lost_writes_cannot_hide_synced_commits(held: HeldMount, connect: Connect) -> None:
+    """With the stored index, the last connection would delete the log without copying the commit."""
+    path = held.path / "db"
+    first = reuse_log(connect, path)
+    assert first.run("pragma synchronous=full") == []
+    assert first.run("update account set value = 101") == []
+    with (held.path / "db-shm").open("r+b", buffering=0) as index:
+        index.write(os.pread(index.fileno(), 1, 0))  # a buffered change
+        held.crash()
+        os.posix_fadvise(index.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        assert errno_of(index.close) == errno.EIO
+    result = first.run("select * from account")
+    assert result == [[101]] or has_failed(result)
+    first.close()
+    assert first.process.returncode == 0
+    assert connect(path).run("select * from account") == [[101]]
+    check_recovery(connect, path)
+
+
+def test_refused_log_writes_invalidate_the_index(
+    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+) -> None:
+    name = f"databases{next(NUMBERS)}"
+    tree = store.create_file_tree(name)
+    directory = mount(place, name).directory
+    with (directory / "db").open("wb", buffering=0) as database:
+        with (directory / "db-shm").open("wb") as index:
+            sync_files(directory / "db", directory / "db-shm")
+            log = os.open(directory / "db-wal", os.O_CREAT | os.O_WRONLY)
+            os.write(log, bytes(500_000))
+            tree.set_quota(bytes=100_000)
+            assert errno_of(os.close, log) == errno.ENOSPC
+            tree.set_quota(bytes=10_000_000)
+            os.listdir(directory)  # RELEASE precedes this request
+            assert errno_of(database.write, b"page") == errno.EIO
+            assert errno_of(database.truncate, 5) == errno.EIO
+            assert errno_of(open, index.name) == errno.EIO
+        os.listdir(directory)
+        assert database.write(b"page") == 4
+
+
+@MODES
+@pytest.mark.parametrize("journal_mode", ["wal"])
+def test_transfers_stay_balanced_across_server_crashes(
+    held: HeldMount, connect: Connect, journal_mode: str
+) -> None:
+    """Connections stay open after errors. Every result is a committed state, and synced commits survive."""
+    path, n_accounts = held.path / "db", 12
+    client = connect(path)
+    assert client.run(f"pragma journal_mode={journal_mode}") == [[journal_mode]]
+    assert client.run("create table t (n integer primary key, padding, balance, changes)") == []
+    for number in range(n_accounts):
+        assert client.run(f"insert into t values ({number}, zeroblob(3000), 100, 0)") == []
+    client.close()
+    totals = "select count(*), sum(balance), sum(changes) % 2 from t"
+    commits, is_done, synced = threading.Semaphore(0), threading.Event(), list[int]()
+
+    def use_connection(rng: random.Random, client: SqliteClient) -> None:
+        level = rng.choice(["normal", "normal", "full"])
+        if client.run(f"pragma synchronous={level}") != []:
+            return
+        while not is_done.is_set() and rng.random() < 0.98:
+            source, target = rng.sample(range(n_accounts), 2)
+            result = client.run(
+                f"update t set balance = balance + iif(n = {source}, -7, 7), changes = changes + 1 "
+                f"where n in ({source}, {target})"
+            )
+            if result == []:
+                commits.release()
+                synced.extend([2] * (level == "full"))
+            elif rng.random() < 0.2:
+                return
+            result = client.run(totals)
+            assert isinstance(result, str) or result == [[n_accounts, 100 * n_accounts, 0]]
+            if rng.random() < 0.1:
+                client.run(f"pragma wal_checkpoint({rng.choice(['passive', 'restart'])})")
+
+    def work(seed: int) -> None:
+        rng = random.Random(seed)
+        while not is_done.is_set():
+            client = connect(path)
+            with suppress(json.JSONDecodeError, BrokenPipeError):  # the process has exited
+                use_connection(rng, client)
+                if rng.random() < 0.7:
+                    client.close()
+            client.kill()
+
+    rng = random.Random(0)
+    with ThreadPoolExecutor(3) as pool:
+        workers = [pool.submit(work, seed) for seed in range(3)]
+        try:
+            for _ in range(6):
+                while commits.acquire(blocking=False):
+                    pass
+                for _ in range(rng.randrange(5, 30)):
+                    assert commits.acquire(timeout=40), "the database did not become usable again"
+                held.crash()
+        finally:
+            is_done.set()
+        for worker in workers:
+            worker.result()
+    client = connect(path)
+    assert client.run(totals) == [[n_accounts, 100 * n_accounts, 0]]
+    assert client.run("select sum(changes) from t")[0][0] >= sum(synced)
+    assert client.run("pragma integrity_check") == [["ok"]]
+    assert client.run("update t set changes = 0") == []
+
+
+@pytest.mark.parametrize("options", [("--alone", "--stored-by-fsync")])
+def test_lost_batch_invalidates_the_index(held: HeldMount) -> None:
+    """The batch may have held the creation of the log, with its first commits."""
+    for name in ("db", "db-shm"):
+        (held.path / name).touch()
+    sync_files(held.path / "db", held.path / "db-shm")
+    with (held.path / "db-shm").open("rb"):
+        (held.path / "db-wal").write_bytes(b"commit")
+        held.crash()
+        assert errno_of((held.path / "db").read_bytes) == errno.EIO
+    os.listdir(held.path)  # RELEASE precedes this request
+    assert (held.path / "db").read_bytes() == b""
+
+
+def test_running_transaction_fails_on_an_invalid_index(tmp_path: Path, connect: Connect) -> None:
+    """The database has an older row than the log, and a mount's kernel may still cache it."""
+    client = reuse_log(connect, tmp_path / "db")
+    reader = connect(tmp_path / "db")
+    assert reader.run("begin") == []
+    assert reader.run("select * from account") == [[100]]
+    with (tmp_path / "db-shm").open("r+b") as index:
+        index.write(b"".join(build_invalid_index(start, 4096) for start in range(0, 32_768, 4096)))
+    assert reader.run("select * from other") == "SQLITE_CORRUPT"
+    assert client.run("select * from other") == [[11]]  # a new transaction rebuilds the index

@@ -19,6 +19,7 @@ from blockstore.gateway.fuse.state import MountState, Reply
 from blockstore.gateway.fuse.takeover.recorded_files_driver import CRASH_ERROR, RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
 from blockstore.gateway.fuse.takeover.rules import leaves_hole
+from blockstore.gateway.fuse.wal_guard_driver import READING_OPS
 from blockstore.models.tree_rules import refuse
 
 _LOCK_CHANGES = (FuseOp.SETLK, FuseOp.SETLKW)
@@ -110,6 +111,8 @@ class RecordingDispatcher(ExportDispatcher):
             with suppress(BlockStoreError):  # they expire
                 await self.locks.release(numbers[0])
             return b""
+        if r.op in READING_OPS and (reply := self._wal_guard.intercept(r)) is not None:
+            return reply
         for number in numbers:
             if number in files.failed:
                 return await self._handle_failed(r, number)
@@ -127,6 +130,8 @@ class RecordingDispatcher(ExportDispatcher):
         code = files.failed[number]
         if r.op == FuseOp.RELEASE:
             return await super().respond(r)
+        if is_open and r.op in _LOCK_CHANGES and self._state.wal_indexes.is_invalid_handle(number):
+            return await super().respond(r)  # SQLite would retry until its timeout, but its next read fails
         is_unlock = r.op in _LOCK_CHANGES and p.LOCK_IN.unpack_from(r.body)[4] == UNLOCK
         if is_open and (is_unlock or r.op == FuseOp.FLUSH):
             await super().respond(r)

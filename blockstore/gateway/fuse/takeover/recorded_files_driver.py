@@ -45,12 +45,19 @@ class RecordedFiles:
         for loss in records.find_all(LossRecord):
             mounted.incomplete.add(loss.key[0], LossMark(loss.home, is_missing=loss.is_missing))
         mounted.incomplete.on_change = self._record_mark
+        mounted.wal_indexes.on_invalid.append(self._record_invalid_database)
 
     # --- recording
 
     def record_open(self, number: int, unique: int) -> None:
-        handle = self._state.handle(number)
-        self._records.put(HandleRecord((number,), handle.node.id, handle.node.ino, handle.flags, unique))
+        handle, indexes = self._state.handle(number), self._state.wal_indexes
+        self._records.put(
+            HandleRecord(
+                (number,), handle.node.id, handle.node.ino, handle.flags, unique,
+                database=indexes.databases.get(number, b""),
+                is_database_invalid=indexes.is_invalid_handle(number),
+            )
+        )  # fmt: skip
 
     def record_release(self, number: int) -> None:
         """Forget a handle. If no call but `close` has reported its loss, unmounting will."""
@@ -58,6 +65,7 @@ class RecordedFiles:
         if record is not None and record.has_lost_writes and not record.is_loss_reported:
             self._fail_unmount(record)
         self.failed.pop(number, None)
+        self._state.wal_indexes.note_release(number)
         self._records.remove(HandleRecord, number)
 
     def record_report(self, number: int) -> None:
@@ -130,6 +138,11 @@ class RecordedFiles:
             self.record_state(ino)  # the change that ends the mark may be only buffered
             self._records.remove(LossRecord, ino)
 
+    def _record_invalid_database(self, database: bytes) -> None:
+        for record in self._records.find_all(HandleRecord):
+            if record.database == database:
+                self._records.put(replace(record, is_database_invalid=True))
+
     def has_lost_writes(self, number: int) -> bool:
         record = self._records.find(HandleRecord, number)
         return record is not None and record.has_lost_writes
@@ -148,13 +161,14 @@ class RecordedFiles:
 
         Every step can be repeated, because this server may be killed too.
         """
-        self._restore_status()
         by_node: dict[int, list[HandleRecord]] = defaultdict(list)
         for record in self._records.find_all(HandleRecord):
             if record.opened_by in unanswered:  # the kernel never got this handle
                 self._records.remove(HandleRecord, *record.key)
             else:
                 by_node[record.node].append(record)
+        self._restore_indexes()
+        self._restore_status()
         files = await self._reopen_all(
             [node_id for node_id, handles in by_node.items() if not handles[-1].is_gone]
         )
@@ -173,6 +187,14 @@ class RecordedFiles:
             self._state.lost_writes.mark_stale(FuseNode(node_id, self._state.access, node_id, b""))
         return {record.key[0] for record in handles}
 
+    def _restore_indexes(self) -> None:
+        indexes = self._state.wal_indexes
+        for record in self._records.find_all(HandleRecord):
+            if record.database:
+                indexes.note_open(record.key[0], record.database, is_invalid=record.is_database_invalid)
+        for database in indexes.invalid:  # the predecessor may have recorded this for only some handles
+            self._record_invalid_database(database)
+
     def _restore_status(self) -> None:
         status = self._records.find(StatusRecord) or StatusRecord(())
         lost, batches = self._state.lost_writes, self._state.access.batches
@@ -182,12 +204,14 @@ class RecordedFiles:
         elif status.has_batched_changes:
             log.error("batch_failed changes=unknown reason='the server died'")
             batches.failure = BatchFailure(errno.EIO, "The mount's server died before it stored all changes.")
+            self._state.wal_indexes.note_unknown_loss()
         self._record_status()
 
     def _declare_lost(
         self, dirty: DirtyRecord, handles: list[HandleRecord], file: OpenFile[FuseNode] | None
     ) -> None:
         [node_id] = dirty.key
+        self._state.wal_indexes.note_loss(dirty.home)
         is_unlinked = file is not None and file.node.home.startswith(b"g")
         failing = [handle for handle in handles if must_fail(handle, is_unlinked=is_unlinked)]
         for handle in failing:
