@@ -6,15 +6,11 @@ are conditional on that lock. If it expired while the mount was suspended, the p
 it unlocks or closes the file.
 
 The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases_driver.py`).
-
-The mount also holds a lock on the tree itself. If that lock expires, the mount acquires a new one and
-continues.
 """
 
 from __future__ import annotations
 
 import errno
-import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -33,9 +29,6 @@ from blockstore.api.trees.locks import (
     LockExpiry,
     LockWaiter,
     StoredLock,
-    break_copied_mount_locks,
-    delete_lock,
-    take_lock,
 )
 from blockstore.api.trees.range_locks import NO_GROUP, LockGroup, RangeLock, change_locks, fetch_conflicts
 from blockstore.api.trees.storage import try_commit
@@ -43,17 +36,15 @@ from blockstore.backoff import Backoff
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ADD
 from blockstore.config import BATCH_KEYS_MAX
-from blockstore.errors import BlockStoreError, ReadOnlyVolume, Unavailable, in_use
+from blockstore.errors import BlockStoreError, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
+from blockstore.gateway.fuse.mount_lock_driver import MountLock
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.gateway.fuse.wal_databases_driver import REMEMBERED_MAX, WalDatabases, select_index_locks
-from blockstore.models.tree import MOUNTS
 from blockstore.models.tree_rules import TreeTransaction, refuse
-
-log = logging.getLogger("blockstore.fuse")
 
 READ, WRITE, UNLOCK = 0, 1, 2
 """The values of `F_RDLCK`, `F_WRLCK` and `F_UNLCK`."""
@@ -78,8 +69,9 @@ class FuseLockHolder(NamedTuple):
 
 
 class LockHandlers:
-    def __init__(self, mounted: MountState) -> None:
+    def __init__(self, mounted: MountState, mount_lock: MountLock | None = None) -> None:
         self._state = mounted
+        self.mount_lock = mount_lock or MountLock(mounted)
         self._held: dict[FuseLockHolder, list[RangeLock]] = {}
         self._pids: dict[FuseLockHolder, int] = {}  # PID of each holder
         self._handles: dict[int, set[FuseLockHolder]] = {}  # holders that locked through each handle
@@ -90,12 +82,7 @@ class LockHandlers:
         """Holders that GETLK has told that this mount uses an index, so that they will not rebuild it."""
         self._closing: dict[trio.Event, set[FuseLockHolder]] = {}  # closes in progress, by completion event
         self._leaving = trio.Lock()  # serializes releases that store companions, so that one is the last
-        self._mount: HeldLock | None = None
-        self._is_mounted = False  # stays True even if the mount's lock has expired
-        self._entering = trio.Lock()
-        self._refused = float("-inf")  # when another mount last prevented relocking
         mounted.access.settle_locks = self._settle
-        mounted.access.reacquire_lock = self._reacquire_mount_lock
         self.handlers: HandlerTable = {
             FuseOp.GETLK: self._get,
             FuseOp.SETLK: self._set,
@@ -355,78 +342,6 @@ class LockHandlers:
             await node.file.flush()
         await self._state.access.store_pending()
 
-    # --- the mount's lock on the tree
-
-    async def enter(self) -> None:
-        """Acquire the mount's lock on the tree, which is exclusive with `--alone` and otherwise shared.
-
-        A conflicting lock of a killed mount delays this by half a minute.
-
-        Raises:
-            Unavailable: A live mount holds a conflicting lock.
-        """
-        session, exclusive = self._state.tree._session, self._state.is_alone
-        self._mount = mount_lock = await self._new_mount_lock()
-        waiting = LockWaiter(session, mount_lock, b"")
-        heartbeats: dict[bytes, int] = {}
-        while True:
-            with suppress(BlockingIOError):
-                await take_lock(session, mount_lock, 0, END_OF_FILE, exclusive=exclusive, wait=0)
-                break
-            _, _, blocking = await fetch_conflicts(session, MOUNTS, (), 0, END_OF_FILE, exclusive=exclusive)
-            # its holder is alive
-            if any(heartbeats.setdefault(lock.key, lock.renewals) != lock.renewals for lock in blocking):
-                self._mount = None
-                reason = (
-                    ", so it cannot be mounted here with --alone."
-                    if exclusive
-                    else " with --alone, which excludes other writable mounts."
-                )
-                raise in_use(
-                    f"File tree {self._state.tree.name!r} is mounted elsewhere{reason}",
-                    "Unmount it there first, or mount a snapshot with --at.",
-                )
-            await break_copied_mount_locks(session, self._state.tree.view.volume, blocking)
-            await waiting.expire_stale_locks(blocking, self._state.access.now())
-            await trio.sleep(POLL_SECONDS_MAX)
-        self._use_mount_lock(mount_lock)
-
-    async def _new_mount_lock(self) -> HeldLock:
-        tree = self._state.tree
-        return HeldLock(MOUNTS, await tree._new_number(TIMEOUT_SECONDS), tree.name, tree.view.volume)
-
-    def _use_mount_lock(self, lock: HeldLock) -> None:
-        """Make all changes conditional on an acquired lock. An exclusive mount needs no leases."""
-        self._state.access.guards = [(lock.key, 0, 0, ALWAYS)]
-        self._state.access.leases.begin(0 if self._state.is_alone else lock.holder)
-        self._mount, self._is_mounted = lock, True
-
-    async def _reacquire_mount_lock(self) -> None:
-        """Reacquire the mount's lock, which another client expired after 30 seconds without renewal."""
-        previous, requested_at = self._state.access.guards, self._state.access.now()
-        async with self._entering:
-            if not self._is_mounted or self._state.access.guards is not previous:
-                return  # another request has already reacquired it
-            if self._refused > requested_at:
-                raise Unavailable(
-                    f"This mount lost its lock on file tree {self._state.tree.name!r}, and another mount now "
-                    "prevents it from writing."
-                )
-            log.warning("lock_lost tree=%s", self._state.tree.name)
-            try:
-                await self.enter()
-            except BlockStoreError:
-                self._refused = self._state.access.now()
-                raise
-
-    async def exit(self) -> None:
-        """Delete the mount's own lock at unmount, ignoring failures."""
-        self._is_mounted = False
-        mount, self._mount = self._mount, None
-        if mount is not None:
-            with suppress(OSError, BlockStoreError):
-                await delete_lock(self._state.tree._session, mount)
-
     # --- release and renewal
 
     def has_locks(self, node: FuseNode, owner: int) -> bool:
@@ -503,7 +418,7 @@ class LockHandlers:
             if not await self._renew(batch):  # one lock has expired; renew the rest individually
                 for key in batch:
                     if not await self._renew([key]) and key in mount_keys:
-                        await self._reacquire_mount_lock()
+                        await self.mount_lock.reacquire()
 
     async def _renew(self, keys: list[bytes]) -> bool:
         """Renew the locks with these keys in one transaction and return True on success."""

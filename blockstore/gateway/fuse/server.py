@@ -98,7 +98,7 @@ async def finish_mount(mounted: MountState, background: MountBackgroundTasks, lo
     finally:
         await batches.drain()
     with trio.move_on_after(CLEANUP_SECONDS):
-        await locks.exit()
+        await locks.mount_lock.exit()
         await background.end()
     if batches.failure is not None:
         raise changes_lost(batches.failure.message)
@@ -144,7 +144,7 @@ async def serve(
     operations = FuseDispatcher(mounted, follow_space(store, mounted))
     own_mount = OwnMount(directory)
     if not is_fixed:
-        await operations.locks.enter()
+        await operations.locks.mount_lock.enter()
     try:
         with trio.open_signal_receiver(*shutdown_signals()) as signals:
             file = await trio.to_thread.run_sync(
@@ -172,4 +172,4 @@ async def serve(
             await finish_mount(mounted, background, operations.locks)  # a second Ctrl-C cannot interrupt it
     finally:
         with trio.move_on_after(CLEANUP_SECONDS):
-            await operations.locks.exit()
+            await operations.locks.mount_lock.exit()

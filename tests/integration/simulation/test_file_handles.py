@@ -247,7 +247,7 @@ def test_the_second_node_of_a_request_is_restored(tmp_path: Path) -> None:
 
 def test_files_that_are_not_stored_yet_have_handles(tmp_path: Path) -> None:
     async def work(mount, tree, numbers) -> None:
-        await mount.dispatcher.locks.enter()
+        await mount.dispatcher.locks.mount_lock.enter()
         async with running(mount.state.access.batches.run):
             for name in ("stored directly", "batched"):
                 handle = await mount.kernel.create(ROOT, name)

@@ -147,7 +147,7 @@ class NameHolders:
 async def mounted_tree(store: aio.Store, *, stored_by_fsync: bool = False) -> AsyncGenerator[SimKernel]:
     mounted = MountState(await store.file_tree("t", timeout=60.0), stored_by_fsync=stored_by_fsync)
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _no_space)
-    await operations.locks.enter()
+    await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(background.follow, _forget)
         nursery.start_soon(background.refresh)
@@ -160,7 +160,7 @@ async def mounted_tree(store: aio.Store, *, stored_by_fsync: bool = False) -> As
         nursery.cancel_scope.cancel()
     await background.flush_all()
     await mounted.access.batches.drain()
-    await operations.locks.exit()
+    await operations.locks.mount_lock.exit()
     await background.end()
 
 
@@ -317,7 +317,7 @@ def try_dead_mount() -> float:
             async with case.cluster.open_store(machine) as store:
                 mounted = MountState(await store.file_tree("t", timeout=60.0))
                 operations = FuseDispatcher(mounted, _no_space)
-                await operations.locks.enter()
+                await operations.locks.mount_lock.enter()
                 await SimKernel(operations, mounted.tree.session).make_directory(1, "kept")
                 machine.kill()
 

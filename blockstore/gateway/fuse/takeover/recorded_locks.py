@@ -20,6 +20,7 @@ from blockstore.errors import ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.locks import FuseLockHolder, LockHandlers
+from blockstore.gateway.fuse.mount_lock_driver import MountLock
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.rules import choose_locks
@@ -52,28 +53,47 @@ def _build_deletion(key: bytes) -> TreeTransaction:
     return TreeTransaction(mutations={table: KeyMutation(table, b""), key: KeyMutation(key)})
 
 
-class RecordedLocks(LockHandlers):
+class RecordedMountLock(MountLock):
     def __init__(self, mounted: MountState, records: TakeoverLog) -> None:
         super().__init__(mounted)
         self._records = records
 
-    async def take_over_mount_lock(self) -> None:
+    async def take_over(self) -> None:
         """Atomically replace the predecessor's lock on the tree, or else acquire a new one.
 
         The new key ends the predecessor's directory leases, and fails its changes that are still in transit.
         """
         tree = self._state.tree
         for record in self._records.find_all(MountLockRecord):
-            lock, change = await self._new_mount_lock(), _build_deletion(_mount_key(record))
+            lock, change = await self._new_lock(), _build_deletion(_mount_key(record))
             meta = LOCK.pack(0, 0, END_OF_FILE, self._state.is_alone)
             change.mutations[lock.key] = KeyMutation(lock.key, meta, expected=ABSENT)
             change.values[lock.key] = OWNER.pack(lock.owner)
             if await try_commit(tree._session, change, TIMEOUT_SECONDS):
-                self._use_mount_lock(lock)
+                self._use_lock(lock)
                 return
             for number in (lock.holder, *record.key):
                 self._records.remove(MountLockRecord, number)
         await self.enter()
+
+    async def _new_lock(self) -> HeldLock:
+        lock = await super()._new_lock()
+        self._records.put(MountLockRecord((lock.holder,)))
+        return lock
+
+    def _use_lock(self, lock: HeldLock) -> None:
+        super()._use_lock(lock)
+        for record in self._records.find_all(MountLockRecord):
+            if record.key != (lock.holder,):
+                self._records.remove(MountLockRecord, *record.key)
+
+
+class RecordedLocks(LockHandlers):
+    mount_lock: RecordedMountLock
+
+    def __init__(self, mounted: MountState, records: TakeoverLog) -> None:
+        super().__init__(mounted, RecordedMountLock(mounted, records))
+        self._records = records
 
     async def take_over_file_locks(self, open_handles: Container[int]) -> None:
         """Adopt the recorded file locks. The open files must have been restored."""
@@ -96,17 +116,6 @@ class RecordedLocks(LockHandlers):
         handle, owner, *_, flags, _ = p.LOCK_IN.unpack_from(r.body)
         if handle in self._state.handles:
             self._note_proposal(self._holder(self._state.handle(handle).node, owner, flags), None)
-
-    async def _new_mount_lock(self) -> HeldLock:
-        lock = await super()._new_mount_lock()
-        self._records.put(MountLockRecord((lock.holder,)))
-        return lock
-
-    def _use_mount_lock(self, lock: HeldLock) -> None:
-        super()._use_mount_lock(lock)
-        for record in self._records.find_all(MountLockRecord):
-            if record.key != (lock.holder,):
-                self._records.remove(MountLockRecord, *record.key)
 
     async def _request_change(
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None

@@ -188,7 +188,7 @@ class _DescriptorServer:
 
     async def run(self, on_ready: Callable[[], None]) -> None:
         if not self._state.is_fixed:
-            await self._locks.take_over_mount_lock()
+            await self._locks.mount_lock.take_over()
         with trio.move_on_after(PATH_SEARCH_SECONDS), suppress(OSError, BlockStoreError):
             homes = [dirty.home for dirty in self._records.find_all(DirtyRecord)]
             await fetch_directory_names(self._state.access, homes)
@@ -252,7 +252,7 @@ class _DescriptorServer:
             self._failure = error
         finally:
             with trio.move_on_after(CLEANUP_SECONDS), suppress(BlockStoreError):
-                await self._locks.exit()
+                await self._locks.mount_lock.exit()
                 await delete_recorded_locks(
                     self._state.tree._session, self._records.find_all(FileLocksRecord)
                 )
