@@ -5,6 +5,8 @@ makes earlier writes of other clients visible, and unlocking flushes the holder'
 are conditional on that lock. If it expired while the mount was suspended, the process gets write errors until
 it unlocks or closes the file.
 
+Files in snapshots cannot change, so their locks always succeed and are not stored.
+
 The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases_driver.py`).
 """
 
@@ -92,8 +94,10 @@ class LockHandlers:
     async def _get(self, r: FuseRequest) -> bytes:
         """Handle GETLK by reporting the first conflicting lock, if any."""
         handle, owner, start, last, kind, _, flags, _ = p.LOCK_IN.unpack_from(r.body)
-        holder = self._holder(self._state.handle(handle).node, owner, flags)
-        end = min(last + 1, END_OF_FILE)
+        node = self._state.handle(handle).node
+        if node.access.at:
+            return p.LOCK_OUT.pack(start, last, UNLOCK, 0)
+        holder, end = self._holder(node, owner, flags), min(last + 1, END_OF_FILE)
         async with self._busy:
             blocking = await self._fetch_blocking(holder, start, end, exclusive=kind == WRITE)
         if self._databases.is_index_lock(holder.ino, start, end):
@@ -142,8 +146,12 @@ class LockHandlers:
         return LockGroup(modes, excludes_others=self._databases.is_index_lock(ino, start, end))
 
     def _holder(self, node: FuseNode, owner: int, flags: int) -> FuseLockHolder:
-        """Build the identity of a lock holder, keeping `flock` and `fcntl` locks apart."""
-        return FuseLockHolder(node.ino | FLOCK_BIT * (flags & p.LOCK_IS_FLOCK), owner)
+        """Build the identity of a lock holder, keeping `flock` and `fcntl` locks apart.
+
+        A snapshot's file has the inode number of the live file, so its node ID names it instead.
+        """
+        ino = node.id if node.access.at else node.ino
+        return FuseLockHolder(ino | FLOCK_BIT * (flags & p.LOCK_IS_FLOCK), owner)
 
     async def _set(self, r: FuseRequest) -> bytes:
         """Handle SETLK and SETLKW.
@@ -158,6 +166,8 @@ class LockHandlers:
         """Handle SETLK and SETLKW, flushing before an unlock and refreshing after a lock."""
         handle, owner, start, last, kind, pid, flags, _ = p.LOCK_IN.unpack_from(r.body)
         node = self._state.handle(handle).node
+        if node.access.at:
+            return
         if node.file is not None and node.file.deferred_create is not None:
             await node.file.flush()  # other clients must be able to find the file
         holder, end = self._holder(node, owner, flags), min(last + 1, END_OF_FILE)
@@ -177,8 +187,6 @@ class LockHandlers:
             else:
                 await self._change(holder, start, end, None)
             return
-        if node.access.at:
-            return  # snapshots are read-only
         is_index_lock = self._databases.is_index_lock(holder.ino, start, end)
         if is_index_lock:
             await self._databases.create_companions(node.ino)
@@ -346,7 +354,7 @@ class LockHandlers:
 
     def has_locks(self, node: FuseNode, owner: int) -> bool:
         """Return True if the lock owner holds fcntl() locks on the file."""
-        return FuseLockHolder(node.ino, owner) in self._held
+        return self._holder(node, owner, 0) in self._held
 
     def has_locks_through(self, handle: int) -> bool:
         """Return True if locks have been acquired through this file handle."""
@@ -369,7 +377,7 @@ class LockHandlers:
 
     async def release_process_locks(self, node: FuseNode, owner: int) -> None:
         """Release a process's fcntl() locks when it closes the file, whichever handle acquired them."""
-        holder = FuseLockHolder(node.ino, owner)
+        holder = self._holder(node, owner, 0)
         if holder in self._held:
             await self._end(holder)
 

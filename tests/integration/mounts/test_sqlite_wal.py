@@ -373,7 +373,7 @@ def test_refused_log_writes_invalidate_the_index(
 
 
 @MODES
-@pytest.mark.parametrize("journal_mode", ["wal"])
+@pytest.mark.parametrize("journal_mode", ["wal", "delete"])
 def test_transfers_stay_balanced_across_server_crashes(
     held: HeldMount, connect: Connect, journal_mode: str
 ) -> None:
@@ -463,3 +463,40 @@ def test_running_transaction_fails_on_an_invalid_index(tmp_path: Path, connect: 
         index.write(b"".join(build_invalid_index(start, 4096) for start in range(0, 32_768, 4096)))
     assert reader.run("select * from other") == "SQLITE_CORRUPT"
     assert client.run("select * from other") == [[11]]  # a new transaction rebuilds the index
+
+
+# --- snapshots
+
+
+def test_snapshot_of_an_open_database_has_every_synced_commit(
+    store: blockstore.Store, paths: tuple[Path, Path], connect: Connect
+) -> None:
+    live = connect(paths[0])
+    for number in range(3):
+        assert live.run(insert(number)) == []
+    store.file_tree("home").snapshot(name := f"open{next(NUMBERS)}")
+    for path in paths:
+        assert read_numbers(connect, path.parent / ".snapshots" / name / "db") == [0, 1, 2]
+    assert live.run(insert(3)) == []
+
+
+@pytest.mark.parametrize("action", ["query", "lock", "unlock", "close"])
+def test_locks_of_a_file_are_separate_from_its_snapshots(
+    store: blockstore.Store, here: Path, second: MountProcess, action: str
+) -> None:
+    (here / "file").write_bytes(b"content")
+    store.file_tree("home").snapshot(name := f"locked{next(NUMBERS)}")
+    with (
+        (here / "file").open("r+b") as live,
+        (here / ".snapshots" / name / "file").open("rb") as copy,
+        (second.directory / here.name / "file").open("r+b") as remote,
+    ):
+        fcntl.lockf(live, fcntl.LOCK_EX)
+        if action == "query":
+            reply = fcntl.fcntl(copy, fcntl.F_OFD_GETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
+            assert struct.unpack_from("h", reply) == (fcntl.F_UNLCK,)
+        elif action == "close":
+            copy.close()
+        else:
+            fcntl.lockf(copy, fcntl.LOCK_SH if action == "lock" else fcntl.LOCK_UN)
+        assert lock(remote.fileno(), fcntl.F_RDLCK) == errno.EAGAIN
