@@ -6,6 +6,7 @@ import errno
 import fcntl
 import itertools
 import json
+import mmap
 import os
 import random
 import struct
@@ -451,6 +452,48 @@ def test_lost_batch_invalidates_the_index(held: HeldMount) -> None:
         assert errno_of((held.path / "db").read_bytes) == errno.EIO
     os.listdir(held.path)  # RELEASE precedes this request
     assert (held.path / "db").read_bytes() == b""
+
+
+@pytest.mark.parametrize("options", [("--alone", "--stored-by-fsync")])
+def test_refused_batch_invalidates_the_index(store: blockstore.Store, held: HeldMount) -> None:
+    for name in ("db", "db-shm"):
+        (held.path / name).touch()
+    sync_files(held.path / "db", held.path / "db-shm")
+    with (held.path / "db-shm").open("rb") as index:
+        (held.path / "db-wal").write_bytes(bytes(20_000))
+        store.file_tree(held.arguments[1]).set_quota(bytes=10_000)
+        assert errno_of(os.fsync, index.fileno()) == errno.ENOSPC
+        assert errno_of((held.path / "db").read_bytes) == errno.EIO
+
+
+@pytest.mark.parametrize("options", [()])
+def test_refused_pages_invalidate_the_index(store: blockstore.Store, held: HeldMount) -> None:
+    (held.path / "db").touch()
+    store.file_tree(held.arguments[1]).set_quota(bytes=100_000)
+    index = os.open(held.path / "db-shm", os.O_CREAT | os.O_RDWR)
+    try:
+        os.fsync(index)
+        os.ftruncate(index, 50_000_000)
+        with mmap.mmap(index, 0) as pages:
+            pages.write(b"x" * len(pages))
+            assert errno_of(pages.flush) == errno.ENOSPC
+        assert errno_of((held.path / "db").read_bytes) == errno.EIO
+    finally:
+        errno_of(os.close, index)
+
+
+@pytest.mark.parametrize("options", [()])
+def test_lost_rollback_journal_fails_only_its_transaction(held: HeldMount, connect: Connect) -> None:
+    """SQLite reports EIO from a read of the journal as corruption."""
+    client = connect(held.path / "db")
+    assert client.run("create table t (n integer primary key, padding)") == []
+    assert client.run(insert(1, 9000)) == []
+    assert client.run("begin") == []
+    assert client.run("delete from t where n = 1") == []
+    held.crash()
+    assert client.run("commit").startswith((*FAILED, "SQLITE_CORRUPT"))
+    assert client.run("select n from t") == [[1]]
+    assert read_numbers(connect, held.path / "db") == [1]
 
 
 def test_running_transaction_fails_on_an_invalid_index(tmp_path: Path, connect: Connect) -> None:
