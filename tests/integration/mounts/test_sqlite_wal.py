@@ -482,18 +482,27 @@ def test_refused_pages_invalidate_the_index(store: blockstore.Store, held: HeldM
         errno_of(os.close, index)
 
 
-@pytest.mark.parametrize("options", [()])
-def test_lost_rollback_journal_fails_only_its_transaction(held: HeldMount, connect: Connect) -> None:
-    """SQLite reports EIO from a read of the journal as corruption."""
+@MODES
+@pytest.mark.parametrize("journal_mode", ["delete", "truncate", "persist"])
+@pytest.mark.parametrize("is_copied", [False, True], ids=["unread", "copied"])
+def test_rollback_from_a_lost_journal_leaves_no_uncommitted_rows(
+    held: HeldMount, connect: Connect, journal_mode: str, is_copied: bool
+) -> None:
+    """SQLite restores its cache from the journal, and takes a short journal for a complete one."""
     client = connect(held.path / "db")
-    assert client.run("create table t (n integer primary key, padding)") == []
-    assert client.run(insert(1, 9000)) == []
+    assert client.run(f"pragma journal_mode={journal_mode}") == [[journal_mode]]
+    assert client.run("create table account as select 100 as value") == []
     assert client.run("begin") == []
-    assert client.run("delete from t where n = 1") == []
+    assert client.run("update account set value = 101") == []
     held.crash()
-    assert client.run("commit").startswith((*FAILED, "SQLITE_CORRUPT"))
-    assert client.run("select n from t") == [[1]]
-    assert read_numbers(connect, held.path / "db") == [1]
+    if is_copied:  # this would put the stored part of the journal into the kernel's cache
+        errno_of((held.path / "db-journal").read_bytes)
+    client.run("rollback")
+    assert client.run("select * from account") == [[100]]
+    statement = "update account set value = value + 2"
+    if has_failed(client.run(statement)):  # the first fsync of an incomplete file reports the loss
+        assert client.run(statement) == []
+    assert connect(held.path / "db").run("select * from account") == [[102]]
 
 
 def test_running_transaction_fails_on_an_invalid_index(tmp_path: Path, connect: Connect) -> None:

@@ -2,11 +2,16 @@
 
 Before a handler runs, its handles are checked for lost writes. Before its reply is sent, the records are
 brought up to date. A mount without `--export` does not use this class.
+
+SQLite undoes a transaction in its own cache by reading its rollback journal, and takes a short journal for a
+complete one. After a loss, that read must therefore fail. It does so through the failed handle, provided that
+the journal is not empty and that no other handle has put its stored part into the kernel's cache.
 """
 
 from __future__ import annotations
 
 import errno
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -15,7 +20,7 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
 from blockstore.gateway.fuse.locks import UNLOCK
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.state import MountState, Reply
+from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply
 from blockstore.gateway.fuse.takeover.recorded_files_driver import CRASH_ERROR, RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
 from blockstore.gateway.fuse.takeover.rules import leaves_hole
@@ -30,6 +35,22 @@ _WITH_FILE_HANDLE = frozenset({
 _STORING_BY_NAME = (FuseOp.RENAME, FuseOp.RENAME2, FuseOp.LINK)
 _UNNOTICED_FAILURES = (FuseOp.READ, FuseOp.FLUSH, FuseOp.RELEASE)
 """A READ may be the kernel's read-ahead, and shells ignore errors of `close`."""
+
+
+def _is_journal(handle: FuseFileHandle) -> bool:
+    return handle.node.home.endswith(b"-journal") and handle.node.home.startswith(b"e")
+
+
+def _starts_journal(r: FuseRequest, handle: FuseFileHandle) -> bool:
+    """Return True for the first write to a journal. One whose creation is deferred is lost entirely."""
+    file = handle.file
+    return r.op == FuseOp.WRITE and not file.inode.size and not file.deferred_create and _is_journal(handle)
+
+
+def _make_synchronous(write: FuseRequest) -> FuseRequest:
+    *fields, flags, padding = p.WRITE_IN.unpack_from(write.body)
+    header = p.WRITE_IN.pack(*fields, flags | os.O_DSYNC, padding)
+    return write._replace(body=memoryview(header + write.body[p.WRITE_IN.size :]))
 
 
 def _find_handles(r: FuseRequest) -> tuple[int, ...]:
@@ -65,6 +86,8 @@ class RecordingDispatcher(ExportDispatcher):
         [number] = p.HANDLE_IN.unpack_from(r.body)
         handle = self._state.handles.get(number)
         if handle is None or number in files.failed or self._is_write_after_loss(r):
+            return None
+        if _starts_journal(r, handle) or self._reads_lost_journal(r, handle):
             return None
         reply = super().handle_now(r)
         if reply is not None and r.op == FuseOp.WRITE:
@@ -119,7 +142,20 @@ class RecordingDispatcher(ExportDispatcher):
         if self._is_write_after_loss(r) and leaves_hole(r, self._state.handle(numbers[0]).file.inode.size):
             self._note_refused_write(r, numbers[0])
             refuse(errno.EIO, "it")
+        if r.op in (FuseOp.READ, FuseOp.WRITE) and self._are_open(numbers):
+            handle = self._state.handle(numbers[0])
+            if self._reads_lost_journal(r, handle):
+                refuse(errno.ESTALE, "it")
+            if _starts_journal(r, handle):
+                r = _make_synchronous(r)
         return await super().respond(r)
+
+    def _reads_lost_journal(self, r: FuseRequest, handle: FuseFileHandle) -> bool:
+        """Return True for a READ of a journal that its failed writer still has open."""
+        failed, handles = self._recorded_files.failed, self._state.handles
+        if not failed or r.op != FuseOp.READ or not _is_journal(handle):
+            return False
+        return any(number in handles and handles[number].file is handle.file for number in failed)
 
     def _is_write_after_loss(self, r: FuseRequest) -> bool:
         return r.op == FuseOp.WRITE and r.node in self._state.incomplete.marks
