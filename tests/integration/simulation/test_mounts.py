@@ -109,7 +109,9 @@ def test_enospc_on_one_file_does_not_affect_others() -> None:
         await kernel.close(handles[1])
         with pytest.raises(OSError, match="No space"):
             await kernel.close(handles[0])
-        assert await kernel.list(directory) == set()
+        assert await kernel.list(directory) == {"new"}
+        assert await tree.read("/d/new") == b""
+        await kernel.unlink(directory, "new")
         await kernel.unlink(1, "d", FuseOp.RMDIR)
 
     with_mount(work)
