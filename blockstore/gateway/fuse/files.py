@@ -206,13 +206,18 @@ class FileHandlers:
         [name] = p.parse_names(r.body, p.CREATE_IN.size)
         mode = stat.S_IFREG | (mode & 0o7777)
         is_overwrite = flags & os.O_TRUNC and not flags & (os.O_EXCL | os.O_APPEND)
-        if self._state.is_alone or is_overwrite or self._state.access.leases.is_leased(r.node):
+        is_continued = flags & (os.O_APPEND | os.O_TRUNC | os.O_EXCL) == os.O_APPEND
+        may_defer = self._state.is_alone or is_overwrite or self._state.access.leases.is_leased(r.node)
+        # Only a stored file can inherit the mark of a missing one, because the checks fetch its entry.
+        if may_defer and not (is_continued and self._state.incomplete.missing):
             created = await self._create_deferred(r, name, mode, flags, may_exist=bool(is_overwrite))
             if created is not None:
                 return created
         for _ in range(CREATE_ATTEMPTS_MAX):
             try:
-                node, inode, sequence = await self._names.create_node(r, name, mode)
+                node, inode, sequence = await self._names.create_node(
+                    r, name, mode, is_continued=is_continued
+                )
             except FileExistsError:
                 if flags & os.O_EXCL:
                     raise

@@ -66,10 +66,16 @@ class IncompleteFiles:
         if (mark := self.marks.get(ino)) is not None:
             self._put(ino, mark._replace(home=b"", is_missing=False))
 
-    def note_name_used(self, key: bytes) -> None:
-        """Record that a new file has this entry key, and so replaces one whose creation was lost."""
-        if key in self.missing:
-            self.forget_home(self.missing[key])
+    def note_name_used(self, key: bytes, *, continued_by: int | None = None) -> None:
+        """Record that a new file has this entry key, and so replaces one whose creation was lost.
+
+        If the new file was created for appending, `continued_by` is its inode number. It inherits the mark,
+        because it lacks what the lost file began with.
+        """
+        if (lost := self.missing.get(key)) is not None:
+            if continued_by is not None:
+                self.add(continued_by, LossMark(key))
+            self.forget_home(lost)
 
     def note_reported(self, ino: int) -> None:
         if (mark := self.marks.get(ino)) is not None:

@@ -27,7 +27,7 @@ def sync_mount(directory: Path) -> int:
     """Call fdatasync on a mount point, and return 0, the errno, or ETIMEDOUT after `SYNC_SECONDS`.
 
     The errno may also be that of an earlier loss of written data that no call has reported. Unlike
-    fsync, fdatasync does not report and accept the missing files of subdirectories.
+    fsync, fdatasync accepts no missing file, and does not report those of subdirectories.
     A child process makes the call, because only a fatal signal ends the wait for an unresponsive mount.
     """
     child = subprocess.Popen([sys.executable, "-I", "-S", "-c", _PROGRAM, directory, LOST_WRITES_XATTR])

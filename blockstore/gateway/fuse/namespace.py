@@ -44,9 +44,19 @@ class NamespaceHandlers:
         return PosixUser(r.uid, r.gid)
 
     async def create_node(
-        self, r: FuseRequest, name: bytes, mode: int, value: bytes = b"", device: int = 0
+        self,
+        r: FuseRequest,
+        name: bytes,
+        mode: int,
+        value: bytes = b"",
+        device: int = 0,
+        *,
+        is_continued: bool = False,
     ) -> tuple[FuseNode, Inode, int]:
-        """Create a file, symbolic link or special file, and return its node, inode and version."""
+        """Create a file, symbolic link or special file, and return its node, inode and version.
+
+        With `is_continued`, the caller appends to whatever a file of this name has contained.
+        """
         parent, leases = self._state.writable(r.node), self._state.access.leases
         should_lease = leases.is_due(parent.ino, self._state.access.now())
         folders: list[Inode] = []
@@ -78,8 +88,9 @@ class NamespaceHandlers:
         finally:
             leases.abort_acquire(parent.ino)
         [inode] = created
-        self._state.incomplete.note_name_used(entry_key(parent.ino, name))
-        return self._state.nodes.note(self._state.access, inode, entry_key(parent.ino, name)), inode, sequence
+        key = entry_key(parent.ino, name)
+        self._state.incomplete.note_name_used(key, continued_by=inode.ino if is_continued else None)
+        return self._state.nodes.note(self._state.access, inode, key), inode, sequence
 
     async def _make_special(self, r: FuseRequest) -> bytes:
         """Handle MKNOD by creating a node with the requested type and device number."""

@@ -192,8 +192,8 @@ class FuseDispatcher:
         """Handle FSYNCDIR by storing the pending changes of the entire mount."""
         await self._state.access.sync()
         if self._state.incomplete.missing:
-            is_data_only = p.FSYNC_IN.unpack_from(r.body)[1] & p.FSYNC_DATA_ONLY
-            await report_missing_files(self._state, r.node, is_recursive=not is_data_only)
+            is_data_only = bool(p.FSYNC_IN.unpack_from(r.body)[1] & p.FSYNC_DATA_ONLY)
+            await report_missing_files(self._state, r.node, is_data_only=is_data_only)
         return b""
 
     async def _no_op(self, r: FuseRequest) -> bytes:

@@ -50,18 +50,27 @@ async def check_directory_complete(mounted: MountState, directory: int) -> None:
             mounted.incomplete.forget_home(ino)
 
 
-async def report_missing_files(mounted: MountState, directory: int, *, is_recursive: bool) -> None:
-    """Raise EIO once if the creation of a file in `directory`, or optionally below it, was lost.
+async def report_missing_files(mounted: MountState, directory: int, *, is_data_only: bool) -> None:
+    """Raise EIO once if the creation of a file below `directory` was lost, and end the file's mark.
 
     Such a file has no fsync, and the user may know only the directory that could not be renamed.
+    An fdatasync covers only the directory's own entries and keeps the marks, because SQLite makes that call
+    and ignores its result.
     """
-    missing = mounted.incomplete.missing
-    homes = {ino: key for key, ino in missing.items() if is_recursive or _parent_of(key) == directory}
-    if keys := list((await _fetch_files_below(mounted, directory, homes)).values()):
-        entries = await mounted.access.fetch(keys)
-        if absent := [key for key, seen in zip(keys, entries, strict=True) if seen is None]:
-            for key in absent:
-                mounted.incomplete.note_name_used(key)
+    incomplete = mounted.incomplete
+    homes = {
+        ino: key
+        for key, ino in incomplete.missing.items()
+        if not is_data_only or (_parent_of(key) == directory and not incomplete.marks[ino].is_reported)
+    }
+    if keys := await _fetch_files_below(mounted, directory, homes):
+        entries = await mounted.access.fetch(list(keys.values()))
+        if absent := [ino for ino, seen in zip(keys, entries, strict=True) if seen is None]:
+            for ino in absent:
+                if is_data_only:
+                    incomplete.note_reported(ino)
+                else:
+                    incomplete.note_name_used(keys[ino])
             refuse(errno.EIO, "it")
 
 

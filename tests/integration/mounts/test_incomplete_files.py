@@ -40,10 +40,10 @@ class Site:
     def rename(self, source: str, target: str) -> int:
         return errno_of(os.rename, self.path / source, self.path / target)
 
-    def sync(self, name: str) -> int:
+    def sync(self, name: str, call=os.fsync) -> int:
         file = os.open(self.path / name, os.O_RDONLY)
         try:
-            return errno_of(os.fsync, file)
+            return errno_of(call, file)
         finally:
             os.close(file)
 
@@ -301,6 +301,25 @@ def test_directory_is_published_once_its_missing_file_is_dealt_with(site, repair
         path.write_bytes(b"again")
         if repair == "create and remove":
             path.unlink()
+    assert site.rename("out.tmp", "out") == 0
+
+
+def test_appending_does_not_repair_a_missing_file(site) -> None:
+    site.lose("out.tmp/a", stored=None)
+    with (site.path / "out.tmp/a").open("ab") as file:
+        assert site.rename("out.tmp", "out") == errno.EIO
+        file.write(b"tail")
+    assert site.rename("out.tmp", "out") == site.rename("out.tmp/a", "doc") == errno.EIO
+    assert [site.sync("out.tmp/a") for _ in range(2)] == [errno.EIO, 0]
+    assert site.rename("out.tmp", "out") == 0
+    assert site.stored("out/a") == b"tail"
+
+
+def test_fdatasync_reports_a_missing_file_without_accepting_it(site) -> None:
+    """SQLite calls it for the directory of a new journal, and ignores the result."""
+    site.lose("out.tmp/a", stored=None)
+    assert [site.sync("out.tmp", os.fdatasync) for _ in range(2)] == [errno.EIO, 0]
+    assert site.rename("out.tmp", "out") == site.sync("out.tmp") == errno.EIO
     assert site.rename("out.tmp", "out") == 0
 
 
