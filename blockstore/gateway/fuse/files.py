@@ -425,7 +425,11 @@ class FileHandlers:
         file, node, has_locks = handle.file, handle.node, self._locks.has_locks_through(number)
         file.n_open -= 1
         has_name = not node.home.startswith(b"g")
-        if has_name and not file.is_clean and (has_locks or not file.n_open or self._was_last_writer(handle)):
+        is_dirty = has_name and not file.is_clean
+        if is_dirty and not file.n_open and isinstance(file.reported_error, NoSpace):
+            self._state.lost_writes.mark_stale(node)  # the last close has failed, as in `release_now`
+            await self._state.discard_changes(file, file.reported_error)
+        elif is_dirty and (has_locks or not file.n_open or self._was_last_writer(handle)):
             try:
                 await file.flush()
             except (OSError, BlockStoreError) as error:

@@ -3,7 +3,9 @@ from __future__ import annotations
 import errno
 
 import pytest
+import trio
 
+from blockstore.gateway.fuse import protocol
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
 from blockstore.gateway.fuse.locks import UNLOCK, WRITE
 from blockstore.gateway.fuse.protocol import FuseOp
@@ -113,5 +115,28 @@ def test_enospc_on_one_file_does_not_affect_others() -> None:
         assert await tree.read("/d/new") == b""
         await kernel.unlink(directory, "new")
         await kernel.unlink(1, "d", FuseOp.RMDIR)
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("is_locked", [False, True])
+def test_data_refused_at_the_last_close_is_not_stored_later(is_locked) -> None:
+    """A background refresh can hold the file's lock when RELEASE arrives."""
+
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", b"old")
+        handle = await kernel.open(await kernel.look_up(1, "f"))
+        await kernel.write(handle, b"new" * 10_000)
+        await tree.set_quota(bytes=1)
+        with pytest.raises(OSError, match="No space"):
+            await kernel.request(FuseOp.FLUSH, 0, protocol.FLUSH_IN.pack(handle, 0, 0, 1))
+        await tree.set_quota()
+        lock = kernel._operations._state.handle(handle).file.busy if is_locked else trio.Lock()
+        async with trio.open_nursery() as nursery, lock:
+            nursery.start_soon(kernel.request, FuseOp.RELEASE, 0, protocol.RELEASE_IN.pack(handle, 0, 0, 1))
+            await tree.stat("/f")  # RELEASE arrives during this request
+        assert await tree.read("/f") == b"old"
+        with pytest.raises(OSError, match="Input/output error"):
+            await kernel.sync(await kernel.open(await kernel.look_up(1, "f")))
 
     with_mount(work)
