@@ -18,6 +18,7 @@ from blockstore.daemon import local_cluster
 from blockstore.ids import MiB
 from blockstore.runtime.loop.collector import GC_THRESHOLD
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
+from tests.support.cached_stores import close_cached_stores
 from tests.support.forked_daemons import DaemonForkServer
 from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.seeds import SEED_VARIABLE
@@ -108,6 +109,12 @@ def pytest_unconfigure(config: pytest.Config) -> None:
     FORKS.close()
     if WATCHDOG in config.stash:
         config.stash[WATCHDOG].kill_processes()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _close_cached_stores() -> Generator[None]:
+    yield
+    close_cached_stores()
 
 
 def _take_own_ports() -> None:
