@@ -505,6 +505,20 @@ def test_rollback_from_a_lost_journal_leaves_no_uncommitted_rows(
     assert connect(held.path / "db").run("select * from account") == [[102]]
 
 
+@pytest.mark.parametrize("options", [("--alone",)], ids=["alone"])
+def test_database_is_intact_after_a_failed_read_is_reported_as_corruption(
+    held: HeldMount, connect: Connect
+) -> None:
+    client = connect(held.path / "db")
+    assert client.run("select * from sqlite_master") == []
+    held.crash()  # loses the creation of the file
+    result = client.run("create table t (n, padding)")
+    assert result == "SQLITE_CORRUPT" or has_failed(result)
+    client.close()
+    create_database(connect, held.path / "db")
+    assert read_numbers(connect, held.path / "db") == []
+
+
 def test_running_transaction_fails_on_an_invalid_index(tmp_path: Path, connect: Connect) -> None:
     """The database has an older row than the log, and a mount's kernel may still cache it."""
     client = reuse_log(connect, tmp_path / "db")

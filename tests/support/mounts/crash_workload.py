@@ -127,6 +127,13 @@ class Database(Workload):
 WORKLOADS = {kind.__name__: kind for kind in (Reader, Writer, Appender, Mapper, Database)}
 
 
+def is_crash_error(error: OSError | sqlite3.DatabaseError) -> bool:
+    """SQLite reports some failed reads as corruption. `Database.check` detects real damage."""
+    if isinstance(error, OSError):
+        return error.errno in (errno.EIO, errno.ESTALE, errno.EFAULT)
+    return isinstance(error, sqlite3.OperationalError) or error.sqlite_errorname == "SQLITE_CORRUPT"
+
+
 def main() -> None:
     workload = WORKLOADS[sys.argv[1]](Path(sys.argv[2]), int(sys.argv[3]))
     print(flush=True)
@@ -135,8 +142,8 @@ def main() -> None:
         n_rounds += 1
         try:
             workload.run_round(n_rounds)
-        except (OSError, sqlite3.OperationalError) as error:
-            if isinstance(error, OSError) and error.errno not in (errno.EIO, errno.ESTALE, errno.EFAULT):
+        except (OSError, sqlite3.DatabaseError) as error:
+            if not is_crash_error(error):
                 raise
             print(sys.argv[1], repr(error), file=sys.stderr)
             n_errors += 1
