@@ -411,7 +411,7 @@ class LockHandlers:
         """Renew all locks periodically until cancelled."""
         while True:
             await trio.sleep(RENEW_SECONDS)
-            with suppress(BlockStoreError):  # the owner has been unreachable for a long time
+            with suppress(OSError, BlockStoreError):  # the mount is fenced, or the owner is unreachable
                 try:
                     await self._renew_all()
                 except ReadOnlyVolume:

@@ -1,10 +1,14 @@
 """A mount's lock on its tree, on which all its changes are conditional.
 
 `locks.py` renews it together with the file locks. If it expires, the mount acquires a new one and continues.
+
+With `--alone`, the kernel holds the file locks, so they exclude other mounts only while this lock exists. Any
+open file may have one. Such a mount therefore acquires a new lock only while no file is open.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 from contextlib import suppress
 
@@ -25,6 +29,7 @@ from blockstore.errors import BlockStoreError, Unavailable, in_use
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import MOUNTS
+from blockstore.models.tree_rules import refuse
 
 log = logging.getLogger("blockstore.fuse")
 
@@ -36,6 +41,7 @@ class MountLock:
         self._is_mounted = False  # stays True even if the mount's lock has expired
         self._entering = trio.Lock()
         self._refused = float("-inf")  # when another mount last prevented relocking
+        self._has_logged_fence = False
         mounted.access.reacquire_lock = self.reacquire
 
     async def enter(self) -> None:
@@ -45,6 +51,7 @@ class MountLock:
 
         Raises:
             Unavailable: A live mount holds a conflicting lock.
+            OSError: With EIO if an exclusive mount has files that were open without the lock.
         """
         session, exclusive = self._state.tree._session, self._state.is_alone
         self._mount = mount_lock = await self._new_lock()
@@ -70,7 +77,26 @@ class MountLock:
             await break_copied_mount_locks(session, self._state.tree.view.volume, blocking)
             await waiting.expire_stale_locks(blocking, self._state.access.now())
             await trio.sleep(POLL_SECONDS_MAX)
+        try:
+            self._check_no_local_locks()  # a file may have been opened during the wait
+        except OSError:
+            with suppress(OSError):
+                await delete_lock(session, mount_lock)
+            raise
         self._use_lock(mount_lock)
+
+    def _check_no_local_locks(self) -> None:
+        """Raise EIO if a process may rely on a file lock that has not excluded other mounts."""
+        if not self._state.is_alone or all(file.node.access.at for file in self._state.files):
+            return
+        if not self._has_logged_fence:
+            self._has_logged_fence = True
+            log.error(
+                "mount_fenced tree=%s remedy=%r",
+                self._state.tree.name,
+                "This mount lost its exclusive lock on the tree. Close all its files to write again.",
+            )
+        refuse(errno.EIO, "it")
 
     async def _new_lock(self) -> HeldLock:
         tree = self._state.tree
@@ -80,7 +106,7 @@ class MountLock:
         """Make all changes conditional on an acquired lock. An exclusive mount needs no leases."""
         self._state.access.guards = [(lock.key, 0, 0, ALWAYS)]
         self._state.access.leases.begin(0 if self._state.is_alone else lock.holder)
-        self._mount, self._is_mounted = lock, True
+        self._mount, self._is_mounted, self._has_logged_fence = lock, True, False
 
     async def reacquire(self) -> None:
         """Reacquire the mount's lock, which another client expired after 30 seconds without renewal."""
@@ -88,6 +114,7 @@ class MountLock:
         async with self._entering:
             if not self._is_mounted or self._state.access.guards is not previous:
                 return  # another request has already reacquired it
+            self._check_no_local_locks()
             if self._refused > requested_at:
                 raise Unavailable(
                     f"This mount lost its lock on file tree {self._state.tree.name!r}, and another mount now "

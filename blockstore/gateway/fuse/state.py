@@ -83,7 +83,7 @@ class MountState:
         self.export = export
         self.has_local_locks = is_alone
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
-        self.access = TreeAccess(tree, stored_by_fsync=stored_by_fsync)
+        self.access = TreeAccess(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = _create_node_table(self.access, export)
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed

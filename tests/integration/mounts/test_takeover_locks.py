@@ -13,7 +13,14 @@ import trio
 
 import blockstore
 import blockstore.aio
-from blockstore.api.trees.locks import fetch_lock_entries, lock_prefix
+from blockstore.api.trees.locks import (
+    END_OF_FILE,
+    HeldLock,
+    delete_lock,
+    fetch_lock_entries,
+    lock_prefix,
+    take_lock,
+)
 from blockstore.gateway.fuse.mounting import unmount
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.models.tree import MOUNTS
@@ -102,6 +109,30 @@ def test_exclusive_mount_stays_locked_between_servers(begin) -> None:
     unmount(held.path)
     assert held.wait() == 0
     assert count_mount_locks(held) == 0
+
+
+def test_exclusive_mount_that_lost_the_tree_fails_its_lock_holders(begin, monkeypatch) -> None:
+    async def use_tree_like_another_mount() -> None:
+        async with blockstore.aio.open(held.arguments[4]) as store:
+            session, lock = (await store.file_tree(held.name))._session, HeldLock(MOUNTS, 1 << 40, "")
+            await take_lock(session, lock, 0, END_OF_FILE, exclusive=True, wait=20)
+            await delete_lock(session, lock)
+
+    held = begin("--alone")
+    file = held.open("a")
+    os.fsync(file)
+    fcntl.lockf(file, fcntl.LOCK_EX)
+    held.end(signal.SIGTERM)
+    monkeypatch.setattr("blockstore.api.trees.locks.EXPIRE_SECONDS", 0.0)
+    trio.run(use_tree_like_another_mount)
+    held.start()
+    held.hand_over()
+    os.write(file, b"without the lock")
+    assert errno_of(os.fsync, file) == errno_of(os.mkdir, held.path / "d") == errno.EIO
+    assert held.close_file(file) == errno.EIO
+    wait_for(lambda: not errno_of(os.mkdir, held.path / "d"))
+    assert held.stored("a") == b""
+    assert count_mount_locks(held) == 1
 
 
 def count_mount_locks(held: Scene) -> int:

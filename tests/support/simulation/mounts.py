@@ -144,8 +144,11 @@ class NameHolders:
 
 
 @asynccontextmanager
-async def mounted_tree(store: aio.Store, *, stored_by_fsync: bool = False) -> AsyncGenerator[SimKernel]:
-    mounted = MountState(await store.file_tree("t", timeout=60.0), stored_by_fsync=stored_by_fsync)
+async def mounted_tree(
+    store: aio.Store, *, is_alone: bool = False, stored_by_fsync: bool = False
+) -> AsyncGenerator[SimKernel]:
+    tree = await store.file_tree("t", timeout=60.0)
+    mounted = MountState(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _no_space)
     await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
@@ -336,6 +339,7 @@ def with_mount(
     work: Callable[[SimKernel, aio.FileTree, SimMachine, SimCluster], Awaitable[None]],
     settings: dict[str, int | float] | None = None,
     *,
+    is_alone: bool = False,
     stored_by_fsync: bool = False,
 ) -> None:
     """Call `work` with a mount, an API handle of the same tree, the mount's machine and the cluster."""
@@ -348,7 +352,7 @@ def with_mount(
         async def mount() -> None:
             async with (
                 case.cluster.open_store(machine) as store,
-                mounted_tree(store, stored_by_fsync=stored_by_fsync) as kernel,
+                mounted_tree(store, is_alone=is_alone, stored_by_fsync=stored_by_fsync) as kernel,
             ):
                 kernels.append(kernel)
                 is_mounted.set()

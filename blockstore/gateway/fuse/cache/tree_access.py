@@ -82,14 +82,16 @@ async def _nothing() -> None:
 class TreeAccess:
     """A cached view of the live tree or of one snapshot."""
 
-    def __init__(self, tree: FileTree, *, stored_by_fsync: bool = False) -> None:
+    def __init__(self, tree: FileTree, *, is_alone: bool = False, stored_by_fsync: bool = False) -> None:
         self.tree, self.session, self.at = tree, tree._session, tree._at
         self.inode_cache = InodeCache(is_fixed=bool(tree._at))
         self.leases = DirectoryLeases()
         self.guards: list[Guard] = []
         """Conditions added to every change. They require this mount's lock on the tree."""
         self.reacquire_lock: Callable[[], Awaitable[None]] = _nothing
-        """Reacquires the mount's lock after it was lost, or raises Unavailable."""
+        """Reacquires the mount's lock after it was lost, or raises Unavailable or EIO."""
+        self.is_alone = is_alone
+        """Whether the mount's lock is exclusive, and so stands in for all file locks."""
         self.settle_locks: Callable[[], Awaitable[None]] = _nothing
         """Waits until this mount's lock changes in progress have finished."""
         self.locate: Callable[[InodeHandle], Awaitable[bytes | None]] | None = None

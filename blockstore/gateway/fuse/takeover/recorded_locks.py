@@ -14,7 +14,12 @@ from blockstore.api.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_
 from blockstore.api.trees.range_locks import RangeLock
 from blockstore.api.trees.storage import try_commit
 from blockstore.client.session import VolumeSession
-from blockstore.codec.files.takeover_file import FileLocksRecord, MountLockRecord, TakeoverRecord
+from blockstore.codec.files.takeover_file import (
+    FileLocksRecord,
+    HandleRecord,
+    MountLockRecord,
+    TakeoverRecord,
+)
 from blockstore.codec.messages import ABSENT, KeyMutation
 from blockstore.errors import ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
@@ -74,7 +79,10 @@ class RecordedMountLock(MountLock):
                 return
             for number in (lock.holder, *record.key):
                 self._records.remove(MountLockRecord, number)
-        await self.enter()
+        if self._state.is_alone and self._records.find_all(HandleRecord):
+            self._use_lock(await self._new_lock())  # it is not stored, so changes fail as after a suspend
+        else:
+            await self.enter()
 
     async def _new_lock(self) -> HeldLock:
         lock = await super()._new_lock()
