@@ -206,7 +206,7 @@ class FileHandlers:
         [name] = p.parse_names(r.body, p.CREATE_IN.size)
         mode = stat.S_IFREG | (mode & 0o7777)
         is_overwrite = flags & os.O_TRUNC and not flags & (os.O_EXCL | os.O_APPEND)
-        is_continued = flags & (os.O_APPEND | os.O_TRUNC | os.O_EXCL) == os.O_APPEND
+        is_continued = not flags & (os.O_TRUNC | os.O_EXCL)
         may_defer = self._state.is_alone or is_overwrite or self._state.access.leases.is_leased(r.node)
         # Only a stored file can inherit the mark of a missing one, because the checks fetch its entry.
         if may_defer and not (is_continued and self._state.incomplete.missing):

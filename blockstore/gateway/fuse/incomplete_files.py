@@ -69,8 +69,8 @@ class IncompleteFiles:
     def note_name_used(self, key: bytes, *, continued_by: int | None = None) -> None:
         """Record that a new file has this entry key, and so replaces one whose creation was lost.
 
-        If the new file was created for appending, `continued_by` is its inode number. It inherits the mark,
-        because it lacks what the lost file began with.
+        If its creator would have kept existing content, `continued_by` is its inode number. It inherits the
+        mark, because it lacks what the lost file began with.
         """
         if (lost := self.missing.get(key)) is not None:
             if continued_by is not None:

@@ -55,7 +55,7 @@ class NamespaceHandlers:
     ) -> tuple[FuseNode, Inode, int]:
         """Create a file, symbolic link or special file, and return its node, inode and version.
 
-        With `is_continued`, the caller appends to whatever a file of this name has contained.
+        With `is_continued`, the caller means to keep whatever a file of this name has contained.
         """
         parent, leases = self._state.writable(r.node), self._state.access.leases
         should_lease = leases.is_due(parent.ino, self._state.access.now())

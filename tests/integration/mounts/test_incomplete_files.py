@@ -315,6 +315,13 @@ def test_appending_does_not_repair_a_missing_file(site) -> None:
     assert site.stored("out/a") == b"tail"
 
 
+def test_touching_does_not_repair_a_missing_file(site) -> None:
+    site.lose("out.tmp/a", stored=None)
+    (site.path / "out.tmp/a").touch()
+    assert site.rename("out.tmp/a", "doc") == site.sync("out.tmp/a") == errno.EIO
+    assert site.stored("doc") == b"precious"
+
+
 def test_fdatasync_reports_a_missing_file_without_accepting_it(site) -> None:
     """SQLite calls it for the directory of a new journal, and ignores the result."""
     site.lose("out.tmp/a", stored=None)

@@ -362,7 +362,9 @@ def test_database_is_intact_after_a_failed_read_is_reported_as_corruption(
     result = client.run("create table t (n, padding)")
     assert result == "SQLITE_CORRUPT" or has_failed(result)
     client.close()
-    create_database(connect, held.path / "db")
+    client = connect(held.path / "db")
+    assert has_failed(client.run("create table t (n, padding)"))  # its fsync reports the loss
+    assert client.run("create table t (n, padding)") == []
     assert read_numbers(connect, held.path / "db") == []
 
 

@@ -17,6 +17,8 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 FIXED_CONTENT = random.Random(0).randbytes(3 << 20)
+SPARE_ROUNDS = 3
+"""The rounds that a program may add if none has succeeded. On a slow machine, a kill can hit every round."""
 
 
 class Workload:
@@ -115,8 +117,9 @@ class Database(Workload):
         self.committed.add(number)
 
     def check(self) -> None:
-        with suppress(sqlite3.OperationalError):  # rolling back may get the last loss, once
-            self.run_round(-1)
+        for number in (-1, -2):  # the database and its journal may each report the last loss once
+            with suppress(sqlite3.OperationalError):
+                self.run_round(number)
         with closing(sqlite3.connect(self.directory / "db", timeout=20)) as database:
             assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
             counts = dict(database.execute("SELECT n, count(*) FROM t GROUP BY n"))
@@ -138,7 +141,8 @@ def main() -> None:
     workload = WORKLOADS[sys.argv[1]](Path(sys.argv[2]), int(sys.argv[3]))
     print(flush=True)
     n_rounds = n_errors = 0
-    while not select.select([0], [], [], 0.005)[0]:
+    spare_rounds = iter(range(SPARE_ROUNDS, 0, -1))
+    while not select.select([0], [], [], 0.005)[0] or (n_errors == n_rounds and next(spare_rounds, 0)):
         n_rounds += 1
         try:
             workload.run_round(n_rounds)
