@@ -19,5 +19,6 @@ def close_cached_stores() -> None:
         fsspec.get_filesystem_class("blockstore").clear_instance_cache()
     if shared_bridge := sys.modules.get("blockstore.api.shared_bridge"):
         bridges = shared_bridge._unpickled_bridges()
-        while bridges:
-            bridges.popitem()[1].close()
+        for bridge in bridges.values():
+            bridge.close()
+        bridges.clear()
