@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
+.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -130,7 +130,9 @@ lowest: $(VENV)-lowest/installed
 	  tests/api/fsspec/test_fsspec_safety.py tests/integration/fsspec/test_fsspec_differential.py \
 	  tests/smoke
 
-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed) docs
+install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed)
+
+programs: install-programs docs
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
 	@$(PYTEST) --numprocesses 2 --dist loadfile -rfEs --ignore tests/system/smb tests/system
 
