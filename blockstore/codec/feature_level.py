@@ -25,6 +25,7 @@ LEVELS: Final = {
         "Exact diffs and rollbacks; safe inode numbers in restored trees; zones by default; faster failover; "
         "large objects; the audit trail; key rotation; machines; uploads of open files; bucket settings."
     ),
+    6: "Known fragment lengths in takeovers; accepting the loss of a journal's tail.",
 }
 
 LEVEL: Final = max(LEVELS)
@@ -41,6 +42,7 @@ LEVEL_WITH_DISK_REMOVAL: Final = 5
 LEVEL_WITH_EXACT_DIFFS: Final = 5
 LEVEL_WITH_EXPIRY_RECORDS: Final = 5
 LEVEL_WITH_KEY_OPTIONS: Final = 5
+LEVEL_WITH_KNOWN_LENGTHS: Final = 6
 LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
 LEVEL_WITH_LIMITED_OVERHANG: Final = 5

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_MACHINES
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import CreateCredential
 from blockstore.control import commands, credentials, decommission
@@ -42,7 +43,7 @@ def join(cluster: ControlStateHarness, number: int, machine: str = "m", now: flo
     record = credentials.check_joining_machine(views, peer, certificate, at.curve_public, now, machine)
     joining = commands.join_node(
         views, listening=at, zone=(), fingerprint=certificate, disk_bytes=(GiB,),
-        request=cluster.requests.next(), level=5, machine=machine,
+        request=cluster.requests.next(), level=LEVEL, machine=machine,
     )  # fmt: skip
     cluster.apply(credentials.consume_join_credential(views, record, joining, certificate))
     node = views.node_by_fingerprint(certificate).node
@@ -58,7 +59,7 @@ def join(cluster: ControlStateHarness, number: int, machine: str = "m", now: flo
 def cluster() -> ControlStateHarness:
     cluster = ControlStateHarness(2)
     for node in (1, 2):
-        set_level(cluster, node, 5)
+        set_level(cluster, node, LEVEL)
     return cluster
 
 
@@ -107,7 +108,7 @@ def test_names_wait_for_the_feature_level(cluster) -> None:
     for refused in (lambda: rename("m"), lambda: create_credential(cluster)):
         with pytest.raises(InvalidRequest, match="Node 2"):
             refused()
-    set_level(cluster, 2, 5)
+    set_level(cluster, 2, LEVEL_WITH_MACHINES)
     cluster.apply(announce("saved"))
     assert cluster.views.machine_of(NodeId(1)) == "saved"
     cluster.apply(rename("renamed"))
