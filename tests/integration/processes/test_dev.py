@@ -52,7 +52,7 @@ def wait_until_gone(pids: list[int]) -> None:
 
 
 def test_ctrl_c_stops_every_daemon_and_leaves_no_trace(tmp_path: Path) -> None:
-    with dev("--nodes", "3") as (process, ready):
+    with dev("--nodes", "3", "--port", str(find_free_ports(3))) as (process, ready):
         assert [node["id"] for node in ready["nodes"]] == [1, 2, 3]
         folder = Path(ready["nodes"][0]["dir"]).parent
         with blockstore.connect(ready["store"], credentials=ready["credentials"]) as store:
@@ -66,6 +66,7 @@ def test_ctrl_c_stops_every_daemon_and_leaves_no_trace(tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_termination_during_startup_leaves_no_files(tmp_path: Path, number: int) -> None:
     command = [sys.executable, "-m", "blockstore_cli.main", "dev", "--nodes", "1"]
+    command += ["--port", str(find_free_ports(1))]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
         end = time.monotonic() + SECONDS
@@ -78,7 +79,10 @@ def test_termination_during_startup_leaves_no_files(tmp_path: Path, number: int)
 
 
 def test_no_daemon_outlives_a_killed_parent(tmp_path: Path) -> None:
-    with dev("--nodes", "1", "--dir", str(tmp_path / "d")) as (process, ready):
+    with dev("--nodes", "1", "--dir", str(tmp_path / "d"), "--port", str(find_free_ports(1))) as (
+        process,
+        ready,
+    ):
         process.kill()
         wait_until_gone([node["pid"] for node in ready["nodes"]])
 
@@ -125,7 +129,7 @@ def test_nonempty_directory_is_rejected(tmp_path: Path, capsys: pytest.CaptureFi
 
 def test_memory_option_reaches_the_daemon(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     with (
-        dev("--nodes", "1", "--plain", "--memory", "300M") as (_, ready),
+        dev("--nodes", "1", "--plain", "--memory", "300M", "--port", str(find_free_ports(1))) as (_, ready),
         blockstore.connect(ready["store"]) as store,
     ):
         bucket = store.create_bucket("b")

@@ -1,6 +1,6 @@
 """Formats that 5685fc84 added: multipart objects, access keys, overwritten file blocks, deduplicated backups.
 
-The archive holds the store `e3`, its backup repository `r3`, and the expected values in `gateways.json`.
+Each archive holds the store `e3`, its backup repository `r3`, and the expected values in `gateways.json`.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from tests.support.s3.harness import client, gateway, raises_s3_error
 
 __all__ = ["command"]
 
-ARCHIVE = Path(__file__).parent / "5685fc84" / "gateways.tar.xz"
+ARCHIVES = sorted(Path(__file__).parent.glob("*/gateways.tar.xz"))
 
 
-@pytest.fixture(scope="module")
-def directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack(ARCHIVE, tmp_path_factory.mktemp("gateways"))
+@pytest.fixture(scope="module", params=ARCHIVES, ids=lambda archive: archive.parent.name)
+def directory(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack(request.param, tmp_path_factory.mktemp("gateways"))
 
 
 @pytest.fixture(scope="module")
