@@ -6,6 +6,7 @@ Reprs, tracebacks and new pickles then name the public module, which never moves
 from __future__ import annotations
 
 import builtins
+import sys
 from collections.abc import Callable
 from typing import ForwardRef, TypeVar
 
@@ -25,12 +26,19 @@ def public(module: str) -> Callable[[T], T]:
 
 
 def _bind_annotations(cls: type) -> None:
-    """Bind string annotations to the defining module.
+    """Bind string annotations to the defining module. Otherwise they would be looked up in the public one.
 
-    Otherwise `typing.get_type_hints` and msgspec would look up their names in the public module.
+    `typing.get_type_hints` honors the module of a `ForwardRef`, but from Python 3.14 on, msgspec does not.
+    The fields of structs and dataclasses, which msgspec can decode, are therefore evaluated here. That
+    happens on every Python version, so a field whose type is not defined yet fails the import on all of them.
     """
     annotations = vars(cls).get("__annotations__", {})
+    is_decodable = hasattr(cls, "__struct_fields__") or hasattr(cls, "__dataclass_fields__")
     for name, annotation in annotations.items():
         text = annotation.__forward_arg__ if isinstance(annotation, ForwardRef) else annotation
-        if isinstance(text, str) and text not in vars(builtins):
+        if not isinstance(text, str):
+            continue
+        if is_decodable:
+            annotations[name] = eval(text, vars(sys.modules[cls.__module__]), {cls.__name__: cls})
+        elif text not in vars(builtins):
             annotations[name] = ForwardRef(text, is_argument=False, module=cls.__module__, is_class=True)
