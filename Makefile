@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
+.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -25,6 +25,7 @@ help:
 	@echo "make types        Run mypy in strict mode"
 	@echo "make unit         Run only the unit tests"
 	@echo "make lowest       Test with the oldest supported dependencies"
+	@echo "make newest-python  Run the smoke tests and the README's example on the newest Python (micromamba)"
 	@echo "make newcomer     Run the README and the quickstart on a fresh Debian (root on Debian)"
 	@echo "make machines     Install, reboot and upgrade the package on three machines (root on Debian)"
 	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
@@ -130,6 +131,12 @@ lowest: $(VENV)-lowest/installed
 	  tests/api/fsspec/test_fsspec_safety.py tests/integration/fsspec/test_fsspec_differential.py \
 	  tests/smoke
 
+# conda-forge chooses the version, so a new Python is tested as soon as it is released. Delete the two folders to upgrade.
+newest-python: $(VENV)-conda-python/bin/python3
+	@$(MAKE) --no-print-directory PYTHON=$< VENV=$(VENV)-newest $(VENV)-newest/installed-dev
+	@echo "== pytest: smoke, with $$($< --version)"
+	@PYTHONHASHSEED=0 $(VENV)-newest/bin/python -m pytest tests/smoke
+
 install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed)
 
 programs: install-programs docs
@@ -223,6 +230,12 @@ $(VENV)-lowest/installed: pyproject.toml | $(BIN)/python
 	@$(VENV)-lowest/bin/python -m pip install $(QUICKLY) --constraint $(VENV)-lowest/constraints.txt --editable '.[dev]' \
 	  pandas pyarrow
 	@touch $@
+
+$(VENV)-conda-python/bin/python3:
+	@command -v micromamba >/dev/null || { echo "This target needs micromamba on the PATH." >&2; exit 1; }
+	@echo "== installing the newest Python into $(VENV)-conda-python"
+	@micromamba create --quiet --yes --prefix $(abspath $(VENV)-conda-python) --override-channels --channel conda-forge \
+	  python >/dev/null
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
