@@ -1,10 +1,12 @@
 """Assignment of owners to volumes, for failover and for graceful handover.
 
 An owner is replaced only when it is silent and its lease has certainly expired (`liveness.py`), so a slow
-node keeps its volumes. The new owner is a live node, preferably one with a local replica of the open journal
-that it will replay. Ties go to the node that owns the fewest volumes. If a node's volumes need several
-transactions, those that clients are waiting for move first, then those with an open journal chunk. This
-module performs no I/O.
+node keeps its volumes. The lease of a removed node must expire too, because the node may not know of its
+removal.
+
+The new owner is a live node, preferably one with a local replica of the open journal that it will replay.
+Ties go to the node that owns the fewest volumes. If a node's volumes need several transactions, those that
+clients are waiting for move first, then those with an open journal chunk. This module performs no I/O.
 """
 
 from __future__ import annotations
@@ -75,7 +77,8 @@ def plan_moves(
     moves: list[OwnerChange] = []
     orphans: list[VolumeRecord] = []
     for owner in views.owner_counts():
-        if owner and views.node(owner) is not None and (owner in live or owner not in expired):
+        is_live_member = owner in live and views.node(owner) is not None
+        if owner and (is_live_member or owner not in expired):
             continue
         orphans += views.volumes_of(owner)
     for volume in _by_urgency(orphans, requested):

@@ -102,3 +102,14 @@ def test_stopping_node_hands_over_only_its_volumes() -> None:
     assert cluster.views.volumes_of(NodeId(1)) == ()
     assert plan_handover(cluster.views, all_nodes, NodeId(1)) == ()
     assert plan_handover(cluster.views, {NodeId(2)}, NodeId(2)) == ()  # There is no other node.
+
+
+def test_volumes_of_a_removed_node_move_only_after_its_lease() -> None:
+    """The node may not have heard of its removal, and serves reads until its lease expires."""
+    cluster = ControlStateHarness(3)
+    cluster.create("v")
+    with_journal(cluster, "v", 4, ())
+    live = {NodeId(2), NodeId(4)}
+    assert plan_moves(cluster.views, live, expired=()) == ()
+    [move] = plan_moves(cluster.views, live, expired={NodeId(4)})
+    assert (move.old_owner, move.new_owner) == (4, 2)
