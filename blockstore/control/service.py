@@ -240,7 +240,10 @@ class ControlPlane:
     # --- liveness
 
     def lease_valid(self, now: float) -> bool:
-        """Return True if no other node can have become the owner of the volumes that this node owns."""
+        """Return True if no other node can own the volumes that `views` now assigns to this node.
+
+        A running owner may have an earlier epoch, so owners use `volume/serving/owner_lease.py` instead.
+        """
         if not self._announcer.incarnation:
             return False
         if self.heartbeats.holder.is_valid(now, self.revision):

@@ -15,7 +15,7 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import ExplainChunks, VolumeCall, VolumeInfo
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
 from blockstore.control.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, Busy, NotFound, NotOwner
+from blockstore.errors import BlockStoreError, Busy, NotFound
 from blockstore.ids import NodeId, SessionId
 from blockstore.metrics import Metric
 from blockstore.runtime.handler_errors import fail_call
@@ -24,6 +24,7 @@ from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
 from blockstore.volume.journal.takeover_driver import take_over
 from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.read_leases import ReadLeases
 from blockstore.volume.serving.service import VolumeService
 from blockstore.volume.serving.stats import volume_metrics
@@ -56,6 +57,7 @@ class VolumeOwner:
         self._session = SessionId(world.rng.getrandbits(63))
         self._control_record = ControlRecordWriter(world, record, self._session)
         self._is_remnant = is_deleted_parent(record)
+        self._lease = OwnerLease(world, record)
         self._read_leases = ReadLeases(world.clock.now())
         self._cancel_scope = trio.CancelScope()
         self._waiting: list[tuple[IncomingCall, VolumeCall]] = []
@@ -69,7 +71,7 @@ class VolumeOwner:
             self.has_served = True
             self.serving = serving = VolumeService(
                 self._services, self.record, self._control_record, self._session, recovered,
-                self._read_leases,
+                self._lease, self._read_leases,
                 self._hand_over_to, self._serve_waiting, self._on_phase,
             )  # fmt: skip
             with self._cancel_scope:
@@ -78,7 +80,7 @@ class VolumeOwner:
             log.info("owner_deposed volume=%d epoch=%d", self.record.volume, self.record.epoch)
         finally:
             self.serving = None
-            error = self._not_owner()
+            error = self._lease.build_redirect()
             waiting, self._waiting = self._waiting, []
             for call, _ in waiting:
                 call.fail(error)
@@ -109,12 +111,6 @@ class VolumeOwner:
             return
         self.better_owner = node
         self._cancel_scope.cancel()
-
-    def _not_owner(self) -> NotOwner:
-        """Build a `NotOwner` error that names the current owner and epoch."""
-        current = self._services.control.views.volume(self.record.volume)
-        owner, epoch = (0, 0) if current is None else (current.owner, current.epoch)
-        return NotOwner(self.record.volume, owner, epoch)
 
     # --- requests
 

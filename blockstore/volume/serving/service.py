@@ -58,7 +58,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import topology_of
-from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, PreconditionFailed, Unavailable
+from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, PreconditionFailed
 from blockstore.ids import NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
@@ -98,6 +98,7 @@ from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory_driver import OwnerMemory
+from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.promises import PromiseTimer
 from blockstore.volume.serving.published import at_published
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
@@ -157,6 +158,7 @@ class VolumeService:
         control_record: ControlRecordWriter,
         session: SessionId,
         taken: TakeoverResult,
+        lease: OwnerLease,
         stillness: ReadLeases,
         leave_to: Callable[[NodeId], Awaitable[None]],
         serve_waiting: Callable[[], None],
@@ -182,12 +184,12 @@ class VolumeService:
         self.activity = VolumeActivity(this, weak_callback(self._report_phase))
         self._own_writers: list[DataWriter] = []
         self._repair_lock = trio.Lock()  # An inspection can still be running when the volume wakes.
-        self._read_leases = stillness
+        self._lease, self._read_leases = lease, stillness
         self._authorizer = VolumeAuthorizer()
         self._change_waits = trio.Event()
         self._pause = trio.CancelScope()
         self._blocks = RunBlockFetcher(world)
-        self._watches = WatchDriver(world.clock, weak_callback(self._check_lease))
+        self._watches = WatchDriver(world.clock, lease.check)
         self.state = taken.state
         had_any = self._is_remnant and taken.state.forget()
         self.state.map.cache.read_local = self._blocks.read_now
@@ -408,13 +410,11 @@ class VolumeService:
 
     def admit_direct_reads(self) -> bool:
         """Return True if this process may read through `lookups` without a call, which counts as a use."""
-        control, now = self._services.control, self._services.clock.now()
-        record = control.views.volume(self.record.volume)  # A deletion stops the owner only in a later step.
-        if record is None or is_deleted_parent(record):
+        if self._is_remnant or not self._lease.is_valid():
             return False
-        if self.activity.phase is not Phase.AWAKE or not control.lease_valid(now):
+        if self.activity.phase is not Phase.AWAKE:
             return False
-        self._called_at = self.used_at = now
+        self._called_at = self.used_at = self._services.clock.now()
         return True
 
     def _grant_read_lease(self) -> float:
@@ -452,7 +452,7 @@ class VolumeService:
 
     def _hold(self, call: IncomingCall, op: HoldChanges) -> None:
         """Freeze writes for the requested time, or release the freeze if that time is 0."""
-        self._check_lease()
+        self._lease.check()
         now = self._services.clock.now()
         if op.seconds:
             self._read_leases.freeze_writes(op.token, now, op.seconds)
@@ -477,7 +477,7 @@ class VolumeService:
             except BlockStoreError as error:
                 call.fail(error)
 
-        self._check_lease()
+        self._lease.check()
         while True:
             try:
                 with self.state.map.cache.holding(held):
@@ -525,14 +525,6 @@ class VolumeService:
             case _:
                 assert_never(op)
 
-    def _check_lease(self) -> None:
-        """Raise Unavailable unless the node's lease guarantees that there is no newer owner."""
-        if not self._services.control.lease_valid(self._services.clock.now()):
-            raise Unavailable(
-                f"The node that serves volume {self.record.volume} could not renew its lease with the "
-                "control plane. Try again."
-            )
-
     def _write(self, call: IncomingCall, message: VolumeCall) -> None:
         """Check a write for duplicates, feature level and space, then submit it to the journal."""
         stamp = None
@@ -563,6 +555,7 @@ class VolumeService:
                 "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
             )
         if isinstance(record, RoleRecord):  # A step that is refused must not move the journal's sequence.
+            self._lease.check()  # The refusal is a read of the role.
             self.state.role_after(record, self.state.sequence + 1)
         if adds_data(record) and self.journal.is_full:
             raise self._context.no_space()
