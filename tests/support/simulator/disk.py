@@ -178,6 +178,30 @@ class SimDisk:
         self._files, self._removed = deepcopy(backup)
         self.crash()
 
+    def restore_file(self, name: str, backup: Backup) -> None:
+        """Replace one file with its durable content in `backup`, or delete it if the backup lacks it."""
+        content = deepcopy(backup[0].get(name))
+        if content is None:
+            self.lose_file(name)
+        else:
+            content.forget_cache()
+            content.named, content.replaces = True, None
+            self._files[name] = content
+
+    def lose_file(self, name: str) -> None:
+        """Delete a file without a step, as a file system check would."""
+        del self._files[name]
+
+    def truncate(self, name: str, size: int) -> None:
+        """Cut a file to `size` bytes without a step."""
+        self._files[name].truncate(size)
+
+    def written_end(self, name: str) -> int:
+        """Return the offset after the file's last nonzero byte."""
+        pages = self._files[name].cached
+        ends = (page * PAGE_BYTES + n for page, content in pages.items() if (n := len(content.rstrip(b"\0"))))
+        return max(ends, default=0)
+
     def inject(
         self,
         operation: Literal["write", "sync", "read"],

@@ -57,6 +57,15 @@ class SimFileContent:
             self.trims.append(aligned)
             _clear(self.cached, *aligned)
 
+    def truncate(self, size: int) -> None:
+        """Discard the stored and cached bytes from `size` on."""
+        padding = bytes(-size % PAGE_BYTES)
+        for pages in (self.stored, self.cached):
+            put(pages, size, padding)
+            _clear(pages, size + len(padding), self.size + PAGE_BYTES)
+        self.allocated_units &= _pieces(0, size)
+        self.size = size
+
     def write(self, offset: int, data: bytes) -> None:
         if data:
             self.allocated_units |= _pieces(offset, offset + len(data))
