@@ -1,13 +1,14 @@
-"""Choosing the length at which to seal a chunk whose writer is gone.
+"""Choosing the length at which to seal a data chunk that accepts no more appends.
 
-This module is pure. Acknowledged data is on every member of the write set (DESIGN invariant 1), so one
-reliable response suffices. The smallest reported length is safe, because every responding member has all
-bytes below it. Bytes above it may be missing on some member and were never acknowledged.
+This module is pure. Acknowledged data is on every member of the write set (DESIGN invariant 1), so an intact
+member has all of it, and bytes that some member lacks were never acknowledged. A damaged disk can report too
+little. That is harmless for `seal_length`, whose callers reject references beyond the result.
+`volume/journal/tail.py` has the rule for journal chunks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from blockstore.codec.messages import FragmentState
 
@@ -33,3 +34,25 @@ def seal_length(states: Iterable[FragmentState]) -> int:
     if reliable:
         return min(state.length for state in reliable)
     return max(state.length for state in sealed or responses)
+
+
+def safe_seal_length(states: Sequence[FragmentState], k: int, *, is_complete: bool) -> int | None:
+    """Return a length that covers all acknowledged data even if one disk has lost some, or None to wait.
+
+    `states` are the fragments of one or more stopped members, and `is_complete` means that no other member
+    can have one. Of several recovered lengths, only the shortest can be too short. The result is the longest
+    of the others that `k` members have, or else the shortest of the others.
+    """
+    sealed = [state.length for state in states if state.sealed]
+    known = [state.length for state in states if _is_known(state)]
+    if sealed or known:
+        return min(sealed or known)
+    lengths = sorted((state.length for state in states), reverse=True)
+    if len(lengths) == 1:
+        return lengths[0] if is_complete else None
+    return lengths[min(k, len(lengths) - 1) - 1]
+
+
+def _is_known(state: FragmentState) -> bool:
+    """Return True if the length is known. Older releases cannot tell, so their intact fragments count."""
+    return not (state.doubtful or state.damaged) if state.is_known is None else state.is_known

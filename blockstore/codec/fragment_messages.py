@@ -79,6 +79,10 @@ class FragmentState(WireStruct, frozen=True):
     shard_index: int = 0
     forgotten: bool = False  # The disk was restored from an older copy and once had this much or more.
     lost_tail: bool = False  # The fragment was longer at a clean close, so its last write is damaged.
+    is_known: bool | None = None
+    """Whether the node has run since the writer created the fragment. None from releases before 0.4.0."""
+    acknowledged: int = 0
+    """For an open journal fragment, the length that its later appends prove to be acknowledged."""
 
 
 class Fenced(WireStruct, frozen=True, tag=16):
@@ -144,6 +148,7 @@ class RepairFragment(Request[Ok], frozen=True, tag=110):
     sources: tuple[DiskId, ...]  # Indexed by shard. 0 if the shard is unavailable.
     is_urgent: bool = False  # One more failure may lose data, so the repair takes priority over clients.
     discard_existing: bool = False  # Discard the existing fragment, even if its checksums are valid.
+    is_atomic: bool = False  # After a crash, an incomplete copy is empty. Requires level 6.
 
 
 class FragmentComparison(WireStruct, frozen=True, tag=118):

@@ -114,6 +114,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """The damaged volumes whose journal or checkpoint was given up with its disks; () below level 5."""
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()
     """Owned volumes near their quota, with the used percentage of bytes and of objects (0 if below 90)."""
+    waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()
+    """Owned volumes whose takeover waits for a second copy of the journal, with the nodes that have one."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):
@@ -187,7 +189,7 @@ WireMessage = (
     | ListKeys | KeyPage
     | SnapshotCreate | SnapshotDelete | SnapshotList | SnapshotRecord | SnapshotRecords | Grant | Granted
     | VolumeInfo | VolumeStatsResponse | ListChanges | ChangePage | KeyHistory | KeyVersions
-    | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports
+    | Restore | SnapshotHold | WriteMany | SnapshotClone | ExplainChunks | ChunkReports | AcceptLoss
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored

@@ -112,6 +112,15 @@ class ExplainChunks(VolumeRequest[ChunkReports], frozen=True, tag=57):
     chunks: tuple[ChunkId, ...] = ()
 
 
+class AcceptLoss(VolumeRequest[Ok], frozen=True, tag=250):
+    """An operator's request that a waiting takeover continue with one copy of the journal.
+
+    With `discard`, it instead releases the fragments that hold writes which a takeover has lost.
+    """
+
+    discard: bool = False
+
+
 ANY = -1
 ABSENT = 0
 
@@ -609,6 +618,7 @@ class WriteMirrored(ChangeKeys, frozen=True, tag=206):
 
 VolumeOp = (
     Put
+    | AcceptLoss
     | Delete
     | Lookup
     | LookupMany

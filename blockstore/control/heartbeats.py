@@ -165,6 +165,7 @@ class HeartbeatExchange:
             damaged_volumes=beat.damaged_volumes,
             lost_volumes=beat.lost_volumes,
             near_quota=beat.near_quota,
+            waiting_volumes=beat.waiting_volumes,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -293,6 +294,7 @@ class HeartbeatExchange:
             damaged_volumes=facts.damaged_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
             lost_volumes=facts.lost_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
             near_quota=facts.near_quota,  # empty below level 5, where no quota can be set
+            waiting_volumes=facts.waiting_volumes,  # older releases ignore it
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

@@ -123,17 +123,19 @@ class DiskSet:
             self.mark_missing(location, why)
         if failure is not None and not self.stores:
             raise failure
-        if self.missing:  # A missing disk may be the only one that stored a fence (invariant 2).
-            for store in self.stores.values():
-                store.stop_open_fragments()
 
     async def open(self, location: DiskLocation) -> OpenDisk:
-        """Lock and recover a disk, without putting it into service."""
+        """Lock and recover a disk, without putting it into service.
+
+        Its open fragments accept no more appends. The disk may have lost a fence, or the only disk that
+        stored the fence may be missing (invariant 2).
+        """
         async with AsyncExitStack() as stack:
             io = await stack.enter_async_context(self._backend.open_disk(location.directory))
             store = await stack.enter_async_context(
                 open_fragment_store(io, location.disk, self._cluster, self._on_event)
             )
+            store.stop_open_fragments()
             opened = self._open[location.disk] = OpenDisk(io, store, stack.pop_all())
         return opened
 

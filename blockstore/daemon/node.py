@@ -275,6 +275,8 @@ class StorageNode:
             LocalFragments(self.disks),
             blocks,
             self.memory,
+            is_embedded=node_file.security == "embedded",
+            is_read_only=backend.is_read_only,
         )
         self.host = VolumeHost(self._owner_services)
 

@@ -61,6 +61,7 @@ def build_node_report(
         damaged_volumes=host.damaged(),
         lost_volumes=host.lost(),
         near_quota=host.near_quota(),
+        waiting_volumes=host.waiting(),
         unheard=tuple(sorted(unheard)),
         survivals_with_unheard=host.survivals_with_unheard(
             classify_disks(views, live | unheard, suspect), all_damaged

@@ -192,6 +192,7 @@ class FragmentRepairer:
         fragment = await _await_callback(begin)
         if fragment is None:
             return
+        fragment.is_atomic = message.is_atomic
         while fragment.length < message.length:
             if message.is_urgent or not self._throttle.pause_factor:
                 await self._repair_piece(message, disk, fragment)

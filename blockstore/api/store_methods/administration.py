@@ -6,9 +6,11 @@ import os
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from msgspec.structs import replace as replace_fields
 
+from blockstore.api.admin.accept_loss import accept_loss
 from blockstore.api.admin.add_disk import add_disk, check_disk
 from blockstore.api.admin.chunk_reports import explain
 from blockstore.api.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
@@ -94,6 +96,25 @@ class AdministrationMethods(StoreBase):
             NotFound: The object, chunk or volume does not exist.
         """
         return await explain(self._cluster, await self.status(timeout=timeout), what, timeout)
+
+    async def accept_loss(
+        self, volume: str, *, discard: bool = False, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> None:
+        """Let a volume that status reports as `volume-waiting` continue from one copy of its journal.
+
+        The latest writes are lost if the disk with that copy is damaged. This needs the role `admin`.
+
+        Args:
+            volume: The name of a bucket, block device or file tree.
+            discard: Instead, delete the records of the writes that status reports as `writes-lost`.
+
+        Raises:
+            NotFound: The volume does not exist.
+            PreconditionFailed: The volume does not have that problem. Nothing was changed.
+        """
+        await accept_loss(
+            self._cluster, partial(self.status, timeout=timeout), volume, timeout, discard=discard
+        )
 
     async def events(
         self, *, after: int = 0, wait: float = 0.0, timeout: TimeLimit = OPERATION_SECONDS
@@ -449,4 +470,4 @@ class AdministrationMethods(StoreBase):
 
 def _count_takeovers(status: Status) -> int:
     """Return the number of volumes whose takeover has not finished."""
-    return sum(fact.code == "owner-starting" for fact in status.facts)
+    return sum(fact.code in ("owner-starting", "volume-waiting") for fact in status.facts)

@@ -99,6 +99,15 @@ class JournalChunk(_Record, frozen=True):
     length: int  # -1 while open
 
 
+class UnconfirmedSeal(_Record, frozen=True):
+    """A member that was silent when a takeover sealed a journal chunk at a length that no member knew."""
+
+    chunk: ChunkId
+    disk: DiskId
+    length: int
+    lost_bytes: int = 0  # What the member has proved to hold beyond `length`. 0 until it has been checked.
+
+
 DELETED = "deleted"
 """The kind of a deleted volume that is retained for its clones (`control/deleted_parents.py`)."""
 
@@ -116,6 +125,7 @@ class VolumeRecord(_Record, frozen=True, tag=5):
     journal: tuple[JournalChunk, ...]
     created: float  # Unix time.
     target: int = 0  # The durability target in nines, or 0 if there is none.
+    unconfirmed: tuple[UnconfirmedSeal, ...] = ()  # Empty below level 6.
 
 
 class NameRecord(_Record, frozen=True, tag=6):

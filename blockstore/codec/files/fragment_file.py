@@ -245,6 +245,7 @@ def encode_append(
     data: memoryview,
     ends: array[int],
     crcs: array[int],
+    last_flags: int = LAST,
 ) -> bytes | bytearray:
     """Encode the records of one append, starting at `index`.
 
@@ -257,7 +258,7 @@ def encode_append(
         crc = crc32c(data, seed ^ offset)
         ends.append(offset + length)
         crcs.append(crc)
-        body = _RECORD_BODY.pack(offset, length, crc, synced, LAST, index, tenancy)
+        body = _RECORD_BODY.pack(offset, length, crc, synced, last_flags, index, tenancy)
         return body + _U32.pack(crc32c(body, log_seed))
     into = bytearray(n_pieces(offset, length) * RECORD_BYTES)
     view = memoryview(into)
@@ -267,7 +268,7 @@ def encode_append(
         crc = crc32c(data[start:stop], seed ^ (offset + start))
         ends.append(offset + stop)
         crcs.append(crc)
-        last = LAST if stop == length else 0
+        last = last_flags if stop == length else 0
         pack_body(into, at, offset + start, stop - start, crc, synced, last, index, tenancy)
         pack_crc(into, at + 28, crc32c(view[at : at + 28], log_seed))
         at += RECORD_BYTES

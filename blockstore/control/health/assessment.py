@@ -44,6 +44,8 @@ CODES: Mapping[str, str] = {
     "no-owner": "volume",
     "owner-starting": "volume",
     "volume-damaged": "volume",
+    "volume-waiting": "volume",
+    "writes-lost": "volume",
     "no-voter-to-spare": "",
     "class-full": "class",
     "class-nearly-full": "class",

@@ -7,7 +7,7 @@ what the operator can do. `assessment.py` combines the results and lists their c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 
@@ -25,6 +25,7 @@ from blockstore.control.health.disk_checks import (
     missing_disks,
 )
 from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
+from blockstore.control.health.journal_checks import check_lost_writes, check_waiting_volumes
 from blockstore.control.health.links import Link, check_links
 from blockstore.control.health.machine_checks import (
     OLDEST_RELEASE,
@@ -192,7 +193,10 @@ def run_checks(
     yield from check_leaving_disks(views, repairs_of(observed))
     yield from limit_findings(_check_missing_owners(views, observed))
     yield from limit_findings(_check_damaged_volumes(views, observed))
-    yield from limit_findings(_check_starting_owners(views, observed))
+    waiting = _find_waiting_volumes(views, observed)
+    yield from limit_findings(check_waiting_volumes(views, waiting))
+    yield from limit_findings(check_lost_writes(views))
+    yield from limit_findings(_check_starting_owners(views, observed, waiting))
     yield from _check_voters(observed, len(views.nodes()), len(views.machines()))
     yield from check_voter_spread(views, observed.voters)
     yield from limit_findings(check_volume_spread(views, safety))
@@ -565,14 +569,26 @@ def _check_damaged_volumes(views: Views, observed: ClusterObservation) -> Iterab
                 )
 
 
-def _check_starting_owners(views: Views, observed: ClusterObservation) -> Iterable[Fact]:
+def _find_waiting_volumes(views: Views, observed: ClusterObservation) -> dict[VolumeId, tuple[NodeId, ...]]:
+    """Return the volumes whose owners wait for a second copy of the journal, with the awaited nodes."""
+    return {
+        volume: nodes
+        for node in observed.live
+        for volume, nodes in report_of(observed, node).waiting_volumes
+        if (record := views.volume(volume)) is not None and record.owner == node
+    }
+
+
+def _check_starting_owners(
+    views: Views, observed: ClusterObservation, waiting: Container[VolumeId]
+) -> Iterable[Fact]:
     """Yield a health finding for each volume whose owner is up but not serving it yet."""
     serving = {
         node: report_of(observed, node).serving for node in observed.live.difference(observed.second_hand)
     }
     for volume in views.volumes():
         if volume.owner in serving and volume.volume not in serving[volume.owner]:
-            if volume.volume in report_of(observed, volume.owner).damaged_volumes:
+            if volume.volume in waiting or volume.volume in report_of(observed, volume.owner).damaged_volumes:
                 continue
             yield Fact(
                 "owner-starting",

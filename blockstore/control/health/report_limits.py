@@ -47,6 +47,8 @@ def limit_report(report: NodeReport) -> NodeReport:
         report = replace(report, damaged_volumes=report.damaged_volumes[:REPORTED_VOLUMES_MAX])
     if len(report.lost_volumes) > REPORTED_VOLUMES_MAX:
         report = replace(report, lost_volumes=report.lost_volumes[:REPORTED_VOLUMES_MAX])
+    if len(report.waiting_volumes) > REPORTED_VOLUMES_MAX:
+        report = replace(report, waiting_volumes=report.waiting_volumes[:REPORTED_VOLUMES_MAX])
     if len(report.near_quota) > REPORTED_VOLUMES_MAX:
         fullest_first = sorted(report.near_quota, key=lambda entry: -max(entry[1:]))
         report = replace(report, near_quota=tuple(fullest_first[:REPORTED_VOLUMES_MAX]))

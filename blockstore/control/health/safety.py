@@ -71,6 +71,7 @@ class NodeReport:
     damaged_volumes: tuple[VolumeId, ...] = ()  # not served because of a damaged journal or checkpoint
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
+    waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

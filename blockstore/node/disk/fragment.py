@@ -14,11 +14,13 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import islice
 from typing import NamedTuple
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.fragment_file import (
     DATA_START,
+    LAST,
     LOG_START,
     RECORD_BYTES,
     RECORDS_MAX,
@@ -32,6 +34,7 @@ from blockstore.codec.files.fragment_file import (
     record_seed,
 )
 from blockstore.codec.messages import FragmentSpec
+from blockstore.config import JOURNAL_BATCHES_IN_FLIGHT, PIECE_BYTES
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,
@@ -101,6 +104,8 @@ class Fragment:
         "header",
         "header_written",
         "index",
+        "is_atomic",
+        "is_known",
         "length",
         "pending",
         "prepared",
@@ -134,6 +139,8 @@ class Fragment:
         self.sealing: int | None = None  # length of the seal in progress
         self.doubtful = header.doubtful
         self.damaged = False
+        self.is_known = False  # the writer created it in this process, so `durable` does not rely on the disk
+        self.is_atomic = False  # its appends vouch for nothing, so it is recovered as empty unless sealed
         self.failed: BlockStoreError | None = None
         self.index: PieceIndex | None = None if self.sealed else PieceIndex.empty()
         self.pending: list[PendingAppend] = []  # an empty deque would take 600 bytes per fragment
@@ -187,6 +194,17 @@ class Fragment:
     def has_lost_tail(self) -> bool:
         """True if the fragment is open and verifies to less than the length recorded at a clean close."""
         return self.header.state is SlotState.OPEN and self.durable < self.header.length
+
+    def find_acknowledged_length(self) -> int:
+        """Return the length that must have been acknowledged if this is an open fragment of a journal.
+
+        The writer had at most `JOURNAL_BATCHES_IN_FLIGHT` appends in flight. A piece that ends within its
+        cell ends an append. Appends that end with a cell are not counted, which only lowers the result.
+        """
+        if self.sealed or self.index is None:
+            return 0
+        ends = (end for end in reversed(self.index.ends) if end % PIECE_BYTES and end <= self.durable)
+        return next(islice(ends, JOURNAL_BATCHES_IN_FLIGHT, None), 0)
 
     # --- space allocation
 
@@ -256,11 +274,12 @@ class Fragment:
             self._log_seed,
             self.tenancy,
             first,
-            self.durable,
+            0 if self.is_atomic else self.durable,
             offset,
             data,
             index.ends,
             index.crcs,
+            0 if self.is_atomic else LAST,
         )
         self._n_records = first + len(records) // RECORD_BYTES
         writes: tuple[FileWrite, ...] = (

@@ -463,6 +463,7 @@ class FragmentStore:
         """Create a fragment in a free slot and perform its first append."""
         fragment = Fragment.create(append.chunk, spec, free)
         fragment.vital = append.vital
+        fragment.is_known = True
         if self._slots.reserved.is_in_use(free.slot):
             fragment.allocation, fragment.allocated_bytes = RESERVED_ALLOCATION, RESERVED_SLOT_BYTES
         self._register(fragment)

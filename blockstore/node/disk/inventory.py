@@ -145,6 +145,8 @@ class FragmentInventory:
             fragment.header.shard_index,
             self.is_copy and fragment.doubtful and not fragment.sealed,
             fragment.has_lost_tail,
+            fragment.is_known,
+            fragment.find_acknowledged_length(),
         )
 
 

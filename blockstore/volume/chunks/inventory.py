@@ -37,6 +37,8 @@ class InventoryResult:
     """Whether all expected fragments are present and intact, including those of open chunks."""
     lacks_open_data: bool
     """Whether the disk lacks acknowledged data of an open chunk, which the table cannot record as a fault."""
+    recovered: tuple[ChunkId, ...] = ()
+    """Open chunks whose fragment the disk's node has recovered at a restart, so it may be too short."""
 
 
 class DiskInventory:
@@ -54,6 +56,7 @@ class DiskInventory:
         self._unexpected: ChunkMap[None] = ChunkMap()
         self._to_seal: list[tuple[ChunkId, int]] = []
         self._broken: list[ChunkId] = []
+        self._recovered: list[ChunkId] = []
 
     def prepare(self) -> Sliced[None]:
         """Note the fragments that the disk must have as of this call."""
@@ -79,9 +82,12 @@ class DiskInventory:
                 self._unexpected[chunk] = None
             elif entry.length == OPEN and state.damaged:
                 self._broken.append(chunk)
+            elif entry.length == OPEN and state.is_known is False and not state.sealed:
+                self._recovered.append(chunk)
             elif shard is None or entry.placement.disks[shard] != self._disk:
                 continue  # The chunk was open when the listing began, or the fragment arrived since.
-            elif state.damaged or state.shard_index != shard or _has_other_length(state, entry.length):
+            elif state.damaged or state.shard_index != shard or state.length < entry.length:
+                # A longer fragment is intact, even if an interrupted takeover has sealed it at that length.
                 self._report_fault((chunk, shard))
             else:
                 if entry.faulty:
@@ -118,12 +124,8 @@ class DiskInventory:
             self._n_faults,
             not self._n_faults and not self._open,
             any(entry.purpose == JOURNAL or entry.committed > 0 for _, entry in still_open),
+            tuple(self._recovered),
         )
-
-
-def _has_other_length(state: FragmentState, length: int) -> bool:
-    """Return True if a sealed fragment differs from `length` or an open one is shorter."""
-    return state.length != length if state.sealed else state.length < length
 
 
 def is_stray(

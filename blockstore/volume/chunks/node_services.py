@@ -62,6 +62,9 @@ class OwnerServices:
     """The memory budget that all volumes of the node share."""
     flatten_queue: FlattenQueue = field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
+    is_embedded: bool = False
+    """Whether the node is an embedded store, whose disks cannot return while it is open."""
+    is_read_only: bool = False
 
     def local_disks(self) -> frozenset[DiskId]:
         """Return the IDs of this node's disks."""

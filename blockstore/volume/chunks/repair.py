@@ -2,14 +2,14 @@
 
 The module performs no I/O; `repair.py` sends the requests. A fragment is rebuilt if its disk is removed
 or lost, if it never existed because a member was offline when the chunk was opened, or if the disk's
-inventory shows it as missing, damaged or of the wrong length. A fragment on a leaving disk, or on the wrong
+inventory shows it as missing, damaged or too short. A fragment on a leaving disk, or on the wrong
 disk class, is moved. An unresponsive disk is awaited until the control plane declares it lost, so that a
 reboot does not cause a full rebuild.
 
 Only sealed chunks are repaired. They are immutable, so repair never races with a writer. An open chunk is
 sealed first (`chunks_to_seal`) if a member is gone or slow, or if it has holes and enough disks are available
-again. Its members stop accepting appends, and their smallest length becomes the sealed length, because
-acknowledged data is on all members. Chunks that tolerate the fewest further losses are repaired first.
+again. Its members stop accepting appends, and their lengths determine the sealed length
+(`chunk/sealing.py`). Chunks that tolerate the fewest further losses are repaired first.
 
 A fragment goes from intact to queued (`tasks`), in flight, and intact again. A change of disk is recorded in
 the journal. After a crash before that record, the new fragment is a stray, which the next inventory finds;
@@ -264,7 +264,7 @@ class RepairPlanner:
         return needs
 
     def on_fault(self, fragment: Fragment) -> None:
-        """Record that the fragment's disk lists it as missing, damaged or of the wrong length."""
+        """Record that the fragment's disk lists it as missing, damaged or too short."""
         self._table.set_faulty(*fragment, is_faulty=True)
 
     def on_differing(self, fragment: Fragment) -> None:

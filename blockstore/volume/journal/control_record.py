@@ -7,17 +7,18 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import trio
 
-from blockstore.codec.files.control_record import JournalChunk, VolumeRecord, encode_record
+from blockstore.codec.files.control_record import JournalChunk, UnconfirmedSeal, VolumeRecord, encode_record
 from blockstore.codec.files.journal_record import ControlCopyRecord
 from blockstore.codec.messages import Compare
 from blockstore.config import CHECKPOINT_JOURNAL_CHUNKS, OPERATION_SECONDS, VOLUME_RECORD_BYTES_MAX
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import volume_key
 from blockstore.errors import TransactionConflict
-from blockstore.ids import ChunkId, RequestId, SessionId
+from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
 from blockstore.volume.chunks.node_services import OwnerServices
 
 JournalList = tuple[JournalChunk, ...]
+SealList = tuple[UnconfirmedSeal, ...]
 
 CONFLICT_SECONDS = 0.02
 """Maximum wait for a control plane update before a conflicting change is retried."""
@@ -104,42 +105,67 @@ class ControlRecordWriter:
         """Return the journal chunks listed in the control plane or in the last `note`."""
         return self._noted.union(entry.chunk for entry in self.current().journal)
 
+    def retains(self, disk: DiskId, chunk: ChunkId) -> bool:
+        """Return True if the fragment must stay unchanged, because it may hold writes beyond its seal."""
+        return any((seal.disk, seal.chunk) == (disk, chunk) for seal in self.current().unconfirmed)
+
     async def change(
-        self, *, journal: Callable[[JournalList], JournalList] | None = None, root: bytes | None = None
+        self,
+        *,
+        journal: Callable[[JournalList], JournalList] | None = None,
+        root: bytes | None = None,
+        unconfirmed: SealList = (),
     ) -> None:
-        """Commit a change of the journal list or root, retrying after conflicts.
+        """Commit a change of the journal list or root, and add the `unconfirmed` seals.
 
         Raises:
             Deposed: The ownership has changed.
             BlockStoreError: The control plane transaction failed.
         """
+
+        def update(current: VolumeRecord) -> VolumeRecord:
+            base_journal = current.journal if self._held_journal is None else self._held_journal
+            return msgspec.structs.replace(
+                current,
+                root=current.root if root is None else root,
+                journal=base_journal if journal is None else journal(base_journal),
+                unconfirmed=tuple(dict.fromkeys((*current.unconfirmed, *unconfirmed))),
+            )
+
         if root is not None and self.before_root is not None:
             await self.before_root()
-        key = volume_key(self._record.volume)
         deadline = self._services.clock.now() + OPERATION_SECONDS
         async with self._lock:
             if self._held_journal is not None and root is None:
                 self._held_journal = self._held_journal if journal is None else journal(self._held_journal)
                 return
-            while True:
-                revision = self._services.control.revision
-                current = self.current()
-                base_journal = current.journal if self._held_journal is None else self._held_journal
-                updated = msgspec.structs.replace(
-                    current,
-                    root=current.root if root is None else root,
-                    journal=base_journal if journal is None else journal(base_journal),
+            await self._commit(update, deadline)
+            self._held_journal = None
+
+    async def change_unconfirmed(self, change: Callable[[SealList], SealList]) -> None:
+        """Commit a change of the unconfirmed seals, even while the journal is held."""
+        deadline = self._services.clock.now() + OPERATION_SECONDS
+        async with self._lock:
+            await self._commit(
+                lambda current: msgspec.structs.replace(current, unconfirmed=change(current.unconfirmed)),
+                deadline,
+            )
+
+    async def _commit(self, update: Callable[[VolumeRecord], VolumeRecord], deadline: float) -> None:
+        """Replace the record with the result of `update`, retrying after conflicts."""
+        key = volume_key(self._record.volume)
+        while True:
+            revision = self._services.control.revision
+            updated = update(self.current())
+            self._n_requests += 1
+            try:
+                await self._services.control.transact(
+                    (Compare(key, self._services.control.views.modified(key)),),
+                    ((key, encode_record(updated)),),
+                    request=RequestId(self._session, self._n_requests),
+                    deadline=deadline,
                 )
-                self._n_requests += 1
-                try:
-                    await self._services.control.transact(
-                        (Compare(key, self._services.control.views.modified(key)),),
-                        ((key, encode_record(updated)),),
-                        request=RequestId(self._session, self._n_requests),
-                        deadline=deadline,
-                    )
-                except TransactionConflict:
-                    await wait_for_catch_up(self._services.control, revision)
-                    continue
-                self._held_journal = None
-                return
+            except TransactionConflict:
+                await wait_for_catch_up(self._services.control, revision)
+                continue
+            return

@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple
 
-from blockstore.chunk.sealing import seal_length
+from blockstore.chunk.sealing import safe_seal_length, seal_length
 from blockstore.codec.files.journal_record import (
     HEADER_BYTES,
     BatchRecord,
@@ -263,13 +263,15 @@ class OwnerCore:
         capacity = min(self._chunk_bytes, bytes_max) // policy.k
         return ChunkOpenedRecord(request, settled, self.allocator.next_chunk(), placement, capacity, purpose)
 
-    def end_chunk(self, chunk: ChunkId, members: Sequence[FragmentState]) -> None:
+    def end_chunk(
+        self, chunk: ChunkId, members: Sequence[FragmentState], *, is_complete: bool = True
+    ) -> None:
         """Seal a chunk that cannot acknowledge further appends because a member is gone.
 
         As in a takeover, the fragments in `members` determine the length. If too few remain to read a
         client's chunk, it is sealed after the last reference; a client that refers to more is rejected and
-        writes the data again. This does not apply to the owner's own chunks, whose references are not
-        checked.
+        writes the data again. The references to this owner's own chunks are not checked, so those stay open
+        until their length is safe. `is_complete` means that no other member can have a fragment.
         """
         entry = self.state.chunks.find(chunk)
         if entry is None:
@@ -277,8 +279,15 @@ class OwnerCore:
         intact = [state for state in members if not state.damaged] or members
         is_client_chunk = entry.purpose == DATA and entry.session != self.journal.session
         is_lost = len(intact) < entry.placement.k and not any(state.sealed for state in intact)
-        length = 0 if not intact or (is_client_chunk and is_lost) else seal_length(intact)
-        self._end(chunk, max(length, entry.committed))
+        length: int | None
+        if not intact or (is_client_chunk and is_lost):
+            length = 0
+        elif is_client_chunk:
+            length = seal_length(intact)
+        else:
+            length = safe_seal_length(members, entry.placement.k, is_complete=is_complete)
+        if length is not None:
+            self._end(chunk, max(length, entry.committed))
 
     def _end(self, chunk: ChunkId, length: int) -> None:
         """Seal a finished chunk, first in the journal and then on its members.

@@ -6,19 +6,19 @@ The module performs no I/O; `takeover_driver.py` sends the messages. The control
 1. Fence the write set of the open journal chunk. One fenced member suffices, because an append needs all
    members. After a crash, the next owner fences again with a higher epoch.
 
-2. Seal the chunk at the smallest length that the responding members report (`chunk/sealing.py`), since
-   acknowledged data is on all of them. The length is committed by compare-and-set on the volume's record; if
-   the ownership has changed, this owner stops. After a crash, the length is either recorded or determined
-   again. It may then be longer, but the difference was never acknowledged and may be kept. Data that only one
-   member has is called *thin*. It must be checkpointed before it is exposed, or one bad sector could destroy
-   later acknowledged writes.
+2. Choose the chunk's length and make sure that two disks have it (`tail.py`). The length is committed by
+   compare-and-set on the volume's record; if the ownership has changed, this owner stops. After a crash, the
+   length is either recorded or determined again. It may then differ, but only by data that was never
+   acknowledged. Data that only one member has is called *thin*. It must be checkpointed before anything is
+   written after it, or one bad sector could destroy later acknowledged writes.
 
 3. Load the checkpoint and replay the journal from its position. This step only reads.
 
 4. Fence the open data chunks and determine their lengths, so that clients can still commit references to what
    they wrote before the takeover, and to nothing else. If too few members have a client's chunk to read it,
    the data was never acknowledged or is lost. The chunk is then sealed after the last reference, and a client
-   that refers to more is rejected and writes the data again.
+   that refers to more is rejected and writes the data again. A damaged member cannot shorten acknowledged
+   data, because the journal says how much is referenced.
 
 The first batch of the new journal records these lengths and those of the journal chunks. The latter come from
 the control plane, because other members could report less than an intermediate owner has recorded and
@@ -27,6 +27,7 @@ replayed.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
@@ -105,16 +106,30 @@ def journal_ends(state: VolumeState, journal: JournalList) -> dict[ChunkId, int]
     return {entry.chunk: entry.length for entry in journal if entry.chunk in still_open}
 
 
-def seal_journal(journal: JournalList, ends: Mapping[ChunkId, int]) -> JournalList:
-    """Return the journal list with the final lengths of its open chunks filled in."""
+def moved_journal_fragments(
+    state: VolumeState, journal: JournalList
+) -> tuple[tuple[ChunkId, int, DiskId], ...]:
+    """Return the chunk, shard and disk of each copy of a tail that only the control plane knows of.
+
+    Repair moves only chunks whose seal is in the journal, so for the others the control plane is newer.
+    """
+    still_open = dict(state.chunks.open_chunks())
     return tuple(
-        JournalChunk(entry.chunk, entry.disks, ends[entry.chunk]) if entry.length == OPEN else entry
+        (entry.chunk, shard, disk)
         for entry in journal
+        if entry.chunk in still_open
+        for shard, disk in enumerate(entry.disks)
+        if disk != still_open[entry.chunk].placement.disks[shard]
     )
 
 
-class FenceProgress:
-    """The progress of fencing, and the chunk lengths that follow from the responses."""
+def seal_journal(journal: JournalList, sealed: Mapping[ChunkId, JournalChunk]) -> JournalList:
+    """Return the journal list with its open chunks replaced by their `sealed` entries."""
+    return tuple(sealed[entry.chunk] if entry.length == OPEN else entry for entry in journal)
+
+
+class FenceResponses(ABC):
+    """The progress of fencing the members of open chunks. Subclasses derive the chunks' lengths."""
 
     def __init__(
         self,
@@ -155,6 +170,29 @@ class FenceProgress:
                     self._responded.add(disk)
                     self._reported[chunk].setdefault(disk, _without_fragment(disk, chunk))
 
+    def awaited_disks(self, chunk: ChunkId) -> list[DiskId]:
+        """Return the members that have yet to respond and are not considered lost."""
+        disks = (disk for disk in self._unsealed[chunk].disks if disk and not self._is_abandoned(disk))
+        return [disk for disk in disks if disk not in self._responded]
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the length of every chunk is known."""
+        return len(self.ends()) == len(self._unsealed)
+
+    @property
+    @abstractmethod
+    def has_enough_responses(self) -> bool:
+        """Whether further responses are optional."""
+
+    @abstractmethod
+    def ends(self) -> dict[ChunkId, int]:
+        """Return the chunk lengths that can be determined from the responses so far."""
+
+
+class FenceProgress(FenceResponses):
+    """The lengths of open data chunks, which follow from the responses and the journal's references."""
+
     @property
     def has_enough_responses(self) -> bool:
         """Whether each chunk has enough reliable responses, so that further ones can only shorten it."""
@@ -163,25 +201,20 @@ class FenceProgress:
             for chunk, states in self._reported.items()
         )
 
-    @property
-    def is_settled(self) -> bool:
-        """Whether the length of every chunk is known."""
-        return len(self.ends()) == len(self._unsealed)
-
     def ends(self) -> dict[ChunkId, int]:
         """Return the chunk lengths that can be determined from the responses so far.
 
         A member with less than the acknowledged length has lost data, for example on a wiped disk, and is
-        ignored.
+        ignored. A seal from an interrupted takeover does not prove that enough members still have its length.
         """
         ends: dict[ChunkId, int] = {}
         for chunk, by_disk in self._reported.items():
             unsealed = self._unsealed[chunk]
             credible = [state for state in by_disk.values() if state.length >= unsealed.floor]
-            if credible and not (_has_lost_data(credible) and self._awaits_response(chunk)):
+            if credible and not (has_lost_data(credible) and self.awaited_disks(chunk)):
                 ends[chunk] = seal_length(credible)
                 n_holders = sum(state.length >= ends[chunk] for state in credible)
-                if n_holders < unsealed.needed and not any(state.sealed for state in credible):
+                if n_holders < unsealed.needed:
                     ends[chunk] = unsealed.floor
         return ends
 
@@ -197,46 +230,8 @@ class FenceProgress:
             and all(state.length < unsealed.floor for state in self._reported[chunk].values())
         }
 
-    def check_tails(self) -> None:
-        """Raise `Corrupt` if a chunk's last write was complete at a clean close and no member has it intact.
 
-        Sealing the chunk would silently undo that write, so the operator must decide.
-        """
-        for chunk, by_disk in self._reported.items():
-            damaged = [disk for disk, state in by_disk.items() if state.lost_tail]
-            has_other_source = any(state.sealed or not state.doubtful for state in by_disk.values())
-            if damaged and not has_other_source and not self._awaits_response(chunk):
-                raise Corrupt(
-                    f"Journal chunk {chunk}",
-                    f"its last write is unreadable on disk {damaged[0]}; to give up that write and use the "
-                    "rest, stop the node or close the store, and run `blockstore node discard-damaged "
-                    "DIRECTORY`",
-                )
-
-    def _awaits_response(self, chunk: ChunkId) -> bool:
-        """Return True if a member that is not considered lost has yet to respond."""
-        disks = (disk for disk in self._unsealed[chunk].disks if disk and not self._is_abandoned(disk))
-        return any(disk not in self._responded for disk in disks)
-
-    @property
-    def is_thin(self) -> bool:
-        """Whether only one of several members is known to have the tail of some chunk.
-
-        Data that exists on that member alone was never acknowledged, but it will be replayed.
-        """
-        for chunk, end in self.ends().items():
-            n_members = sum(1 for disk in self._unsealed[chunk].disks if disk)
-            holders = [
-                state
-                for state in self._reported[chunk].values()
-                if not state.doubtful and state.length >= end
-            ]
-            if end > 0 and len(holders) < min(2, n_members):
-                return True
-        return False
-
-
-def _has_lost_data(states: Sequence[FragmentState]) -> bool:
+def has_lost_data(states: Sequence[FragmentState]) -> bool:
     """Return True if some member has lost data and no member is sure of its length."""
     has_lost = any(state.forgotten or state.lost_tail for state in states)
     return has_lost and all(state.doubtful for state in states)

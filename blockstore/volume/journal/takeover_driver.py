@@ -1,4 +1,4 @@
-"""The I/O driver for volume takeover: fence and seal requests, and checkpoint and journal reads.
+"""The I/O driver for volume takeover: seal requests, and checkpoint and journal reads.
 
 `takeover.py` makes the decisions and explains why each step can be interrupted.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import mmap
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -15,30 +15,32 @@ import msgspec
 import trio
 
 from blockstore.chunk.reader_driver import ChunkReader
-from blockstore.codec.files.control_record import VolumeRecord
+from blockstore.codec.feature_level import LEVEL_WITH_KNOWN_LENGTHS
+from blockstore.codec.files.control_record import JournalChunk, VolumeRecord
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
-from blockstore.codec.messages import Fence, Fenced, Placement, SealFragment
-from blockstore.config import ATTEMPT_SECONDS, NODE_LEASE_SECONDS, OPERATION_SECONDS
-from blockstore.control.decommission import LOST
+from blockstore.codec.messages import SealFragment
+from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.control.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, QuorumLost, StaleEpoch
-from blockstore.ids import ChunkId, DiskId, MiB, NodeId
+from blockstore.errors import BlockStoreError, QuorumLost
+from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import fetch_blocks
-from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
+from blockstore.volume.journal.control_record import ControlRecordWriter
+from blockstore.volume.journal.fencing_driver import TakeoverWait, fence_data_chunks, fence_journal
 from blockstore.volume.journal.fragment_search import locate_chunks
 from blockstore.volume.journal.lost_chunks import check_not_lost
 from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.journal.tail import JournalTails
 from blockstore.volume.journal.takeover import (
-    FenceProgress,
+    JournalList,
     JournalReplay,
-    UnsealedChunk,
     find_open_data_chunks,
     find_open_journal_chunks,
     journal_ends,
+    moved_journal_fragments,
     seal_journal,
 )
 from blockstore.volume.lsm.block_cache import BlockCache
@@ -49,9 +51,6 @@ log = logging.getLogger("blockstore.volume")
 T = TypeVar("T")
 RootOrRun = TypeVar("RootOrRun", CheckpointRoot, RunInfo)
 
-GATHER_SECONDS = 0.2
-"""Wait for further fence responses once there are enough. They can only shorten the tail."""
-RETRY_SECONDS = 0.05
 LOAD_WINDOW_BYTES = 4 * MiB
 
 
@@ -64,22 +63,25 @@ class TakeoverResult:
     replayed_bytes: int
     replayed_records: int
     is_thin: bool
-    """Whether some replayed data is on one disk only, and must be checkpointed before it is exposed."""
+    """Whether some replayed data is on one disk only, and must be checkpointed before further writes."""
+    moved: tuple[tuple[ChunkId, int, DiskId], ...] = ()
+    """The copies of journal tails that the new journal's first batch must record."""
 
 
 async def take_over(
-    world: OwnerServices, record: VolumeRecord, control_record: ControlRecordWriter
+    world: OwnerServices, record: VolumeRecord, control_record: ControlRecordWriter, wait: TakeoverWait
 ) -> TakeoverResult:
     """Fence the previous owner and recover the volume's state from its checkpoint and journal."""
     started = world.clock.now()
     root = None if record.root is None else decode_root(record.root)
     tail = find_open_journal_chunks(record.journal, root)
-    fencing = await _fence(world, record, control_record, tail, needed=True)
-    ends = fencing.ends()
-    journal = seal_journal(record.journal, ends)
+    tails = await fence_journal(world, record, control_record, tail, wait)
+    sealed = tails.sealed_chunks()
+    journal = seal_journal(record.journal, sealed)
     if tail:
-        await control_record.change(journal=lambda _: journal)
-    _seal_all(world, record, tail, ends)
+        await _commit_tails(world, control_record, journal, tails)
+    for entry in sealed.values():
+        _seal_journal_chunk(world, record, control_record, entry)
     state = VolumeState(record.volume, VersionedMap(cache=BlockCache(share_with=world.blocks)))
     runs: tuple[RunInfo, ...] = ()
     if root is not None:
@@ -91,13 +93,17 @@ async def take_over(
     to_seal = journal_ends(state, journal)
     for entry in journal:
         if entry.chunk in to_seal and entry.chunk not in tail:  # An earlier owner may not have sent the seal.
-            seal_members(world, entry.chunk, entry.disks, record.epoch, entry.length)
+            _seal_journal_chunk(world, record, control_record, entry)
+    moved = moved_journal_fragments(state, journal)
+    for fragment in moved:
+        state.chunks.set_fragment_disk(*fragment)
     if root is not None:
         state.chunks.mark_committed((*root.extents, *(extent for run in runs for extent in run.extents)))
     data = find_open_data_chunks(state, journal)
-    data_fencing = await _fence(world, record, control_record, data, needed=False)
+    data_fencing = await fence_data_chunks(world, record, data)
     ends = data_fencing.ends()
-    _seal_all(world, record, data, ends)
+    for chunk, length in ends.items():
+        seal_members(world, chunk, data[chunk].disks, record.epoch, length)
     to_seal |= ends
     for chunk, length in data_fencing.truncated_ends().items():
         to_seal[chunk] = length
@@ -107,96 +113,28 @@ async def take_over(
         "volume_taken_over volume=%d epoch=%d sequence=%d replayed=%d seconds=%.3f",
         record.volume, record.epoch, state.sequence, replay.n_records, world.clock.now() - started,
     )  # fmt: skip
-    return TakeoverResult(state, root, runs, to_seal, replay.n_bytes, replay.n_records, fencing.is_thin)
+    return TakeoverResult(state, root, runs, to_seal, replay.n_bytes, replay.n_records, tails.is_thin, moved)
 
 
-# --- fencing
+# --- sealing
 
 
-async def _fence(
-    world: OwnerServices,
-    record: VolumeRecord,
-    control_record: ControlRecordWriter,
-    unsealed: Mapping[ChunkId, UnsealedChunk],
-    *,
-    needed: bool,
-) -> FenceProgress:
-    """Fence the members of the chunks and collect their lengths.
-
-    With `needed`, retry until every length is known, and raise `Corrupt` if a last write is lost. Otherwise,
-    skip chunks whose members do not respond.
-    """
-    views = world.control.views
-
-    def is_given_up(disk: DiskId) -> bool:
-        record = views.disk(disk)
-        return record is None or record.state == LOST
-
-    fencing = FenceProgress(unsealed, views.node_of_disk, is_given_up)
-    while unsealed:
-        await _fence_round(world, record, fencing)
-        if needed:
-            fencing.check_tails()
-        if not needed or fencing.is_settled:
-            break
-        await check_not_lost(
-            world,
-            {chunk: Placement(1, len(entry.disks) - 1, entry.disks) for chunk, entry in unsealed.items()},
-        )
-        control_record.current()
-        await trio.sleep(RETRY_SECONDS)
-    return fencing
-
-
-async def _fence_round(world: OwnerServices, record: VolumeRecord, fencing: FenceProgress) -> None:
-    """Send one fence request to every node that has not responded yet."""
-    flight = world.caller.call_group()
-    deadline = world.clock.now() + ATTEMPT_SECONDS
-    pending: set[NodeId] = set()
-    for node, chunks in fencing.pending_nodes().items():
-        address = world.nodes.address_of_node(node)
-        if address is not None:
-            flight.start(node, address, Fence(record.volume, record.epoch, chunks), (), deadline)
-            pending.add(node)
-    until = deadline
-    while pending:
-        outcome = await flight.next(until)
-        if outcome is None:
-            break
-        node, response = outcome
-        pending.discard(node)
-        if isinstance(response, RpcResponse):
-            assert isinstance(response.message, Fenced)
-            fencing.on_fenced(node, response.message.states, response.message.disks)
-            response.payload.release()
-        elif isinstance(response, StaleEpoch):
-            raise Deposed
-        else:
-            log.info("fence_request_failed volume=%d node=%d why=%s", record.volume, node, response)
-        if fencing.has_enough_responses:
-            until = min(until, world.clock.now() + _gather_seconds(world, pending))
-    flight.abandon()
-
-
-def _gather_seconds(world: OwnerServices, pending: Iterable[NodeId]) -> float:
-    """Return how long to wait for optional responses. A node is awaited only until it counts as down."""
-    control = world.control
-    seconds_left = (
-        NODE_LEASE_SECONDS - control.silent_seconds(node) for node in pending if control.may_live(node)
-    )
-    return min(GATHER_SECONDS, max(seconds_left, default=0.0))
-
-
-def _seal_all(
-    world: OwnerServices,
-    record: VolumeRecord,
-    unsealed: Mapping[ChunkId, UnsealedChunk],
-    ends: Mapping[ChunkId, int],
+async def _commit_tails(
+    world: OwnerServices, control_record: ControlRecordWriter, journal: JournalList, tails: JournalTails
 ) -> None:
-    """Send seal requests for the unsealed chunks whose length is known."""
-    for chunk, entry in unsealed.items():
-        if chunk in ends:
-            seal_members(world, chunk, entry.disks, record.epoch, ends[chunk])
+    """Commit the sealed journal list, together with the members that may contradict it."""
+    views = world.control.views
+    has_level = views.common_level() >= LEVEL_WITH_KNOWN_LENGTHS
+    added = tuple(seal for seal in tails.unconfirmed_seals() if has_level and views.disk(seal.disk))
+    await control_record.change(journal=lambda _: journal, unconfirmed=added)
+
+
+def _seal_journal_chunk(
+    world: OwnerServices, record: VolumeRecord, control_record: ControlRecordWriter, entry: JournalChunk
+) -> None:
+    """Send seal requests to the members, except those that may hold acknowledged writes beyond the seal."""
+    disks = tuple(disk for disk in entry.disks if not control_record.retains(disk, entry.chunk))
+    seal_members(world, entry.chunk, disks, record.epoch, entry.length)
 
 
 def seal_members(

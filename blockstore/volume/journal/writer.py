@@ -37,6 +37,7 @@ from blockstore.codec.files.journal_record import (
     JournalBatch,
     JournalRecord,
     MovedRecord,
+    PlacedRecord,
     PutRecord,
     RestoreRecord,
     adds_data,
@@ -108,12 +109,14 @@ class Journal:
         next_sequence: int,
         to_seal: dict[ChunkId, int],
         *,
+        moved: tuple[tuple[ChunkId, int, DiskId], ...] = (),
         batch_bytes_max: int = JOURNAL_BATCH_BYTES_MAX,
         batches_in_flight: int = JOURNAL_BATCHES_IN_FLIGHT,
     ) -> None:
         """Create the journal.
 
-        The first batch seals the chunks in `to_seal` at the lengths from the takeover.
+        The first batch seals the chunks in `to_seal` at the lengths from the takeover, and records the
+        fragments that the takeover has `moved`.
         """
         self.phase = JournalPhase.WAITING
         self.is_fenced = False  # A member has seen a later epoch, so no append can succeed.
@@ -123,6 +126,7 @@ class Journal:
         self.writer: ChunkWriter | None = None
         self._batch_bytes_max, self._batches_in_flight = batch_bytes_max, batches_in_flight
         self._to_seal = dict(to_seal)
+        self._moved = moved
         self.session = session
         self._next_sequence = next_sequence
         self._next_request = 0
@@ -200,6 +204,7 @@ class Journal:
             (ChunkOpenedRecord(self.own_request(), 0, chunk, placement, capacity, "journal"), None)
         ]
         opening += [(note, None)] if note is not None else []
+        opening += [(PlacedRecord(self._moved), None)] if self._moved else []
         opening += [(ChunkSealedRecord(sealed, length), None) for sealed, length in self._to_seal.items()]
         self._unplaced.appendleft((build_batch(0, opening), (None,) * len(opening)))
         self.waiting_bytes += sum(cost for *_, cost in self._deferred)
@@ -319,6 +324,7 @@ class Journal:
             placed = self._placed.popleft()
             if placed.offset == 0:
                 self._to_seal.clear()  # The opening batch has recorded these seals.
+                self._moved = ()
             self.written_bytes += placed.batch.length
             self.written_records += total_replay_cost(placed.batch.records)
             committed.append(CommittedBatch(placed.batch, placed.tokens, writer.chunk, placed.offset))

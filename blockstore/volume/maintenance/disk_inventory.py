@@ -37,6 +37,7 @@ from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.fragment_search import find_fragments
 from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.takeover_driver import seal_members
+from blockstore.volume.maintenance.unconfirmed_seals import UnconfirmedSeals
 
 log = logging.getLogger("blockstore.volume")
 T = TypeVar("T")
@@ -95,6 +96,7 @@ class DiskExaminer:
         self._repairs, self._checkpointer, self._garbage = repairs, checkpointer, tenure.garbage
         self._record, self._leave_journal = record, leave_journal
         self._volume, self._table = tenure.state.volume, tenure.state.chunks
+        self.unconfirmed_seals = UnconfirmedSeals(tenure)
         self._examined: dict[DiskId, tuple[_Reason, float]] = {}
         self._was_urgent = False  # The last turn of `examine_due` was reserved for unverified disks.
         self.unverified = frozenset(disk for place in self._table.in_use for disk in place.disks if disk)
@@ -235,27 +237,34 @@ class DiskExaminer:
         """List the volume's fragments on a disk and act on strays, faults and missing seals."""
         inventory = DiskInventory(self._table, disk, self._repairs)
         await run_sliced(inventory.prepare())
+        unconfirmed = self.unconfirmed_seals.chunks_on(disk)
+        unconfirmed_states: dict[ChunkId, FragmentState] = {}
         n_listed = 0
         after: ChunkId | None = None
         while True:
             message = ListFragments(disk, after, PAGE_FRAGMENTS, self._volume)
             page = await self._request(disk, message)
             inventory.on_listed(page.states)
+            unconfirmed_states |= {state.chunk: state for state in page.states if state.chunk in unconfirmed}
             n_listed += len(page.states)
             if len(page.states) < PAGE_FRAGMENTS:
                 break
             after = page.states[-1].chunk
         findings = await run_sliced(inventory.finish())
+        if unconfirmed:
+            await self.unconfirmed_seals.check(disk, unconfirmed, unconfirmed_states)
         if n_listed >= PAGE_FRAGMENTS:
             self._rests_until[disk] = self._services.clock.now() + n_listed * REST_SECONDS_PER_FRAGMENT
         if disk in self.unverified and not findings.lacks_open_data:
             self.unverified -= {disk}
         self._retained_strays[disk] = findings.unexpected
         for chunk, length in findings.to_seal:
-            seal_members(self._services, chunk, (disk,), self._owner.epoch, length)
+            if not self._control_record.retains(disk, chunk):
+                seal_members(self._services, chunk, (disk,), self._owner.epoch, length)
         previously_missing = self._missing_open.get(disk, frozenset())
         self._missing_open[disk] = findings.missing_open
-        for chunk in (*findings.broken, *(findings.missing_open & previously_missing)):
+        recovered = (chunk for chunk in findings.recovered if chunk.epoch == self._owner.epoch)
+        for chunk in (*findings.broken, *recovered, *(findings.missing_open & previously_missing)):
             self._repairs.broken.add(chunk)
             self._leave_journal(chunk)
             self.examine_again(disk)
@@ -334,14 +343,13 @@ class DiskExaminer:
             entry = self._table.find(state.chunk)
             if entry is not None and state.disk in seen.trusted & set(entry.placement.disks):
                 states_by_chunk.setdefault(state.chunk, []).append(state)
-        for chunk, states in states_by_chunk.items():
-            self._owner.end_chunk(chunk, states)
-        for chunk in sorted(set(to_end) - states_by_chunk.keys()):
+        for chunk in to_end:
             entry = self._table.find(chunk)
-            if entry is None or entry.purpose != DATA:
+            if entry is None:
                 continue
-            if searched_disks.issuperset(seen.trusted.intersection(entry.placement.disks)):
-                self._owner.end_chunk(chunk, ())
+            is_complete = searched_disks.issuperset(seen.trusted.intersection(entry.placement.disks))
+            if chunk in states_by_chunk or (is_complete and entry.purpose == DATA):
+                self._owner.end_chunk(chunk, states_by_chunk.get(chunk, ()), is_complete=is_complete)
 
     def _foreign_placements(self) -> set[Placement]:
         """Return the distinct placements of the foreign chunks that hold values, runs or the head."""

@@ -136,6 +136,10 @@ class RepairDriver:
         """Queue the deletion of the listed strays that nothing refers to. Other passes may be running."""
         await run_sliced(self._examiner.drop_retained_strays())
 
+    def discard_lost_writes(self) -> bool:
+        """Have the next pass release the fragments that hold lost writes. Return False if there are none."""
+        return self._examiner.unconfirmed_seals.discard()
+
     async def _examine_unverified(self) -> None:
         if self._examiner.unverified:
             async with trio.open_nursery() as nursery:
@@ -158,6 +162,7 @@ class RepairDriver:
                 self._is_in_pass = True
                 try:
                     await self._update_control_record()
+                    await self._examiner.unconfirmed_seals.release(self._examiner.examine_again)
                     await self._examine_unverified()
                     await self._examiner.examine_due()
                     await self._examiner.locate_foreign(self._disk_states().trusted)
@@ -187,6 +192,7 @@ class RepairDriver:
         """Examine all due disks, scan and plan without starting any task. `run` must not be running."""
         try:
             await self._update_control_record()
+            await self._examiner.unconfirmed_seals.release(self._examiner.examine_again)
             await self._examiner.examine_all_due()
             await self._examiner.locate_foreign(self._disk_states().trusted)
         except BlockStoreError as error:
@@ -311,6 +317,7 @@ class RepairDriver:
             or self._busy[disk] >= TASKS_PER_DISK
             or self._paused.get(disk, 0.0) > self._services.clock.now()
             or self._garbage.is_waiting(disk, task.chunk)  # An old copy there is about to be deleted.
+            or self._control_record.retains(disk, task.chunk)
         ):
             return False
         self.core.on_started(task, disk)
@@ -326,6 +333,8 @@ class RepairDriver:
         A disk that is gone, leaving, full or failing does not qualify. An unresponsive disk is awaited.
         """
         disk = task.disk
+        if disk in seen.live and self._control_record.retains(disk, task.chunk):
+            return None
         return (
             disk
             if not task.is_move and disk in seen.active and (disk in free_bytes or disk not in seen.live)

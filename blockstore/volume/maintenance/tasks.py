@@ -451,6 +451,9 @@ class VolumeMaintenance:
             else:
                 garbage.on_failed(disk, chunk)
 
+        if self._control_record.retains(disk, chunk):  # A listing finds it again once it is released.
+            garbage.on_deleted(disk, chunk)
+            return
         address = self._services.nodes.address_of_disk(disk)
         if address is None:
             garbage.on_failed(disk, chunk)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import (
+    AcceptLoss,
     ChangeRole,
     SnapshotCreate,
     SnapshotDelete,
@@ -84,7 +85,7 @@ class VolumeAuthorizer:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
         elif isinstance(op, ChangeRole):
             check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
-        elif isinstance(op, WriteMirrored):
+        elif isinstance(op, WriteMirrored | AcceptLoss):
             check_role(peer, op_name, OPERATORS)
         elif isinstance(op, SnapshotDelete):
             is_undo = op.is_undo and self._may_undo(peer, message.request, op.name, snapshots, now)

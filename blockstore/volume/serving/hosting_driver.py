@@ -100,6 +100,7 @@ class VolumeHost:
         self._takeovers_changed = trio.Event()
         self._moving: set[VolumeId] = set()  # Stopped, and being assigned to other nodes.
         self._damaged: dict[VolumeId, Corrupt] = {}  # Their takeovers keep finding damage.
+        self._starting: dict[VolumeId, VolumeOwner] = {}  # Their takeovers are in progress.
         self._reconciled: int | None = None  # The revision up to which assignments have been applied.
         self._schedules_revision = 0
 
@@ -142,6 +143,12 @@ class VolumeHost:
     def lost(self) -> tuple[VolumeId, ...]:
         """Return the damaged volumes whose journal or checkpoint was given up with its disks."""
         return tuple(sorted(volume for volume, error in self._damaged.items() if is_loss(error)))
+
+    def waiting(self) -> tuple[tuple[VolumeId, tuple[NodeId, ...]], ...]:
+        """Return the volumes whose takeover waits for a second copy of the journal, and the awaited nodes."""
+        return tuple(
+            (volume, owner.wait.nodes) for volume, owner in self._starting.items() if owner.wait.nodes
+        )
 
     def verifying(self) -> tuple[VolumeId, ...]:
         """Return the volumes that are served, but whose fault tolerance is not known yet."""
@@ -451,6 +458,7 @@ class VolumeHost:
         if self._owned.get(volume) is not owned or owned.owner is None or owned.owner.serving is not service:
             return
         self._damaged.pop(volume, None)
+        self._starting.pop(volume, None)
         self._hibernation.on_phase(service, phase)
         if phase is Phase.HIBERNATING:
             owned.is_requested = False
@@ -509,6 +517,7 @@ class VolumeHost:
     async def _serve(self, record: VolumeRecord, owned: _OwnedVolume) -> None:
         """Take over a claimed volume and serve it until its owner stops."""
         owner = owned.owner = VolumeOwner(self._services, record, partial(self._on_phase, owned))
+        self._starting[record.volume] = owner
         self._release_calls(owned)
         n_damaged, owned.n_damaged, owned.damage = owned.n_damaged, 0, None
         try:
@@ -524,6 +533,8 @@ class VolumeHost:
             raise
         finally:
             owned.owner = None
+            if self._starting.get(record.volume) is owner:
+                del self._starting[record.volume]
             if self._owned.get(record.volume) is owned:
                 self._hibernation.remove(record.volume)
         if owner.better_owner is not None:

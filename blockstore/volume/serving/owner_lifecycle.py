@@ -12,18 +12,23 @@ from collections.abc import Callable, Iterator
 import trio
 
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.messages import ExplainChunks, VolumeCall, VolumeInfo
+from blockstore.codec.messages import AcceptLoss, ExplainChunks, Ok, VolumeCall, VolumeInfo
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
 from blockstore.control.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, Busy, NotFound
+from blockstore.control.health.journal_checks import describe_awaited
+from blockstore.errors import BlockStoreError, Busy, NotFound, PreconditionFailed
 from blockstore.ids import NodeId, SessionId
 from blockstore.metrics import Metric
+from blockstore.runtime.cycles import weak_callback
 from blockstore.runtime.handler_errors import fail_call
 from blockstore.runtime.interfaces import IncomingCall
+from blockstore.runtime.roles import check_role
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
+from blockstore.volume.journal.fencing_driver import TakeoverWait
 from blockstore.volume.journal.takeover_driver import take_over
 from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.authorization import OPERATORS
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.read_leases import ReadLeases
 from blockstore.volume.serving.service import VolumeService
@@ -33,7 +38,7 @@ log = logging.getLogger("blockstore.volume")
 
 WAITING_CALLS_MAX = 2_000
 """Limit for calls queued during a takeover, about one second of heavy load."""
-DELETED_VOLUME_OPS = (VolumeInfo, ExplainChunks)
+DELETED_VOLUME_OPS = (VolumeInfo, ExplainChunks, AcceptLoss)
 """The requests that a deleted volume still serves."""
 
 
@@ -53,6 +58,7 @@ class VolumeOwner:
         """True once the takeover has succeeded."""
         self.better_owner: NodeId | None = None
         """The node to which this owner hands over the volume."""
+        self.wait = TakeoverWait(weak_callback(self._serve_waiting))
         self._services = world
         self._session = SessionId(world.rng.getrandbits(63))
         self._control_record = ControlRecordWriter(world, record, self._session)
@@ -67,7 +73,7 @@ class VolumeOwner:
         """Take over the volume and serve it until deposed, canceled, or there is a `better_owner`."""
         serving: VolumeService | None = None
         try:
-            recovered = await take_over(self._services, self.record, self._control_record)
+            recovered = await take_over(self._services, self.record, self._control_record, self.wait)
             self.has_served = True
             self.serving = serving = VolumeService(
                 self._services, self.record, self._control_record, self._session, recovered,
@@ -120,7 +126,15 @@ class VolumeOwner:
             call.fail(NotFound(f"volume {self.record.volume}"))
             return
         serving = self.serving
-        if serving is not None and not serving.must_wait(message):
+        if isinstance(message.op, AcceptLoss) and not message.op.discard:
+            try:
+                self._accept_loss(call)
+            except BlockStoreError as error:
+                call.fail(error)
+        elif self.wait.nodes and not self.wait.is_loss_accepted:
+            awaited = describe_awaited(self.wait.nodes)
+            call.fail(Busy(f"the volume waits for {awaited} to confirm its latest writes"))
+        elif serving is not None and not serving.must_wait(message):
             try:
                 serving.respond(call, message)
             except BlockStoreError as error:
@@ -130,6 +144,23 @@ class VolumeOwner:
             self._waiting_bytes += len(call.payload)
         else:
             call.fail(Busy("the node that serves the volume has too many queued requests"))
+
+    def _accept_loss(self, call: IncomingCall) -> None:
+        """Let the waiting takeover continue without the silent members. This does not bind later owners."""
+        check_role(call.peer, "AcceptLoss", OPERATORS)
+        if not self.wait.is_loss_accepted:
+            if not self.wait.nodes:
+                raise PreconditionFailed(
+                    f"Volume {self.record.name!r} is not waiting for a second copy of its latest writes, so "
+                    "there is no loss to accept."
+                )
+            text = (
+                f"{str(call.peer).capitalize()} let volume {self.record.name!r} continue without waiting for "
+                f"{describe_awaited(self.wait.nodes)}."
+            )
+            self._services.control.event("loss-accepted", text)
+            self.wait.is_loss_accepted = True
+        call.respond(Ok())
 
     def _serve_waiting(self) -> None:
         """Dispatch all queued calls again."""

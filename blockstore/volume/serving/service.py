@@ -28,6 +28,7 @@ from blockstore.codec.files.journal_record import MarkRecord, RoleRecord, adds_d
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     QUOTA_SETTING,
+    AcceptLoss,
     ChangeKeys,
     ChangeSetting,
     CheckQuota,
@@ -194,7 +195,7 @@ class VolumeService:
         had_any = self._is_remnant and taken.state.forget()
         self.state.map.cache.read_local = self._blocks.read_now
         self.lookups = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
-        journal = Journal(session, taken.state.sequence + 1, taken.to_seal)
+        journal = Journal(session, taken.state.sequence + 1, taken.to_seal, moved=taken.moved)
         places = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
         self._promises = PromiseTimer(partial(_find_mark_time, world)) if record.kind == "bucket" else None
         wall = world.clock.wall()
@@ -444,11 +445,19 @@ class VolumeService:
             self._records.grant(call, message, op)
         elif isinstance(op, HoldChanges):
             self._hold(call, op)
+        elif isinstance(op, AcceptLoss):
+            self._discard_lost_writes(call)
         elif isinstance(op, SnapshotClone):
             if not self._records.respond_if_duplicate(call, message):
                 self._clones.take(message, op, lambda result: send_result(call, result))
         else:
             assert_never(op)
+
+    def _discard_lost_writes(self, call: IncomingCall) -> None:
+        """Release the fragments that hold writes which a takeover has lost."""
+        if not self.repair.discard_lost_writes():
+            raise PreconditionFailed(f"No lost writes of volume {self.record.name!r} are retained.")
+        call.respond(Ok())
 
     def _hold(self, call: IncomingCall, op: HoldChanges) -> None:
         """Freeze writes for the requested time, or release the freeze if that time is 0."""

@@ -16,6 +16,7 @@ from blockstore.daemon.setup.addresses import is_wildcard_address
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import InvalidRequest, QuorumLost, Unavailable
 from blockstore.formatting import escape_name
+from blockstore_cli.cluster.accept_loss import accept_loss
 from blockstore_cli.cluster.disk_check import confirm_disks, yes_option
 from blockstore_cli.cluster.disk_class import class_option
 from blockstore_cli.cluster.events import events
@@ -59,6 +60,7 @@ def cluster() -> None:
     """Create, join and monitor a cluster."""
 
 
+cluster.add_command(accept_loss)
 cluster.add_command(events)
 cluster.add_command(scrub)
 cluster.add_command(upgrade_check)

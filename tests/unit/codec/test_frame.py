@@ -131,7 +131,7 @@ def test_every_flipped_bit_is_found(bit: int) -> None:
     "header",
     [
         b"",
-        b"\x91\xcc\xfa",  # unknown tag
+        b"\x91\xcd\xff\xff",  # unknown tag
         b"\x91\x5a",  # a bus message's tag
         b"\x90",
         b"\xc0",

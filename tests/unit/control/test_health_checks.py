@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 
 from blockstore import config
-from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord, MirrorRecord
+from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord, MirrorRecord, UnconfirmedSeal
 from blockstore.codec.messages import (
     ExpiryRun,
     Fact,
@@ -23,12 +25,13 @@ from blockstore.control.decommission import DepartureChanges, change_node, depar
 from blockstore.control.disk_removal import MissingDisk, mark_removing, record_presence
 from blockstore.control.health.assessment import CODES, Health, assess_health
 from blockstore.control.health.checks import MachineInfo
+from blockstore.control.health.journal_checks import check_lost_writes
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key
-from blockstore.ids import DiskId, GiB, MiB, NodeId, VolumeId
+from blockstore.ids import ChunkId, DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of
 from tests.unit.control.test_assignment import with_journal
@@ -272,6 +275,27 @@ def test_damaged_volume_is_not_shown_as_starting() -> None:
     assert damaged.severity == "danger"
     assert health.sentence.startswith(damaged.what)
     assert not checks_by_subject(health, "owner-starting")
+
+
+def test_waiting_volume_names_its_nodes_and_the_command() -> None:
+    cluster = five_node_cluster()
+    reported = build_owner_reports(cluster, cluster.nodes)
+    report = reported[NodeId(2)]
+    reported[NodeId(2)] = replace(report, survivals=(), waiting_volumes=((report.owned[0], (4, 5)),))
+    health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
+    waiting = checks_by_subject(health, "volume-waiting")["w"]
+    assert waiting.what == mentions("bucket 'w'", "node 4", "node 5")
+    assert waiting.advice == mentions("blockstore cluster accept-loss w")
+    assert health.sentence.startswith(waiting.what)
+    assert not checks_by_subject(health, "owner-starting")
+
+
+@pytest.mark.parametrize(("lost_bytes", "codes"), [(0, []), (100, ["writes-lost"])])
+def test_unconfirmed_seal_is_reported_once_it_proves_a_loss(lost_bytes: int, codes: list[str]) -> None:
+    volume = five_node_cluster().views.volume_by_name("w")
+    seal = UnconfirmedSeal(ChunkId(volume.volume, 1, 1), DiskId(3), 10, lost_bytes)
+    views = SimpleNamespace(volumes=lambda: [msgspec.structs.replace(volume, unconfirmed=(seal,))])
+    assert [fact.code for fact in check_lost_writes(views)] == codes
 
 
 @pytest.mark.parametrize(

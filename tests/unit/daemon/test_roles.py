@@ -48,7 +48,7 @@ ADMINS = """
     CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
 """
 ADMINS_AND_NODES = """
-    Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored
+    Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment

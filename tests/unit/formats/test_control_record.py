@@ -24,6 +24,7 @@ from blockstore.codec.files.control_record import (
     SnapshotContent,
     SnapshotItem,
     Transaction,
+    UnconfirmedSeal,
     VolumeRecord,
     decode_command,
     decode_record,
@@ -57,8 +58,10 @@ RECORDS: list[tuple[ControlRecord, str]] = [
         VolumeRecord(
             VolumeId(5), "photos", "bucket", "ec(2,1)", 6, NodeId(2), b"r",
             (JournalChunk(ChunkId(VolumeId(5), 6, 1), (DiskId(1), DiskId(2)), -1),), 2.0, 9,
+            (UnconfirmedSeal(ChunkId(VolumeId(5), 4, 1), DiskId(3), 7, 8),),
         ),
-        "019b0505a670686f746f73a66275636b6574a7656328322c31290602c40172919393050601920102ffcb400000000000000009",
+        "019c0505a670686f746f73a66275636b6574a7656328322c31290602c40172919393050601920102ffcb400000000000000009"
+        "919493050401030708",
     ),
     (NameRecord(VolumeId(5)), "01920605"),
     (AuthorityRecord("PEM"), "01920ba350454d"),
@@ -147,6 +150,13 @@ def test_a_volume_record_from_before_there_were_targets_is_read() -> None:
     )
     volume = decode_record(bytes.fromhex(old), VolumeRecord, "volume")
     assert (volume.name, volume.created, volume.target) == ("photos", 2.0, 0)
+
+
+def test_a_volume_record_from_before_unconfirmed_seals_is_read() -> None:
+    old = "019b0505a670686f746f73a66275636b6574a7656328322c3129"
+    old += "0602c40172919393050601920102ffcb400000000000000009"
+    volume = decode_record(bytes.fromhex(old), VolumeRecord, "volume")
+    assert (volume.name, volume.target, volume.unconfirmed) == ("photos", 9, ())
 
 
 def test_a_command_of_version_1() -> None:

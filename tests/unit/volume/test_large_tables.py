@@ -207,7 +207,7 @@ async def test_search_for_foreign_chunks_reaches_every_doubtful_one(
 
     monkeypatch.setattr(disk_inventory, "find_fragments", find_fragments)
     context: Any = SimpleNamespace(
-        services=SimpleNamespace(clock=SimpleNamespace(now=trio.current_time)),
+        services=SimpleNamespace(clock=SimpleNamespace(now=trio.current_time), control=None),
         state=SimpleNamespace(volume=VOLUME, chunks=chunks),
         control_record=None, core=None, garbage=None,
     )  # fmt: skip

@@ -55,7 +55,9 @@ class Owner:
         context = SimpleNamespace(
             services=world, policy=Policy.parse("ec(2,1)"), commit=self._commit,
             state=SimpleNamespace(volume=VOLUME, chunks=self.table),
-            control_record=SimpleNamespace(current=lambda: SimpleNamespace(journal=())),
+            control_record=SimpleNamespace(
+                current=lambda: SimpleNamespace(journal=(), unconfirmed=()), retains=lambda *_: False
+            ),
             core=SimpleNamespace(epoch=1, journal=SimpleNamespace(chunk=None)),
             garbage=SimpleNamespace(is_waiting=lambda *_: False),
         )  # fmt: skip

@@ -52,7 +52,9 @@ class Bench:
             covered_bytes=500, covered_records=5, has_merged=False, needs_own_head=False, is_obsolete=False,
             is_stale=False, needed_chunks=needs(2),
         )  # fmt: skip
-        self.record: Any = SimpleNamespace(n_journal_chunks=1, journal_chunks=needs(1))
+        self.record: Any = SimpleNamespace(
+            n_journal_chunks=1, journal_chunks=needs(1), retains=lambda *_: False
+        )
         self.state: Any = SimpleNamespace(
             map=SimpleNamespace(n_changed=5, usage=SimpleNamespace(needs_checkpoint=False)),
             chunks=self.table,

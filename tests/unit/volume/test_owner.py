@@ -644,13 +644,26 @@ def test_chunk_is_sealed_once_and_within_capacity() -> None:
     assert bench.owner.take_sealed() == []
 
 
+def test_own_chunk_is_not_cut_by_one_recovered_length() -> None:
+    """The checkpoint that is being written refers to the chunk only later, and nothing checks that."""
+    bench, chunk = Bench(), ChunkId(VOLUME, 1, 2)
+    short, intact = (FragmentState(DiskId(n), chunk, 100 * n, False, is_known=False) for n in (1, 2))
+    request = bench.journal.own_request()
+    bench.submit(request, ChunkOpenedRecord(request, 0, chunk, PLACEMENT, 1_000, RUN))
+    bench.commit()
+    bench.owner.end_chunk(chunk, [short], is_complete=False)
+    bench.owner.end_chunk(chunk, [short, intact])
+    bench.commit()
+    assert bench.owner.take_sealed() == [PendingSeal(chunk, PLACEMENT.disks, 200)]
+
+
 def test_damaged_member_sets_chunk_length_only_as_last_resort() -> None:
     def state(disk: int, length: int, *, damaged: bool) -> FragmentState:
         return FragmentState(DiskId(disk), ChunkId(VOLUME, 1, 2), length, False, False, damaged)
 
     for members, length in (
         ([state(1, 100, damaged=True), state(2, 300, damaged=False)], 300),
-        ([state(1, 100, damaged=True), state(2, 300, damaged=True)], 100),
+        ([state(1, 100, damaged=True), state(2, 300, damaged=True)], 300),
         ([], 0),
     ):
         bench, chunk = Bench(), ChunkId(VOLUME, 1, 2)

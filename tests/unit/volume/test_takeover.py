@@ -25,6 +25,7 @@ from blockstore.volume.journal.takeover import (
     find_open_data_chunks,
     find_open_journal_chunks,
     journal_ends,
+    moved_journal_fragments,
     seal_journal,
 )
 from blockstore.volume.lsm.versioned_map import VersionedMap
@@ -51,22 +52,6 @@ def opened(chunk: ChunkId, purpose: str, number: int) -> ChunkOpenedRecord:
     return ChunkOpenedRecord(RequestId(SESSION, number), 0, chunk, PLACEMENT, 1_000, purpose)
 
 
-@pytest.mark.parametrize("is_other_intact", [False, True])
-def test_lost_tail_is_damage_only_if_no_member_has_it(is_other_intact: bool) -> None:
-    fencing = FenceProgress({JOURNAL: UnsealedChunk(DISKS[:2], 0)}, node_of)
-    lost = FragmentState(DISKS[0], JOURNAL, 30, sealed=False, doubtful=True, lost_tail=True)
-    fencing.on_fenced(NodeId(1), [lost])
-    fencing.check_tails()
-    assert not fencing.is_settled
-    fencing.on_fenced(NodeId(2), [fragment_state(12, 50)] if is_other_intact else [])
-    if is_other_intact:
-        fencing.check_tails()
-        assert fencing.ends() == {JOURNAL: 50}
-    else:
-        with pytest.raises(Corrupt):
-            fencing.check_tails()
-
-
 def test_one_response_suffices_and_shortest_length_wins() -> None:
     fencing = FenceProgress({JOURNAL: UnsealedChunk(DISKS, 0)}, node_of)
     assert fencing.pending_nodes() == {NodeId(1): (JOURNAL,), NodeId(2): (JOURNAL,), NodeId(3): (JOURNAL,)}
@@ -80,22 +65,6 @@ def test_one_response_suffices_and_shortest_length_wins() -> None:
     assert fencing.ends() == {JOURNAL: 40}
     fencing.on_fenced(NodeId(3), [])  # its disk may have been emptied
     assert fencing.ends() == {JOURNAL: 40}
-
-
-def test_data_on_only_one_member_is_thin() -> None:
-    fencing = FenceProgress({JOURNAL: UnsealedChunk(DISKS, 0)}, node_of)
-    fencing.on_fenced(NodeId(1), [fragment_state(11, 50)])
-    assert fencing.is_thin
-    fencing.on_fenced(NodeId(2), [])  # it never got any
-    assert fencing.is_thin
-    fencing.on_fenced(NodeId(3), [fragment_state(13, 50)])
-    assert not fencing.is_thin
-    alone = FenceProgress({JOURNAL: UnsealedChunk(DISKS[:1], 0)}, node_of)
-    alone.on_fenced(NodeId(1), [fragment_state(11, 50)])
-    assert not alone.is_thin, "there never were others"
-    empty = FenceProgress({JOURNAL: UnsealedChunk(DISKS, 0)}, node_of)
-    empty.on_fenced(NodeId(1), [fragment_state(11, 0)])
-    assert not empty.is_thin
 
 
 def test_member_without_fragment_decides_only_if_none_has_it() -> None:
@@ -157,10 +126,12 @@ def test_referenced_data_is_never_discarded() -> None:
     assert fencing.ends() == {DATA: 30}
 
 
-def test_sealed_length_is_preserved() -> None:
+def test_sealed_length_is_preserved_if_enough_members_have_it() -> None:
     fencing = FenceProgress({DATA: UnsealedChunk(DISKS, 0, needed=2)}, node_of)
     fencing.on_fenced(NodeId(1), [FragmentState(DISKS[0], DATA, 40, sealed=True)])
     fencing.on_fenced(NodeId(2), [])
+    assert fencing.ends() == {DATA: 0}, "another interrupted takeover may have cut the third member"
+    fencing.on_fenced(NodeId(3), [fragment_state(13, 50, chunk=DATA)])
     assert fencing.ends() == {DATA: 40}
 
 
@@ -176,7 +147,10 @@ def test_tail_is_the_open_chunks_with_checkpoint_as_lower_bound() -> None:
     root = CheckpointRoot(1, 5, 0, (), {}, DATA, 25)
     assert find_open_journal_chunks(journal, root) == {DATA: UnsealedChunk(DISKS, 25)}
     assert find_open_journal_chunks(journal, None) == {DATA: UnsealedChunk(DISKS, 0)}
-    assert seal_journal(journal, {DATA: 30}) == (journal[0], JournalChunk(DATA, DISKS, 30))
+    assert seal_journal(journal, {DATA: JournalChunk(DATA, DISKS, 30)}) == (
+        journal[0],
+        JournalChunk(DATA, DISKS, 30),
+    )
 
 
 def test_recorded_journal_length_overrides_members() -> None:
@@ -194,6 +168,17 @@ def test_recorded_journal_length_overrides_members() -> None:
     assert journal_ends(state, journal) == {JOURNAL: 571}
     state.chunks.seal(JOURNAL, 571)
     assert journal_ends(state, journal) == {}
+
+
+def test_copy_of_a_tail_is_adopted_only_while_the_journal_lacks_the_seal() -> None:
+    state = VolumeState(VOLUME)
+    state.apply(opened(JOURNAL, "journal", 1), 1, JOURNAL, 0)
+    journal = (JournalChunk(JOURNAL, (DISKS[0], DiskId(19), DISKS[2]), 571),)
+    assert moved_journal_fragments(state, journal) == ((JOURNAL, 1, DiskId(19)),)
+    state.chunks.seal(
+        JOURNAL, 571
+    )  # From now on, repair may move it before the control plane learns of that.
+    assert moved_journal_fragments(state, journal) == ()
 
 
 # --- replaying

@@ -9,16 +9,19 @@ from typing import TYPE_CHECKING, NamedTuple
 from blockstore.chunk.client import ChunkReader
 from blockstore.codec.files.journal_record import JournalRecord
 from blockstore.codec.files.run_file import CheckpointRoot, Result, RunInfo, decode_manifest, decode_root
-from blockstore.codec.messages import Fence
+from blockstore.codec.messages import Fence, FragmentRange, ReadFragments
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.errors import StaleEpoch
 from blockstore.ids import ChunkId, VolumeId
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.volume.journal.block_fetcher import fetch_blocks
 from blockstore.volume.journal.control_record import Deposed
+from blockstore.volume.journal.fencing_driver import VERIFY_WINDOW_BYTES
 from blockstore.volume.journal.state import VolumeState
+from blockstore.volume.journal.tail import JournalTails, VerifyTail
 from blockstore.volume.journal.takeover import (
     FenceProgress,
+    FenceResponses,
     JournalReplay,
     UnsealedChunk,
     find_open_data_chunks,
@@ -73,9 +76,9 @@ class SimTakeover:
         node, record = self._node, self._record
         root = None if record.root is None else decode_root(record.root)
         tail = find_open_journal_chunks(record.journal, root)
-        fencing = await self._fence(tail, needed=True)
+        fencing = await self._fence_journal(tail)
         ends = fencing.ends()
-        journal = seal_journal(record.journal, ends)
+        journal = seal_journal(record.journal, fencing.sealed_chunks())
         if tail:
             await self._owned.change(journal=lambda _: journal)
             node.world.on_moment("recorded", node)
@@ -91,7 +94,9 @@ class SimTakeover:
             if entry.chunk in to_seal and entry.chunk not in tail:
                 seal_members(node, record.epoch, entry.chunk, entry.disks, entry.length)
         data_chunks = find_open_data_chunks(state, journal)
-        ends = (await self._fence(data_chunks, needed=False)).ends()
+        data_fencing = FenceProgress(data_chunks, node.control.views.node_of_disk)
+        await self._fence_round(data_fencing)
+        ends = data_fencing.ends()
         self._seal_all(data_chunks, ends)
         to_seal |= ends
         node.report(
@@ -99,18 +104,33 @@ class SimTakeover:
         )
         return SimTakeoverResult(state, root, runs, to_seal, fencing.is_thin)
 
-    async def _fence(self, unsealed: Mapping[ChunkId, UnsealedChunk], *, needed: bool) -> FenceProgress:
+    async def _fence_journal(self, unsealed: Mapping[ChunkId, UnsealedChunk]) -> JournalTails:
+        """Fence and verify. These nodes have no repair service, so no disk can take a copy of a tail."""
         node = self._node
-        fencing = FenceProgress(unsealed, node.control.views.node_of_disk)
+        tails = JournalTails(unsealed, node.control.views.node_of_disk)
         while unsealed:
-            await self._fence_round(fencing)
-            if not needed or fencing.is_settled:
-                break
+            await self._fence_round(tails)
+            while tails.is_settled:
+                step = tails.next_step(lambda _: ())
+                if step is None:
+                    return tails
+                assert isinstance(step, VerifyTail)
+                tails.on_verified(step, is_intact=await self._verify(step))
             self._owned.current()
             await node.sleep(RETRY_SECONDS)
-        return fencing
+        return tails
 
-    async def _fence_round(self, fencing: FenceProgress) -> None:
+    async def _verify(self, step: VerifyTail) -> bool:
+        node = self._node
+        for start in range(step.start, step.end, VERIFY_WINDOW_BYTES):
+            length = min(VERIFY_WINDOW_BYTES, step.end - start)
+            message = ReadFragments((FragmentRange(step.disk, step.chunk, start, length),))
+            address = node.table.address_of_disk(step.disk)
+            if (await node.caller.call(address, message, (), node.now() + ATTEMPT_SECONDS)).message.failed:
+                return False
+        return True
+
+    async def _fence_round(self, fencing: FenceResponses) -> None:
         node, record = self._node, self._record
         flight = node.caller.call_group()
         deadline = node.now() + ATTEMPT_SECONDS

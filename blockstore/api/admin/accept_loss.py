@@ -1,0 +1,37 @@
+"""Accepting the loss of a volume's latest writes, as used by `Store.accept_loss`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from blockstore.client.cluster import ClusterSession
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.messages import AcceptLoss, Status
+from blockstore.errors import NotFound, Unavailable
+
+POLL_SECONDS = 0.2
+
+
+async def accept_loss(
+    cluster: ClusterSession,
+    fetch_status: Callable[[], Awaitable[Status]],
+    name: str,
+    timeout: TimeLimit,
+    *,
+    discard: bool,
+) -> None:
+    """Send the decision to the volume's owner, and wait until status no longer reports the problem."""
+    caller = cluster.caller
+    deadline = caller.now() + seconds(timeout)
+    volume = next((view for view in (await fetch_status()).volumes if view.name == name), None)
+    if volume is None:
+        raise NotFound(f"volume {name!r}", "volume", name)
+    await VolumeSession(cluster, volume.name, volume.kind, volume.volume).request(
+        AcceptLoss(discard), timeout
+    )
+    problem = ("writes-lost" if discard else "volume-waiting", name)
+    while any((fact.code, fact.subject) == problem for fact in (await fetch_status()).facts):
+        if caller.now() >= deadline:
+            raise Unavailable(f"The status still reports `{problem[0]}` for volume {name!r}. Try again.")
+        await caller.sleep(POLL_SECONDS)

@@ -1,0 +1,69 @@
+"""Health checks for takeovers that wait for journal members, and for writes that a takeover has lost."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator, Mapping, Sequence
+
+from blockstore.codec.files.control_record import DELETED, VolumeRecord
+from blockstore.codec.messages import Fact
+from blockstore.control.state.views import Views
+from blockstore.errors import kind_words
+from blockstore.formatting import format_size
+from blockstore.ids import NodeId, VolumeId
+
+
+def describe_awaited(nodes: Sequence[NodeId]) -> str:
+    """Return a phrase such as "node 2 or node 3"."""
+    return " or ".join(f"node {node}" for node in nodes)
+
+
+def check_waiting_volumes(views: Views, waiting: Mapping[VolumeId, Sequence[NodeId]]) -> Iterator[Fact]:
+    """Yield a health finding for each volume whose takeover waits for one of the given nodes."""
+    for volume_id, nodes in sorted(waiting.items()):
+        if (volume := views.volume(volume_id)) is not None:
+            yield Fact(
+                "volume-waiting",
+                "danger",
+                f"{_describe(volume)} is waiting for {describe_awaited(nodes)}.",
+                0.0,
+                "Requests to the volume wait. Only one copy of its latest writes is available, and that copy "
+                "may be incomplete.",
+                "The volume continues when a second copy is available, or when the other disks are declared "
+                "lost.",
+                f"Start {describe_awaited(nodes)}, with all its disks. To continue from the one copy and "
+                f"risk losing the latest writes, run `{_command(volume)}`.",
+                subject=volume.name,
+            )
+
+
+def check_lost_writes(views: Views) -> Iterator[Fact]:
+    """Yield a health finding for each volume with acknowledged writes beyond the end of its journal."""
+    for volume in views.volumes():
+        disputed = [seal for seal in volume.unconfirmed if seal.lost_bytes]
+        if disputed:
+            places = ", ".join(
+                f"{format_size(seal.lost_bytes)} of chunk {seal.chunk} on disk {seal.disk}"
+                for seal in disputed
+            )
+            yield Fact(
+                "writes-lost",
+                "danger",
+                f"{_describe(volume)} has lost acknowledged writes, because it continued from an incomplete "
+                "copy of its journal.",
+                0.0,
+                "The last writes before that takeover were undone. The volume can be read and written.",
+                f"The journal records are retained, but cannot be applied any more: {places}.",
+                "Repeat the lost writes or restore them from a backup. Then run "
+                f"`{_command(volume)} --discard` to delete the records.",
+                subject=volume.name,
+            )
+
+
+def _describe(volume: VolumeRecord) -> str:
+    kind = "deleted volume" if volume.kind == DELETED else kind_words(volume.kind)
+    return f"{kind.capitalize()} {volume.name!r}"
+
+
+def _command(volume: VolumeRecord) -> str:
+    return f"blockstore cluster accept-loss {shlex.quote(volume.name)}"

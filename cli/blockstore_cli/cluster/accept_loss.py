@@ -1,0 +1,44 @@
+"""The command `cluster accept-loss`."""
+
+from __future__ import annotations
+
+import click
+
+from blockstore_cli.output import confirm, print_notice, print_result
+from blockstore_cli.settings import StoreCommand, example, settings
+
+
+@click.command(
+    "accept-loss",
+    cls=StoreCommand,
+    epilog=example(
+        "blockstore cluster accept-loss photos", "blockstore cluster accept-loss photos --discard"
+    ),
+)
+@click.argument("volume")
+@click.option(
+    "--discard", is_flag=True, help="Delete the records of writes that status reports as `writes-lost`."
+)
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def accept_loss(volume: str, discard: bool, yes: bool) -> None:
+    """Let a volume continue from the only available copy of its latest writes.
+
+    Use this if status reports `volume-waiting` and you cannot start any of the nodes that it names. Writes
+    are lost only if the disk with the available copy is damaged.
+    """
+    code = "writes-lost" if discard else "volume-waiting"
+    with settings().open() as store:
+        for fact in store.status().facts:
+            if (fact.code, fact.subject) == (code, volume):
+                print_notice(fact.what)
+        if discard:
+            confirm(f"Permanently delete the records of the writes that {volume!r} has lost", yes)
+        else:
+            confirm(f"Continue without waiting, and risk losing the latest writes to {volume!r}", yes)
+        store.accept_loss(volume, discard=discard)
+    text = (
+        f"Discarded the lost writes of {volume!r}."
+        if discard
+        else f"Volume {volume!r} continues from the available copy of its journal."
+    )
+    print_result({"volume": volume, "discarded": discard}, text)
