@@ -95,7 +95,6 @@ def test_all_conditions_of_a_listing_must_hold():
         (policy().replace(b"2012", b"2030"), "Version"),
         (b'{"Statement": []}', "Statement"),
         (b"\xff", "JSON"),
-        (b"[" * POLICY_BYTES_MAX, "nested"),
         (policy() + b" " * POLICY_BYTES_MAX, "bytes"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -104,3 +103,13 @@ def test_refusal_names_the_element(body, element):
     with pytest.raises(InvalidRequest) as caught:
         parse_policy(body, "b")
     assert element in str(caught.value)
+
+
+@pytest.mark.parametrize("element", ["Effect", "Principal", "Action", "Resource", "Condition"])
+def test_deep_nesting_is_refused(element):
+    """Depending on the Python version, the JSON parser either fails or returns the nested lists."""
+    depth = POLICY_BYTES_MAX // 2 - 500
+    nested = policy(**{element: "here"}).replace(b'"here"', b"[" * depth + b"]" * depth)
+    for body in (nested, b"[" * POLICY_BYTES_MAX):
+        with pytest.raises(InvalidRequest):
+            parse_policy(body, "b")

@@ -105,8 +105,8 @@ def test_damaged_record_fails_after_the_intact_ones() -> None:
     link.send(b"later")
     assert buffer[: link.receiver.recv_into(buffer)] == b"intact"
     assert not link.receiver.is_drained
-    for _ in range(2):
-        with pytest.raises(ssl.SSLError, match="BAD_RECORD_MAC"):
+    for _ in range(2):  # Newer versions of OpenSSL report the failure under a general name.
+        with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
             link.receiver.recv_into(buffer)
 
 
