@@ -76,7 +76,9 @@ class DiskInventory:
             chunk = state.chunk
             entry = self._table.find(chunk)
             shard = self._expected.pop(chunk, None)
-            if not state.damaged:
+            # A recovered fragment no longer grows, so the listing cannot be older than a reference.
+            is_short = entry is not None and state.is_known is False and state.length < entry.committed
+            if not state.damaged and not is_short:
                 self._open.discard(chunk)
             if entry is None or self._disk not in entry.placement.disks:
                 self._unexpected[chunk] = None

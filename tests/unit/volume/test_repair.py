@@ -248,3 +248,14 @@ def test_inventory_detects_lost_journal_fragment() -> None:
     findings = run_unsliced(inventory.finish())
     assert findings.broken == (chunk(1),)
     assert not findings.is_complete
+
+
+def test_recovered_open_fragment_without_its_referenced_data_leaves_the_disk_unverified() -> None:
+    for length, lacks_data in ((KiB, False), (KiB - 1, True)):
+        chunks = table(o1=(1, 2, 3))
+        chunks.find(chunk(1)).committed = KiB
+        inventory = begin_inventory(chunks)
+        inventory.on_listed(
+            [FragmentState(DiskId(3), chunk(1), length, False, shard_index=2, is_known=False)]
+        )
+        assert run_unsliced(inventory.finish()).lacks_open_data == lacks_data
