@@ -152,10 +152,10 @@ def test_node_failure_and_return_wake_nothing_and_commit_only_for_moved_volumes(
 def test_takeovers_are_paced_and_requested_volumes_go_first(monkeypatch: pytest.MonkeyPatch) -> None:
     take_over, started = owner_lifecycle.take_over, list[str]()
 
-    async def slow_takeover(world: Any, record: Any, control_record: Any) -> Any:
+    async def slow_takeover(world: Any, record: Any, *args: Any) -> Any:
         started.append(record.name)
         await trio.sleep(0.8)
-        return await take_over(world, record, control_record)
+        return await take_over(world, record, *args)
 
     async def script(case: SimScenario) -> None:
         await add_buckets(case, 35)
