@@ -10,7 +10,6 @@ from functools import partial
 
 from msgspec.structs import replace as replace_fields
 
-from blockstore.api.admin.accept_loss import accept_loss
 from blockstore.api.admin.add_disk import add_disk, check_disk
 from blockstore.api.admin.chunk_reports import explain
 from blockstore.api.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
@@ -112,6 +111,8 @@ class AdministrationMethods(StoreBase):
             NotFound: The volume does not exist.
             PreconditionFailed: The volume does not have that problem. Nothing was changed.
         """
+        from blockstore.api.admin.accept_loss import accept_loss  # Short commands do not need it.
+
         await accept_loss(
             self._cluster, partial(self.status, timeout=timeout), volume, timeout, discard=discard
         )
