@@ -17,7 +17,10 @@ def without_room_for_deleting(monkeypatch):
 
 
 def taken(directory: Path) -> int:
-    return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
+    try:
+        return sum(path.lstat().st_blocks * 512 for path in directory.rglob("*"))
+    except FileNotFoundError:  # An open store has just renamed a new slot file.
+        return taken(directory)
 
 
 def test_one_small_object_takes_little_and_each_further_volume_less(tmp_path):
