@@ -173,7 +173,7 @@ MALFORMED = {
     "a newer version": (GREETING + b"bsl\x02" + PING[4:], "version 2"),
     "4 GiB of header": (GREETING + claim(0xFFFF_FFFF, 0), "header of 4294967295 bytes"),
     "4 GiB of payload": (GREETING + claim(2, 0xFFFF_FFFF), "payload of 4294967295 bytes"),
-    "an unknown tag": (GREETING + frame_with(b"\x91\xcc\xfa"), UNDECODABLE),
+    "an unknown tag": (GREETING + frame_with(b"\x91\xcd\xff\xff"), UNDECODABLE),
     "an empty header": (GREETING + frame_with(b""), UNDECODABLE),
     "a deep header": (GREETING + frame_with(b"\x92\x0d" + b"\x91" * 100_000), UNDECODABLE),
     "2^32 items": (GREETING + frame_with(b"\x92\x0d\xdd\xff\xff\xff\xff"), UNDECODABLE),
