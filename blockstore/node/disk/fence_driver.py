@@ -27,6 +27,7 @@ from blockstore.codec.files.fence_file import (
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.ids import ChunkId, DiskId, KiB, VolumeId
 from blockstore.node.disk.fence import FenceTable
+from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 
@@ -47,6 +48,10 @@ def format_fences(disk: DiskIo, disk_id: DiskId) -> None:
     file = disk.open(NAMES[0])
     file.write((FileWrite(0, (encode_header(disk_id, 1),)),))
     file.close()
+
+
+def _file_name(generation: int) -> str:
+    return NAMES[(generation - 1) % 2]
 
 
 def _allocate(file: DiskFile, n_records: int) -> int:
@@ -80,6 +85,8 @@ class FenceStore:
         self._n_records_max = 0
         """The number of records that fit in the file's allocated space."""
         self._n_durable = 0
+        self._truncated: set[str] = set()
+        """The files that are too short. They are recreated when they are next written."""
         self._waiting: list[tuple[VolumeId, int, Callable[[], None]]] = []
         self._submitted_epochs: dict[VolumeId, int] = {}
         """The highest epoch per volume that `observe_epoch` has written or is writing."""
@@ -88,25 +95,36 @@ class FenceStore:
         """Load the stored records, and return False if some may be lost. This call blocks."""
         best: FenceFile | None = None
         is_lost = False  # one of the files, possibly the newer, is damaged
+        is_blank = False
         for name in NAMES:
             content = read_redundant_file(self._disk, name)
+            if content is not None and len(content) < FILE_BYTES:
+                self._truncated.add(name)
             decoded = None if content is None else decode_fence_file(content, self._disk_id)
-            if decoded is None and content is not None:
-                is_lost = is_lost or not content or any(content[:HEADER_BYTES])  # blank if never completed
-            if decoded is not None and (best is None or decoded.generation > best.generation):
+            if decoded is None:
+                is_blank = content is not None and content[:HEADER_BYTES] == bytes(HEADER_BYTES)
+                is_lost = is_lost or not is_blank
+            elif best is None or decoded.generation > best.generation:
                 best = decoded
         if best is None:
             return False
+        # The second file is blank only until the first start, which writes it before it creates any slot.
+        if is_blank and (best.generation > 1 or self._disk.names(FOLDER)):
+            is_lost = True
         self.fences.load(best.facts)
         # Skip the lost generation, or its records would be mistaken for those of the next file.
         self._generation = best.generation + (2 if is_lost else 0)
-        return not best.damaged and not is_lost
+        return not (best.damaged or is_lost or _file_name(best.generation) in self._truncated)
 
     def rewrite(self) -> None:
         """Write all live records to the other file and make it the active one. This call blocks."""
         generation = self._generation + 1
         live_records = self.fences.live_records()
-        file = self._disk.open(NAMES[(generation - 1) % 2], FILE_BYTES, ())
+        name = _file_name(generation)
+        if name in self._truncated:
+            self._disk.remove(name)
+            self._truncated.remove(name)
+        file = self._disk.open(name, FILE_BYTES, ())
         try:
             n_bytes = _allocate(file, len(live_records))
         except BlockStoreError:

@@ -210,6 +210,33 @@ def test_lost_fence_header_counts_as_damage(bench: DiskHarness, name: str, fault
     assert "fences-damaged" not in dict(bench.events), "the file was rewritten"
 
 
+@pytest.mark.parametrize("n_restarts", [0, 1, 2])
+@pytest.mark.parametrize("fault", ["missing", "zeroed", 0, 100, 4096, 4096 + 64])
+def test_missing_zeroed_or_truncated_fence_file_counts_as_damage(
+    bench: DiskHarness, fault: str | int, n_restarts: int
+) -> None:
+    for _ in range(n_restarts):
+        bench.restart()
+    bench.appended(A, 0, DATA)
+    bench.fenced(2)
+    bench.fenced(3)
+    bench.disk.settle()
+    active = ("fences-1", "fences-0")[n_restarts % 2]
+    if isinstance(fault, int):
+        bench.disk.truncate(active, fault)
+    elif fault == "missing":
+        bench.disk.lose_file(active)
+    else:
+        bench.disk.overwrite(active, 0, bytes(8192))
+    assert "fences-damaged" not in dict(bench.events)
+    bench.restart()
+    assert "fences-damaged" in dict(bench.events)
+    bench.events.clear()
+    for _ in range(3):
+        bench.restart()
+    assert "fences-damaged" not in dict(bench.events), "both files were rewritten"
+
+
 # --- errors of the disk
 
 
