@@ -15,6 +15,9 @@ Sources: the Raft paper, sections 5.2 and 5.4.1; Ongaro's dissertation, sections
       requests are flagged and are granted even if a leader was heard recently. That leader's term is the
       resigned one or an earlier one, so its lease has ended.
     - A member in doubt (see `raft.py`) neither votes nor campaigns.
+    - A pre-vote whose bare majority includes a recovered log waits for the other voters (see
+      `recovered_logs.py`). A member with such a log takes part only in elections that follow a pre-vote. That
+      excludes transfers, and campaigns from before its start, in which it may have voted already.
     - A leader that steps down also refuses votes for `ELECTION_SECONDS_MIN`, because it counted itself toward
       its lease. An election without the transfer flag therefore proves that every earlier lease has run its
       full length, even one that was given up. Node leases depend on this (docs/design/failover.md).
@@ -41,6 +44,7 @@ from blockstore.codec.files.raft_messages import (
 from blockstore.config import ELECTION_SECONDS_MAX, ELECTION_SECONDS_MIN
 from blockstore.consensus.log_view import LogView
 from blockstore.consensus.membership import RaftMembership, is_quorum
+from blockstore.consensus.recovered_logs import AbsentVoterWait, count_skipped_terms, is_conclusive
 from blockstore.ids import NodeId
 
 Emit = Callable[[NodeId, RaftMessage], None]
@@ -72,6 +76,7 @@ class RaftElection:
         emit_immediately: Emit,
         rng: random.Random,
         now: float,
+        is_recovered: bool = False,
     ) -> None:
         """Initialize the member as a follower.
 
@@ -79,6 +84,7 @@ class RaftElection:
         promise nothing.
         """
         self.term, self.vote, self.doubt = hard_state.term, hard_state.vote, hard_state.doubt
+        self.is_recovered = is_recovered  # the log was read from disk, and no leader has confirmed it since
         self.role = RaftRole.FOLLOWER
         self.leader = NO_NODE
         self.election_at = 0.0  # election deadline, postponed by messages from a leader
@@ -87,6 +93,9 @@ class RaftElection:
         self._proves_leases_ended = False  # whether winning the current campaign proves that
         self._trust_until = now + ELECTION_SECONDS_MIN
         self._ballot: set[NodeId] = set()
+        self._recovered_voters: set[NodeId] = set()  # those in a pre-vote's ballot whose log is recovered
+        self._pre_voted_for: set[NodeId] = set()  # since the last message from a leader
+        self._wait = AbsentVoterWait()
         self._me, self._log, self._membership, self._rng = me, log, membership, rng
         self._emit, self._emit_immediately = emit, emit_immediately
         self.delay_election(now)
@@ -117,6 +126,8 @@ class RaftElection:
         """Record a message from the leader of `term`, which is not below the current term."""
         self.follow(term, leader, now)
         self._trust_until = now + ELECTION_SECONDS_MIN
+        self._pre_voted_for.clear()
+        self._wait.reset()
         rank = sum(voter < self._me for voter in self._membership.voters if voter != leader)
         turn = FIRST_TURN_SECONDS + rank * TURN_SECONDS
         if turn <= ELECTION_SECONDS_MAX:  # any further voters keep their random timeout
@@ -131,14 +142,15 @@ class RaftElection:
         if self.doubt or self._me not in self._membership.voters:
             return False
         self.role, self._ballot = RaftRole.PRE_CANDIDATE, {self._me}
+        self._recovered_voters = {self._me} if self.is_recovered else set()
         if self._has_quorum():
             return self.campaign(now)
         for node in self._other_voters():
             self._emit_immediately(node, PreVote(self.term + 1, self._log.last_index, self._log.last_term))
         return False
 
-    def campaign(self, now: float, handover: bool = False) -> bool:
-        """Start an election in the next term.
+    def campaign(self, now: float, handover: bool = False, n_skipped_terms: int = 0) -> bool:
+        """Start an election in the next term, or `n_skipped_terms` later.
 
         `handover` is True if the leader of the current term has resigned.
         """
@@ -146,7 +158,7 @@ class RaftElection:
         # A sole voter campaigns as soon as it starts, possibly within the lease of its previous run.
         self._proves_leases_ended = not handover and not self.has_active_leader(now)
         self.role, self.leader, self._ballot = RaftRole.CANDIDATE, NO_NODE, {self._me}
-        self.term, self.vote = self.term + 1, self._me
+        self.term, self.vote = self.term + 1 + n_skipped_terms, self._me
         if self._has_quorum():
             return self._win(now)
         for node in self._other_voters():
@@ -155,13 +167,25 @@ class RaftElection:
 
     def on_pre_vote_response(self, sender: NodeId, response: PreVoteResponse, now: float) -> bool:
         """Count a pre-vote and campaign on a quorum; return True if this member became leader."""
+        self._wait.on_response(sender, now)
         if not response.granted:
             if response.term > self.term:
                 self.follow(response.term, NO_NODE, now)
         elif self.role is RaftRole.PRE_CANDIDATE and response.term == self.term + 1:
             self._ballot.add(sender)
-            return self._has_quorum() and self.campaign(now)
+            if response.recovered:
+                self._recovered_voters.add(sender)
+            return self._has_quorum() and self._campaign_unless_waiting(now)
         return False
+
+    def _campaign_unless_waiting(self, now: float) -> bool:
+        """Campaign with a majority of pre-votes, unless it must still wait for the other voters."""
+        voters = self._membership.voters
+        if is_conclusive(self._ballot, self._recovered_voters, voters):
+            return self.campaign(now)
+        if not self._wait.is_over(now):
+            return False
+        return self.campaign(now, n_skipped_terms=count_skipped_terms(self._me, voters))
 
     def on_vote_response(self, sender: NodeId, response: VoteResponse, now: float) -> bool:
         """Count a vote and return True if it made this member the leader."""
@@ -175,6 +199,8 @@ class RaftElection:
     def _win(self, now: float) -> bool:
         """Become the leader and return True."""
         self.role, self.leader = RaftRole.LEADER, self._me
+        self.is_recovered = False
+        self._wait.reset()
         self.earlier_leases_ended_by = now if self._proves_leases_ended else math.inf
         return True
 
@@ -188,11 +214,14 @@ class RaftElection:
     # --- responding to candidates
 
     def on_pre_vote(self, sender: NodeId, request: PreVote, now: float) -> None:
-        """Grant or refuse a pre-vote without changing state; stay silent while in doubt."""
+        """Grant or refuse a pre-vote without changing term or vote; stay silent while in doubt."""
         if self.doubt:
             return
         granted = request.term > self.term and self._is_current(request) and not self.has_active_leader(now)
-        self._emit_immediately(sender, PreVoteResponse(request.term if granted else self.term, granted))
+        if granted:
+            self._pre_voted_for.add(sender)
+        term = request.term if granted else self.term
+        self._emit_immediately(sender, PreVoteResponse(term, granted, self.is_recovered))
 
     def on_vote(self, sender: NodeId, request: RequestVote, now: float) -> None:
         """Grant or refuse a vote; stay silent while in doubt or while a leader's lease holds."""
@@ -202,6 +231,8 @@ class RaftElection:
         if request.term > self.term:
             self.follow(request.term, NO_NODE, now)
         granted = request.term == self.term and self.vote in (NO_NODE, sender) and self._is_current(request)
+        if self.is_recovered and sender not in self._pre_voted_for:
+            granted = False
         if granted:
             self.vote = sender
             self.delay_election(now)

@@ -18,10 +18,9 @@ from blockstore.codec.files.raft_messages import (
 )
 from blockstore.config import ELECTION_SECONDS_MAX, ELECTION_SECONDS_MIN, HEARTBEAT_SECONDS, RAFT_READS_MAX
 from blockstore.consensus.heartbeats import HeartbeatRounds, ReadIndexQueue
-from blockstore.consensus.log_view import LogView
+from blockstore.consensus.log_view import CommittedEntriesLost, LogView
 from blockstore.consensus.membership import RaftMembership, reached_by_quorum
 from blockstore.consensus.progress import RaftProgress, ReplicationMode
-from blockstore.errors import ProtocolViolation
 from blockstore.ids import NodeId
 
 UNANSWERED_ROUNDS_MIN = 4
@@ -153,9 +152,9 @@ class RaftLeader:
         if progress is None:
             return
         if response.match > self._log.last_index:
-            raise ProtocolViolation(
-                f"Invalid message from node {node}: it acknowledged Raft entry {response.match}, but the log "
-                f"ends at entry {self._log.last_index}."
+            raise CommittedEntriesLost(
+                f"Node {node} has committed Raft entry {response.match}, but the leader's log ends at entry "
+                f"{self._log.last_index}."
             )
         if progress.doubt and not response.doubt:
             if response.match < progress.heal_index:
@@ -165,6 +164,8 @@ class RaftLeader:
                 self._send_entries(node, progress)
                 return
             progress.doubt = 0
+        if response.match > progress.match:
+            progress.match_round = self.rounds.last
         progress.on_match(response.match, self._log)
         self._record_response(progress, response.round, now)
         self._send_entries(node, progress)
@@ -175,6 +176,9 @@ class RaftLeader:
         if progress is None:
             return
         self._record_response(progress, refused.round, now)
+        if refused.prev_index <= progress.match and refused.round > progress.match_round:
+            # The append was sent after the acknowledgement arrived, so the follower's disk has lost entries.
+            progress.match = 0
         common, _ = self._log.last_common(refused.hint_index, refused.hint_term)
         if progress.on_refused(refused.prev_index, common):
             self._probe(node, progress)

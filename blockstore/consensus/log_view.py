@@ -10,6 +10,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from blockstore.codec.files.raft_messages import ENTRY_OVERHEAD_BYTES, LogEntry
+from blockstore.errors import ProtocolViolation
+
+
+class CommittedEntriesLost(ProtocolViolation):
+    """The leader's log lacks entries that a member knows to be committed."""
 
 
 class LogView:
@@ -37,6 +42,15 @@ class LogView:
         if at == -1:
             return self.base_term
         return self._entries[at].term if 0 <= at < len(self._entries) else None
+
+    def contradicts(self, index: int, term: int) -> bool:
+        """Return True if this log has, or had before compaction, an entry of another term at `index`.
+
+        For a compacted entry, only a term above the base term is recognized.
+        """
+        if index < self.base_index:
+            return term > self.base_term
+        return self.term_at(index) not in (term, None)
 
     def entry(self, index: int) -> LogEntry:
         """Return the entry at a log index above the base index."""

@@ -22,10 +22,11 @@ class ReplicationMode(Enum):
 
 
 class RaftProgress:
-    __slots__ = ("doubt", "heal_index", "heard", "in_flight", "match", "mode", "next", "round")
+    __slots__ = ("doubt", "heal_index", "heard", "in_flight", "match", "match_round", "mode", "next", "round")
 
     def __init__(self, last_index: int, now: float) -> None:
         self.match = 0  # its durable log matches the leader's up to this index
+        self.match_round = 0  # the latest heartbeat round that had started when `match` last rose
         self.next = last_index + 1  # the first entry not sent yet
         self.mode = ReplicationMode.PROBE
         self.in_flight: deque[int] = deque()  # last index of each append in flight

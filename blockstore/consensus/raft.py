@@ -22,6 +22,8 @@ node, and the node durably holds the log up to E. At that point:
 
 E is newer than everything the node acknowledged before the damage, so the leader cannot mistake an old
 response for proof of healing.
+
+Damage that leaves no trace causes no doubt. `recovered_logs.py` explains how elections withstand it.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ from blockstore.config import (
 )
 from blockstore.consensus.election import RaftElection, RaftRole
 from blockstore.consensus.leader import RaftLeader
-from blockstore.consensus.log_view import LogView
+from blockstore.consensus.log_view import CommittedEntriesLost, LogView
 from blockstore.consensus.membership import RaftMembership, quorum_size
 from blockstore.errors import Busy, NotLeader, ProtocolViolation
 from blockstore.ids import NodeId
@@ -90,15 +92,18 @@ class Raft:
         commit: int,
         rng: random.Random,
         now: float,
+        *,
+        is_recovered: bool = False,
     ) -> None:
         """Initialize the member from its stored state.
 
-        `commit` is the last index of the installed snapshot.
+        `commit` is the last index of the installed snapshot. `is_recovered` is True if the state comes from
+        a disk that may have lost its latest writes undetectably.
         """
         self.me, self.log, self.membership = me, log, membership
         self.commit_index = commit
         self.voting = RaftElection(
-            me, hard_state, log, membership, self._emit, self._emit_immediately, rng, now
+            me, hard_state, log, membership, self._emit, self._emit_immediately, rng, now, is_recovered
         )
         self.leading: RaftLeader | None = None  # set exactly while the role is LEADER
         self.lost_quorum: tuple[int, int] | None = None  # (heard, needed) when the quorum was lost
@@ -340,6 +345,8 @@ class Raft:
     def _on_stand_now(self, sender: NodeId, message: TimeoutNow, now: float) -> None:
         """Campaign at the request of a resigning leader, unless the request's term is over."""
         may_stand = not self.doubt and self.me in self.membership.voters and self.leading is None
+        if self.voting.is_recovered:  # it needs a pre-vote
+            return
         if may_stand and message.term == self.term and self.leader in (sender, NO_NODE):
             self._sync_role(self.voting.campaign(now, handover=True), now)
 
@@ -401,6 +408,7 @@ class Raft:
                 f"Invalid message from node {leader}: it claims to be the Raft leader in term "
                 f"{append.term}, but this node is the leader."
             )
+        self._check_committed_entries(leader, append)
         prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
         if prev_index < self.log.base_index:  # entries in the snapshot are committed, so they match
             covered = self.log.base_index - prev_index
@@ -408,11 +416,6 @@ class Raft:
             prev_term, entries = self.log.base_term, entries[covered:]
         agree = prev_index < self.log.base_index or self.log.term_at(prev_index) == prev_term
         new = self._new_entries(entries) if agree else ()
-        if new and new[0].index <= self.commit_index:
-            raise ProtocolViolation(
-                f"Invalid message from node {leader}: it would overwrite the committed Raft entry "
-                f"{new[0].index}."
-            )
         self.voting.on_leader_message(append.term, leader, now)
         self._sync_role(False, now)
         if not agree:
@@ -429,12 +432,23 @@ class Raft:
             self._add(list(new))
         self._matched = max(self._matched, prev_index + len(entries))
         self.commit_index = max(self.commit_index, min(append.commit, self._matched))
+        if self._matched >= append.commit and self.log.term_at(append.commit) == append.term:
+            self.voting.is_recovered = False  # it has every committed entry, of earlier terms too
         if append.healing and append.healing == self.doubt and self._is_healed_by(append.heal_index):
             self.voting.doubt = 0
         if new:
             self._owed_round = max(self._owed_round, append.round)
         elif append.round or append.entries:
             self._acknowledge(append.round)
+
+    def _check_committed_entries(self, leader: NodeId, append: AppendEntries) -> None:
+        """Raise `CommittedEntriesLost` if the leader's log differs from a committed entry."""
+        if append.prev_index > self.commit_index:
+            return
+        committed = append.entries[: self.commit_index - append.prev_index]
+        for index, term in ((append.prev_index, append.prev_term), *((e.index, e.term) for e in committed)):
+            if self.log.contradicts(index, term):
+                raise CommittedEntriesLost(f"Leader {leader} lacks the committed Raft entry {index}.")
 
     def _new_entries(self, entries: tuple[LogEntry, ...]) -> tuple[LogEntry, ...]:
         """Return `entries` from the first one that is missing from the log or has a different term."""

@@ -44,7 +44,7 @@ from blockstore.config import (
 )
 from blockstore.consensus import raft_log
 from blockstore.consensus.election import RaftRole
-from blockstore.consensus.log_view import LogView
+from blockstore.consensus.log_view import CommittedEntriesLost, LogView
 from blockstore.consensus.membership import RaftMembership, quorum_size
 from blockstore.consensus.pending_requests import PendingRaftRequests, RaftRequest
 from blockstore.consensus.raft import Raft, Ready
@@ -185,6 +185,7 @@ class RaftNode:
         self._snapshot_bytes = 0
         self._full_until = -math.inf
         self._check_reserve_at = -math.inf
+        self._has_reported_loss = False
 
     # --- public interface
 
@@ -426,7 +427,9 @@ class RaftNode:
         self._install_snapshot(snapshot.index, snapshot.data)
         self.applied_index = self._snapshot_index = snapshot.index
         self._snapshot_bytes = len(snapshot.data)
-        self._core = Raft(self.me, hard_state, view, membership, snapshot.index, self._rng, now)
+        self._core = Raft(
+            self.me, hard_state, view, membership, snapshot.index, self._rng, now, is_recovered=True
+        )
         self._process_ready(self._core.start(now))
         self._wake.set()
 
@@ -479,10 +482,23 @@ class RaftNode:
         """Decode a message and pass it to the core; log and drop it if it is invalid."""
         try:
             ready = core.receive(sender, decode_message(body), self._clock.now())
+        except CommittedEntriesLost as loss:
+            self._report_loss(loss)
+            return
         except ProtocolViolation as violation:
             log.warning("raft_message_rejected sender=%d why=%s", sender, violation)
             return
         self._process_ready(ready)
+
+    def _report_loss(self, loss: CommittedEntriesLost) -> None:
+        """Log the loss once, although every heartbeat reveals it again."""
+        if not self._has_reported_loss:
+            self._has_reported_loss = True
+            log.error(
+                "raft_committed_entries_lost node=%d why=%r next_step=%r", self.me, str(loss),
+                "A damaged disk has undone control plane changes. Restart the node that still has them, so "
+                "that it follows the leader. If it logs this again, remove it from the cluster.",
+            )  # fmt: skip
 
     def _submit_requests(self, core: Raft) -> None:
         """Pass the queued requests to the core, with all commands in one batch."""

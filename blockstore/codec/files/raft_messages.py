@@ -58,10 +58,15 @@ class PreVote(_Value, frozen=True, tag=1):
 
 
 class PreVoteResponse(_Value, frozen=True, tag=2):
-    """The response to `PreVote`. `term` is the requested term if granted, and otherwise the responder's."""
+    """The response to `PreVote`. `term` is the requested term if granted, and otherwise the responder's.
+
+    `recovered` means that no leader has confirmed the responder's log since it was read from disk. Releases
+    before 0.4.0 neither send nor read the field.
+    """
 
     term: int
     granted: bool
+    recovered: bool = False
 
 
 class RequestVote(_Value, frozen=True, tag=3):

@@ -119,8 +119,9 @@ class SimRaftMember:
         log = LogView(disk.base_index, disk.base_term, disk.entries)
         membership = disk.membership()
         self.core = Raft(
-            self.me, disk.hard, log, membership, disk.saved.index, random.Random(rng.random()), self.clock()
-        )
+            self.me, disk.hard, log, membership, disk.saved.index, random.Random(rng.random()), self.clock(),
+            is_recovered=self.world.are_logs_recovered,
+        )  # fmt: skip
         self.was_leading = False
         self.execute(self.core.start(self.clock()))
         self.wake()
@@ -346,6 +347,8 @@ class SimRaftMember:
 
 class RaftWorld:
     member_type = SimRaftMember
+    are_logs_recovered = False
+    """Whether members distrust their logs after a start. Without that, more elections fit into a run."""
 
     def __init__(self, seed: int, n_voters: int, *, faults: bool = True) -> None:
         self.rng = random.Random(seed)

@@ -46,22 +46,31 @@ class RaftCoreGroup:
             self.add(node, HardState(max(terms, default=0)), entries(*terms))
         self.now += 1.0  # skip the startup grace period
 
-    def add(self, node: NodeId, hard: HardState, log: Iterable[LogEntry] = ()) -> Raft:
+    def add(
+        self, node: NodeId, hard: HardState, log: Iterable[LogEntry] = (), *, is_recovered: bool = False
+    ) -> Raft:
         self.hard[node] = hard
         view = LogView(0, 0, log)
         membership = RaftMembership(0, self.members, view.entries_from(1))
-        core = Raft(node, hard, view, membership, 0, random.Random(node), self.now)
+        core = Raft(node, hard, view, membership, 0, random.Random(node), self.now, is_recovered=is_recovered)
         self.cores[node] = core
         self.applied.setdefault(node, [])
         self.reads.setdefault(node, {})
         return core
 
-    def restart(self, node: NodeId, hard: HardState | None = None, n_entries: int | None = None) -> Raft:
+    def restart(
+        self,
+        node: NodeId,
+        hard: HardState | None = None,
+        n_entries: int | None = None,
+        *,
+        is_recovered: bool = False,
+    ) -> Raft:
         """Restart a node from its durable state, optionally truncated."""
         core = self.cores[node]
         log = core.log.entries_from(1)[: core.log.persisted if n_entries is None else n_entries]
         self.applied[node] = []
-        return self.add(node, hard or self.hard[node], log)
+        return self.add(node, hard or self.hard[node], log, is_recovered=is_recovered)
 
     def act(self, node: NodeId, ready: Ready) -> Ready:
         core = self.cores[node]

@@ -602,3 +602,26 @@ async def test_single_member_resumes_when_disk_has_space(
         group.stop(NodeId(1))
         again = await group.start(NodeId(1))
         await eventually(lambda: again.commands == [*(b"%d" % n for n in range(n_done + 1)), b"last"])
+
+
+async def test_loss_of_committed_entries_is_logged_once_and_a_restart_ends_it(
+    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
+    intact, damaged, lagging = NodeId(1), NodeId(2), NodeId(3)
+    async with group_of(3) as group:
+        await group.propose(b"first")
+        await eventually(lambda: all(member.commands for member in group.members.values()))
+        backup = group.disk(damaged).backup()
+        group.isolated = {lagging}
+        await group.propose(b"lost")
+        group.isolated = {intact}
+        group.stop(damaged)
+        group.disk(damaged).restore(backup)
+        await group.start(damaged)
+        await group.propose(b"second")
+        group.isolated = set()
+        await trio.sleep(5)
+        assert caplog.text.count("raft_committed_entries_lost node=1") == 1
+        group.stop(intact)
+        member = await group.start(intact)
+        await eventually(lambda: member.commands == [b"first", b"second"])

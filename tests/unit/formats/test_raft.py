@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 
+import msgspec
 import pytest
 
 from blockstore.codec.files import raft_file
@@ -77,7 +78,7 @@ GOLDEN_SNAPSHOT = (
 )
 GOLDEN_MESSAGES: list[tuple[RaftMessage, str]] = [
     (PreVote(4, 9, 3), "9401040903"),
-    (PreVoteResponse(4, True), "930204c3"),
+    (PreVoteResponse(4, True, recovered=True), "940204c3c3"),
     (RequestVote(4, 9, 3, True), "9503040903c3"),
     (VoteResponse(4, False), "930404c2"),
     (
@@ -229,6 +230,17 @@ def test_truncated_segment_is_read_up_to_the_cut(cut: int) -> None:
 def test_a_malformed_message_is_a_violation(body: bytes) -> None:
     with pytest.raises(ProtocolViolation):
         decode_message(body)
+
+
+def test_pre_vote_response_is_compatible_with_releases_that_lack_its_last_field() -> None:
+    class ReleasedResponse(msgspec.Struct, array_like=True, tag=2):
+        term: int
+        granted: bool
+
+    released = ReleasedResponse(4, True)
+    assert decode_message(bytes.fromhex("930204c3")) == PreVoteResponse(4, True, recovered=False)
+    body = encode_message(PreVoteResponse(4, True, recovered=True))
+    assert msgspec.msgpack.decode(body, type=ReleasedResponse) == released
 
 
 def test_noise_is_a_violation_or_a_message() -> None:
