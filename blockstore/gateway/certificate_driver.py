@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from blockstore.errors import BlockStoreError, InvalidRequest, of_path
+from blockstore.runtime.machine.memory_file import create_memory_file
 
 log = logging.getLogger("blockstore.gateway")
 
@@ -57,7 +58,7 @@ class CertificateFile:
         """Switch to the last file that any worker loaded. After a torn read, the next handshake retries."""
         with suppress(OSError, BlockStoreError):
             if (pem := self._shared.read()) and pem != self._adopted:
-                with open(os.memfd_create("certificate"), "wb", buffering=0) as file:
+                with open(create_memory_file("certificate"), "wb", buffering=0) as file:
                     file.write(pem)
                     self._context, self._adopted = _load(Path(f"/proc/self/fd/{file.fileno()}")), pem
 
@@ -77,8 +78,8 @@ class _SharedPem:
 
     def __init__(self) -> None:
         self._fd: int | None = None
-        with suppress(AttributeError, OSError):
-            self._fd = os.memfd_create("certificate")
+        with suppress(OSError):
+            self._fd = create_memory_file("certificate")
             weakref.finalize(self, os.close, self._fd)
 
     def write(self, pem: bytes) -> None:

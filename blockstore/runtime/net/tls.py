@@ -8,6 +8,7 @@ lock anyone out (decision 0015).
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import os
 import ssl
@@ -16,6 +17,7 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 
 from blockstore.errors import InvalidRequest
+from blockstore.runtime.machine.memory_file import create_memory_file
 
 NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not export."""
@@ -81,11 +83,12 @@ def _context(protocol: int, ca_pem: str, certificate_pem: str, key_pem: str) -> 
 @contextmanager
 def _secret_path(content: str) -> Generator[str]:
     """Yield a path from which OpenSSL can read `content`. On Linux it is an anonymous in-memory file."""
-    fd: int
-    if hasattr(os, "memfd_create"):
-        fd, named = os.memfd_create("credential", os.MFD_CLOEXEC), ""
+    try:
+        fd, named = create_memory_file("credential"), ""
         path = f"/proc/self/fd/{fd}"
-    else:
+    except OSError as error:
+        if error.errno != errno.ENOSYS:
+            raise
         fd, named = tempfile.mkstemp()  # mode 0600
         path = named
     try:

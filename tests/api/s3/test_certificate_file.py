@@ -7,6 +7,7 @@ import socket
 import ssl
 from functools import partial
 
+import pytest
 import trio
 
 from blockstore.gateway.certificate_driver import CertificateFile
@@ -34,7 +35,10 @@ async def test_only_a_complete_file_replaces_the_certificate(tmp_path, caplog):
     assert caplog.text.count("does not match") == 1
 
 
-async def test_restarted_worker_serves_the_last_valid_certificate(tmp_path):
+@pytest.mark.parametrize("lacks_memfd", [False, True])
+async def test_restarted_worker_serves_the_last_valid_certificate(tmp_path, monkeypatch, lacks_memfd):
+    if lacks_memfd:
+        monkeypatch.delattr("os.memfd_create", raising=False)  # as in conda-forge's Python
     path, trusted = write_certificate(tmp_path)
     parent = CertificateFile(path)
     write_certificate(tmp_path)
