@@ -60,6 +60,7 @@ class FuseConnection:
                 nursery.cancel_scope.cancel()
         finally:
             os.close(self._file)
+            self._operations.close()
 
     async def _serve(self, nursery: trio.Nursery) -> None:
         await self._read_requests(nursery, bytearray(protocol.REQUEST_BYTES_MAX))

@@ -64,6 +64,11 @@ class ListingHandlers:
             FuseOp.READDIR: read, FuseOp.READDIRPLUS: read,
         }  # fmt: skip
 
+    def close(self) -> None:
+        """Close the cookie table of an exported mount. No request may be in progress."""
+        if self._cookies is not None:
+            self._cookies.close()
+
     async def _open_directory(self, r: FuseRequest) -> bytes:
         """Handle OPENDIR by allocating a handle number."""
         mode = 0

@@ -49,17 +49,22 @@ class FuseDispatcher:
         self._wal_guard = WalGuard(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
         self._attributes = AttributeHandlers(mounted, self._files)
+        self._listings = ListingHandlers(mounted, snapshots)
         self._handlers: HandlerTable = {
             FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._sync_directory,
             FuseOp.STATFS: self._statfs, **names.handlers, **self._files.handlers,
             **DirectoryHandlers(mounted, snapshots).handlers,
-            **ListingHandlers(mounted, snapshots).handlers,
+            **self._listings.handlers,
             **self._attributes.handlers,
             **self.locks.handlers, **SeekAndCopyHandlers(mounted).handlers,
         }  # fmt: skip
 
     async def maintain(self) -> None:
         """Run the dispatcher's background work until cancelled. Only an exported mount has any."""
+
+    def close(self) -> None:
+        """Close the dispatcher's files, after its last request has ended."""
+        self._listings.close()
 
     def is_cancellable(self, r: FuseRequest) -> bool:
         """Return True if the request may be abandoned when its caller no longer waits for it."""

@@ -6,6 +6,7 @@ import gc
 import os
 import struct
 import weakref
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -86,9 +87,10 @@ def test_exported_listing_fetches_each_name_about_once(
             await tree.copy_in(tmp_path / "files", "/")
             mounted, listed, cookie = MountState(tree, export=tmp_path / "state"), [], 0
             while True:
-                read = ListingHandlers(mounted, SnapshotDirectories(mounted)).handlers[p.FuseOp.READDIR]
                 body = memoryview(p.READ_IN.pack(len(listed), cookie, 4096, 0, 0, os.O_DIRECTORY, 0))
-                reply = await read(p.FuseRequest(p.FuseOp.READDIR, 1, ROOT, 0, 0, 0, body))
+                with closing(ListingHandlers(mounted, SnapshotDirectories(mounted))) as listings:
+                    read = listings.handlers[p.FuseOp.READDIR]
+                    reply = await read(p.FuseRequest(p.FuseOp.READDIR, 1, ROOT, 0, 0, 0, body))
                 if not reply:
                     break
                 for _, cookie, length, _, name in struct.iter_unpack("=QQII8s", reply):  # noqa: B007
