@@ -67,12 +67,16 @@ def _flip_in_range(path: Path, rng: random.Random, start: int, end: int) -> list
     if not extents:
         return []
     first, last = rng.choice(extents)
-    offset = rng.randrange(first, last)
+    return [flip_bit(path, rng.randrange(first, last), rng)]
+
+
+def flip_bit(path: Path, offset: int, rng: random.Random) -> Flip:
+    """Flip one bit of the byte at `offset`."""
     with path.open("rb") as file:
         file.seek(offset)
         before = file.read(1)[0]
     _write(path, offset, before ^ 1 << rng.randrange(8))
-    return [Flip(path, offset, before)]
+    return Flip(path, offset, before)
 
 
 def data_extents(path: Path) -> list[tuple[int, int]]:

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import random
 import shutil
-from collections.abc import Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from pathlib import Path
 
 import trio
 
@@ -16,8 +18,10 @@ from blockstore.daemon.local_cluster import LocalNode
 from blockstore.errors import Unavailable
 from chaos.bit_rot import Flip, rot_file, rot_fragments
 from chaos.cluster import ChaosCluster, host_of
+from chaos.file_damage import DAMAGES, copy_fragments, damage_fragment, read_fragments, read_open_journals
 from chaos.network import CLIENT, NamespaceNetwork
-from chaos.schedule import Fault
+from chaos.schedule import WITH_WAITING_READS, Fault
+from chaos.waiting_reads import WaitingReads
 
 FLAP_SECONDS = (0.1, 0.7)
 SLOW_RATES = ("500kbit", "2mbit", "10mbit")
@@ -25,15 +29,22 @@ FLIPS = 12
 LOG_TAIL_LINES = 2
 """The number of log lines to quote: an error and its suggested next step."""
 UNMOUNT_SECONDS_MAX = 5.0
+COPY_AGE_SECONDS = 1.0
+FIRST_WAVE_SECONDS_MAX = 5.0
+DAMAGED_FIRST = 0.75
+"""The fraction of boots in which the damaged node starts before the other members of a journal chunk."""
 
 
 class FaultInjector:
     """Injects faults and reports unexpected behavior to the callback `violate`."""
 
-    def __init__(self, site: ChaosCluster, seed: int, violate: Callable[[str], None]) -> None:
-        self._site, self._violate = site, violate
+    def __init__(
+        self, site: ChaosCluster, seed: int, violate: Callable[[str], None], waiting_reads: WaitingReads
+    ) -> None:
+        self._site, self._violate, self._waiting_reads = site, violate, waiting_reads
         self._rng = random.Random(f"{seed} faults")
         self.n_flips = 0
+        self.n_damaged_files = 0
         self.n_kills = 0
         """The number of processes killed with SIGKILL."""
 
@@ -49,9 +60,8 @@ class FaultInjector:
                 await trio.sleep(fault.hold)
                 await self._start(node)
             case "freeze":
-                node.freeze()
-                await trio.sleep(fault.hold)
-                node.thaw()
+                async with _frozen(node, fault.hold):
+                    pass
             case "cut":
                 await self._cut(_both_ways(self._lab, node, fault.detail), fault.hold)
             case "oneway":
@@ -77,6 +87,23 @@ class FaultInjector:
                     await trio.to_thread.run_sync(shutil.rmtree, disk)
                 await trio.sleep(fault.hold)
                 await self._start(node)
+            case "damage":
+                await self._damage(node, fault)
+            case "pause":
+                await self._read_across(node, _frozen(node, fault.hold))
+            case "isolate":  # from all nodes, and half of the time also from the client
+                links = _both_ways(self._lab, node, fault.detail % 2)
+                await self._read_across(node, self._partitioned(links, fault.hold))
+
+    async def fetch_candidates(self, fault: Fault) -> list[LocalNode]:
+        """Return the nodes on which a fault has its intended effect."""
+        nodes = self._site.nodes
+        if fault.kind == "damage":
+            return [node for node in nodes if read_open_journals(_disk_of(node))]
+        if fault.kind in WITH_WAITING_READS:
+            owners = await self._waiting_reads.fetch_owners()
+            return [node for node in nodes if node.node in owners]
+        return nodes
 
     async def restart_exited(self) -> None:
         """Report a violation for each daemon that exited by itself, and restart it."""
@@ -116,9 +143,24 @@ class FaultInjector:
                 self._violate(f"a daemon did not start: {error}")
 
     async def _cut(self, links: list[tuple[int, int]], seconds: float) -> None:
+        async with self._partitioned(links, seconds):
+            pass
+
+    @asynccontextmanager
+    async def _partitioned(self, links: list[tuple[int, int]], seconds: float) -> AsyncGenerator[None]:
+        """Cut the links, enter the context after `seconds`, and heal them on exit."""
         await trio.to_thread.run_sync(self._lab.cut, links)
         await trio.sleep(seconds)
+        yield
         await trio.to_thread.run_sync(self._lab.heal, links)
+
+    async def _read_across(self, node: LocalNode, fault: AbstractAsyncContextManager[None]) -> None:
+        view = (await self._waiting_reads.fetch_owners()).get(node.node)
+        if view is not None:
+            await self._waiting_reads.read_across(node, view, fault)
+        else:  # The other fault of this step has taken the only owner.
+            async with fault:
+                pass
 
     async def _flap(self, node: LocalNode, fault: Fault) -> None:
         links = _both_ways(self._lab, node, fault.detail)
@@ -146,13 +188,18 @@ class FaultInjector:
         disk.empty()
 
     async def _cut_power(self, nodes: list[LocalNode], seconds: float) -> None:
+        await self._power_off(nodes)
+        await trio.sleep(seconds)
+        await self._start(*nodes)
+
+    async def _power_off(self, nodes: list[LocalNode]) -> None:
+        """Kill the nodes, and remount their disks without the unsynced data."""
         for node in nodes:
             self._check_runs(node)
             self._site.disks[node.node].cut_power()
         for node in nodes:
             await trio.to_thread.run_sync(node.kill)  # disk errors may have terminated it already
             self.n_kills += 1
-        await trio.sleep(seconds)
         for node in nodes:
             disk = self._site.disks[node.node]
             with trio.fail_after(UNMOUNT_SECONDS_MAX):
@@ -163,7 +210,49 @@ class FaultInjector:
                     except OSError:  # threads of the killed process are still closing files
                         await trio.sleep(0.05)
             await trio.to_thread.run_sync(disk.mount)
+
+    async def _damage(self, node: LocalNode, fault: Fault) -> None:
+        """Crash all nodes, damage the open fragments on one disk, and start the nodes in two waves."""
+        nodes, disk, rng = self._site.nodes, _disk_of(node), self._rng
+        damage, copies = DAMAGES[fault.detail % len(DAMAGES)], self._site.cluster.directory / "older-copies"
+        if damage == "older":
+            fragments = [fragment for fragment in read_fragments(disk) if fragment.is_open]
+            await trio.to_thread.run_sync(copy_fragments, fragments, copies)
+            await trio.sleep(COPY_AGE_SECONDS)
+        if self._site.disks and rng.random() < 0.5:
+            await self._power_off(nodes)
+        else:
+            for other in nodes:
+                other.freeze()  # No node may outlive another long enough to take over its volumes.
+            for other in nodes:
+                await self._kill(other)
+        first_wave = self._choose_first_wave(node)
+        for fragment in read_fragments(disk):
+            if fragment.is_open and (fragment.is_journal or rng.random() < 0.5):
+                await trio.to_thread.run_sync(damage_fragment, fragment, damage, rng, copies)
+                self.n_damaged_files += 1
+        for other in first_wave:
+            other.spawn()
+        deadline = trio.current_time() + FIRST_WAVE_SECONDS_MAX
+        for other in first_wave:
+            with suppress(Unavailable):  # `_start` reports a node that does not start in the end.
+                await trio.to_thread.run_sync(other.wait_ready, max(0.0, deadline - trio.current_time()))
+        await trio.sleep(fault.hold)
+        for other in first_wave:
+            self._check_runs(other)
         await self._start(*nodes)
+
+    def _choose_first_wave(self, damaged: LocalNode) -> list[LocalNode]:
+        """Return all nodes except the intact members of a damaged journal chunk, or else random nodes."""
+        nodes, rng = self._site.nodes, self._rng
+        chunks = {
+            node.node: {fragment.header.chunk for fragment in read_open_journals(_disk_of(node))}
+            for node in nodes
+        }
+        if chunks[damaged.node] and rng.random() < DAMAGED_FIRST:
+            chunk = rng.choice(sorted(chunks[damaged.node]))
+            return [node for node in nodes if node is damaged or chunk not in chunks[node.node]]
+        return rng.sample(nodes, rng.randint(1, len(nodes)))
 
     def _rot(self, node: LocalNode) -> None:
         flips: list[Flip] = []
@@ -188,6 +277,20 @@ class FaultInjector:
             for flip in flips:
                 flip.undo()
             await self._start(node)
+
+
+@asynccontextmanager
+async def _frozen(node: LocalNode, seconds: float) -> AsyncGenerator[None]:
+    """Stop the daemon, enter the context after `seconds`, and continue the daemon on exit."""
+    node.freeze()
+    await trio.sleep(seconds)
+    yield
+    node.thaw()
+
+
+def _disk_of(node: LocalNode) -> Path:
+    [disk] = node.directory.glob("disk-*")
+    return disk
 
 
 def _last_log_lines(node: LocalNode) -> str:

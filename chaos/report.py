@@ -11,7 +11,15 @@ from blockstore.ids import MiB
 from chaos.run import RoundResult
 from chaos.schedule import DESCRIPTIONS, KINDS
 
-GAP_SECONDS_MAX: dict[str, float] = {"kill": 3.0, "restart": 3.0, "power": 3.0, "freeze": 5.0, "cut": 5.0}
+GAP_SECONDS_MAX: dict[str, float] = {
+    "kill": 3.0,
+    "restart": 3.0,
+    "power": 3.0,
+    "freeze": 5.0,
+    "cut": 5.0,
+    "pause": 5.0,
+    "isolate": 5.0,
+}
 """The longest allowed write stall after a single fault on an otherwise idle machine.
 
 In all other cases, the only requirement is that every request succeeds within its 30-second timeout.
@@ -90,6 +98,13 @@ class ChaosReport:
             f"Verified: {self.total('n_device_writes')} numbered writes to two block devices, and "
             f"{self.total('n_device_snapshots')} mutually consistent snapshots of both."
         )
+        if counts["damage"]:
+            lines.append(f"Damaged: {self.total('n_damaged_files')} fragments of open chunks.")
+        if counts["pause"] or counts["isolate"]:
+            lines.append(
+                f"Verified: the reads that waited for a previous owner after {self.total('n_overwrites')} "
+                "overwrites by its successor."
+            )
         problems = self.problems
         lines += [f"VIOLATION: {problem}" for problem in problems[:VIOLATIONS_SHOWN]]
         if len(problems) > VIOLATIONS_SHOWN:

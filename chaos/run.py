@@ -18,12 +18,14 @@ from chaos.block_workload import BlockWorkload
 from chaos.cluster import ChaosCluster
 from chaos.faults import FaultInjector
 from chaos.history import BucketHistory
-from chaos.schedule import LASTING, SIGNAL_KINDS, Fault, FaultStep, TargetRole
+from chaos.schedule import LASTING, SIGNAL_KINDS, WITH_WAITING_READS, Fault, FaultStep, TargetRole
+from chaos.waiting_reads import WaitingReads
 from chaos.workload import LoadSettings, Workload, WriteGaps
 
 POLICIES = {"copies": "replicated(3)", "coded": "ec(4,2)"}
 SETTLE_SECONDS_MAX = 30.0
 REPAIR_SECONDS_MAX = 180.0
+DAMAGE_CODES = {"fragments-damaged", "under-protected", "disk-put-back", "volume-waiting", "writes-lost"}
 DEFAULT_LOAD = LoadSettings()
 
 ProgressCallback = Callable[[str], None]
@@ -62,6 +64,8 @@ class RoundResult:
     n_device_snapshots: int = 0
     n_kills: int = 0
     n_flips: int = 0
+    n_damaged_files: int = 0
+    n_overwrites: int = 0  # behind a paused or isolated owner
     seconds: float = 0.0
 
     @property
@@ -116,7 +120,8 @@ class _Run:
     ) -> None:
         self._site, self._store, self._seed = site, store, seed
         self._verdict, self._log = verdict, log
-        self._faults = FaultInjector(site, seed, self._violate)
+        self._waiting_reads = WaitingReads(site.cluster, store, seed)
+        self._faults = FaultInjector(site, seed, self._violate, self._waiting_reads)
         self._histories: dict[str, BucketHistory] = {}
         self._workloads: dict[str, Workload] = {}
 
@@ -126,6 +131,9 @@ class _Run:
             bucket = await self._store.create_bucket(name, policy=policy)
             history = self._histories[name] = BucketHistory(self._seed)
             self._workloads[name] = Workload(bucket, history, WriteGaps(), self._seed, load)
+        if any(fault.kind in WITH_WAITING_READS for step in steps for fault in step.faults):
+            await self._waiting_reads.create_buckets()
+            self._histories |= self._waiting_reads.histories
         numbering = await BlockWorkload.create(self._store, self._seed, load)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(numbering.run)
@@ -145,14 +153,15 @@ class _Run:
         self._log("Fault injection is complete. Restarting all daemons and reading all data back from disk.")
         await self._faults.kill_all()
         await self._wait_until_live()
-        for name, workload in self._workloads.items():
+        for workload in self._workloads.values():
             await workload.verify()
-            history = self._histories[name]
+            self._verdict.n_snapshots += workload.n_snapshots
+        await self._waiting_reads.verify()
+        for name, history in self._histories.items():
             self._verdict.violations += [f"{name}: {violation}" for violation in history.violations]
             self._verdict.n_writes += history.n_writes
             self._verdict.n_reads += history.n_reads
             self._verdict.n_bytes += history.n_bytes
-            self._verdict.n_snapshots += workload.n_snapshots
         try:
             await numbering.verify()
         except BlockStoreError as error:
@@ -161,6 +170,8 @@ class _Run:
         self._verdict.n_device_writes = numbering.numbering.acknowledged
         self._verdict.n_device_snapshots = numbering.n_snapshots
         self._verdict.n_kills, self._verdict.n_flips = self._faults.n_kills, self._faults.n_flips
+        self._verdict.n_damaged_files = self._faults.n_damaged_files
+        self._verdict.n_overwrites = self._waiting_reads.n_overwrites
 
     async def _run_step(self, number: int, step: FaultStep, numbering: BlockWorkload) -> None:
         await trio.sleep(step.pause)
@@ -200,6 +211,8 @@ class _Run:
         for fault in faults:
             taken = [target.node for target in targets]
             free = [node for node in self._site.nodes if node not in taken]
+            candidates = await self._faults.fetch_candidates(fault)
+            free = [node for node in free if node in candidates] or free
             fitting = [node for node in free if node.node in roles[fault.aim]] or free
             node = fitting[fault.index % len(fitting)]
             targets.append(_Target(fault, node, fault.aim if node.node in roles[fault.aim] else "anyone"))
@@ -228,11 +241,7 @@ class _Run:
                     is_read = all(disk.finished > wall for disk in await self._store.scrub())
                     status = await self._store.status(timeout=2.0)
                     codes = {fact.code for fact in status.facts}
-                    if (
-                        is_read
-                        and not status.repairs
-                        and not codes & {"fragments-damaged", "under-protected"}
-                    ):
+                    if is_read and not status.repairs and not codes & DAMAGE_CODES:
                         self._log(f"   repair completed in {time.monotonic() - began:.1f} s")
                         return
                 except BlockStoreError as error:

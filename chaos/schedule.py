@@ -4,8 +4,8 @@ A fault targets a role (the control plane leader, a bucket's owner, or any node)
 when the fault is injected. The faults of one step overlap on different nodes. The next step begins when all
 daemons are back and all damage is repaired.
 
-A step affects at most two nodes, which the policies must survive. With replicated(3), no data is lost then,
-but operations that need more members wait.
+Unless it crashes all nodes, a step affects at most two, which the policies must survive. With replicated(3),
+no data is lost then, but operations that need more members wait.
 """
 
 from __future__ import annotations
@@ -29,6 +29,9 @@ FaultKind = Literal[
     "rot",
     "rotlog",
     "wipe",
+    "damage",
+    "pause",
+    "isolate",
 ]
 TargetRole = Literal["leader", "owner", "anyone"]
 
@@ -46,18 +49,36 @@ DESCRIPTIONS: dict[FaultKind, str] = {
     "rot": "bits flip in a node's fragments and journals; then all disks are scrubbed",
     "rotlog": "a node is killed and restarted with a flipped bit in its control plane log",
     "wipe": "a node is killed and restarted with empty disks",
+    "damage": "all nodes crash, one disk's open journals are damaged, and the nodes boot in two waves",
+    "pause": "an owner gets SIGSTOP, its key is overwritten, and reads wait in its sockets until SIGCONT",
+    "isolate": "an owner is partitioned, its key is overwritten, and reads reach it when the partition heals",
 }
 KINDS: tuple[FaultKind, ...] = tuple(DESCRIPTIONS)
-SIGNAL_KINDS: tuple[FaultKind, ...] = ("kill", "freeze", "restart", "rot", "rotlog", "wipe")
+SIGNAL_KINDS: tuple[FaultKind, ...] = (
+    "kill",
+    "freeze",
+    "restart",
+    "rot",
+    "rotlog",
+    "wipe",
+    "damage",
+    "pause",
+)
 """Faults that need only processes and files. The others need namespaces and loop devices (`network.py`)."""
-LASTING: tuple[FaultKind, ...] = ("rot", "wipe")
+LASTING: tuple[FaultKind, ...] = ("rot", "wipe", "damage")
 """Faults that leave damage to repair."""
-ALONE: tuple[FaultKind, ...] = ("blackout",)
+ALONE: tuple[FaultKind, ...] = ("blackout", "damage")
+WITH_WAITING_READS: tuple[FaultKind, ...] = ("pause", "isolate")
+"""Faults that target the owner of a quiet bucket (`waiting_reads.py`)."""
 AIMS: tuple[TargetRole, ...] = ("leader", "owner", "anyone")
 CONCURRENT_FAULTS_MAX = 2
 
-HOLD_SECONDS: dict[FaultKind, tuple[float, float]] = {"full": (4.0, 8.0), "rot": (1.0, 2.0)}
-"""The shortest and longest duration by fault kind. A full disk only matters when a new slot is created."""
+HOLD_SECONDS: dict[FaultKind, tuple[float, float]] = {
+    "full": (4.0, 8.0),  # A full disk only matters when a new slot is created.
+    "rot": (1.0, 2.0),
+    "damage": (3.0, 5.0),  # The first wave needs time for an election and for takeovers.
+}
+"""The shortest and longest duration by fault kind."""
 USUAL_HOLD_SECONDS = (0.5, 3.0)
 PAUSE_SECONDS = (0.8, 1.8)
 

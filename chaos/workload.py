@@ -56,6 +56,19 @@ class WriteGaps:
         self.longest = 0.0
 
 
+async def check_read(bucket: aio.Bucket, history: BucketHistory, name: str) -> None:
+    """Read an object, and check the result against the history."""
+    floor = history.floor(name)
+    try:
+        data = await bucket.get(name)
+    except NotFound:
+        data = None
+    except BlockStoreError as error:
+        history.violations.append(f"reading {name} failed: {error!r}")
+        return
+    history.check(name, floor, data)
+
+
 class Workload:
     """The clients of one bucket, which run until stopped."""
 
@@ -110,15 +123,7 @@ class Workload:
             await trio.sleep(self._load.pace)
 
     async def _check(self, name: str) -> None:
-        floor = self._history.floor(name)
-        try:
-            data = await self._bucket.get(name)
-        except NotFound:
-            data = None
-        except BlockStoreError as error:
-            self._history.violations.append(f"reading {name} failed: {error!r}")
-            return
-        self._history.check(name, floor, data)
+        await check_read(self._bucket, self._history, name)
 
     async def snapshot(self, name: str) -> None:
         """Take a snapshot and record the range of versions that it may contain for each object."""
