@@ -17,10 +17,10 @@ from collections.abc import Generator, Iterable
 from contextlib import contextmanager
 
 from blockstore.errors import InvalidRequest
-from blockstore.runtime.machine.memory_file import create_memory_file
 
 NO_CHECK_TIME = 0x200000
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python does not export."""
+_MFD_CLOEXEC = 1
 
 
 def server_context(ca_pem: str, certificate_pem: str, key_pem: str) -> ssl.SSLContext:
@@ -59,6 +59,27 @@ class TrustStore:
 def fingerprint_of(der: bytes) -> str:
     """Return a certificate's fingerprint, the hex SHA-256 of its DER form."""
     return hashlib.sha256(der).hexdigest()
+
+
+def create_memory_file(name: str) -> int:
+    """Return the descriptor of an anonymous file in memory, through which OpenSSL can load a private key.
+
+    `name` appears only in `/proc`.
+
+    Raises:
+        OSError: With ENOSYS if the system has no such files.
+    """
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name)
+    import ctypes  # Builds for an old C library, such as conda-forge's, lack the standard function.
+
+    library = ctypes.CDLL(None, use_errno=True)
+    if not hasattr(library, "memfd_create"):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+    fd: int = library.memfd_create(name.encode(), _MFD_CLOEXEC)
+    if fd < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return fd
 
 
 def _context(protocol: int, ca_pem: str, certificate_pem: str, key_pem: str) -> ssl.SSLContext:
