@@ -39,6 +39,11 @@ class InventoryResult:
     """Whether the disk lacks acknowledged data of an open chunk, which the table cannot record as a fault."""
     recovered: tuple[ChunkId, ...] = ()
     """Open chunks whose fragment the disk's node has recovered at a restart, so it may be too short."""
+    awaiting_seal: frozenset[ChunkId] = frozenset()
+    """Chunks that were open when the listing began, and whose fragment may fall short of the sealed length.
+
+    The disk must be listed again once one of them is sealed, which may already have happened.
+    """
 
 
 class DiskInventory:
@@ -47,11 +52,12 @@ class DiskInventory:
     Run `prepare` before the first page is requested, and `finish` after the last one has arrived.
     """
 
-    def __init__(self, table: ChunkTable, disk: DiskId, repairs: RepairPlanner) -> None:
-        self._table, self._disk, self._repairs = table, disk, repairs
+    def __init__(self, table: ChunkTable, disk: DiskId, repairs: RepairPlanner, epoch: int) -> None:
+        self._table, self._disk, self._repairs, self._epoch = table, disk, repairs, epoch
         self._expected: ChunkMap[int] = ChunkMap()
         """The shard of each sealed chunk that has not been listed yet."""
         self._open: set[ChunkId] = set()
+        self._awaiting_seal: set[ChunkId] = set()
         self._n_faults = 0
         self._unexpected: ChunkMap[None] = ChunkMap()
         self._to_seal: list[tuple[ChunkId, int]] = []
@@ -62,6 +68,7 @@ class DiskInventory:
         """Note the fragments that the disk must have as of this call."""
         disk = self._disk
         self._open = {chunk for chunk, entry in self._table.open_chunks() if disk in entry.placement.disks}
+        self._awaiting_seal = set(self._open)
         groups = [
             (group.chunks.copy(), group.placement.disks.index(disk))
             for group in self._table.groups.values()
@@ -80,6 +87,9 @@ class DiskInventory:
             is_short = entry is not None and state.is_known is False and state.length < entry.committed
             if not state.damaged and not is_short:
                 self._open.discard(chunk)
+            # A takeover may have chosen an earlier epoch's length without this member.
+            if chunk.epoch == self._epoch and _is_receiving_appends(state):
+                self._awaiting_seal.discard(chunk)
             if entry is None or self._disk not in entry.placement.disks:
                 self._unexpected[chunk] = None
             elif entry.length == OPEN and state.damaged:
@@ -127,7 +137,13 @@ class DiskInventory:
             not self._n_faults and not self._open,
             any(entry.purpose == JOURNAL or entry.committed > 0 for _, entry in still_open),
             tuple(self._recovered),
+            frozenset(self._awaiting_seal),
         )
+
+
+def _is_receiving_appends(state: FragmentState) -> bool:
+    """Return True if neither a restart nor damage is known to have cut the fragment off from its writer."""
+    return state.is_known is not False and not state.doubtful and not state.damaged
 
 
 def is_stray(

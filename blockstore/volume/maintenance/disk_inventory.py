@@ -7,6 +7,9 @@ foreign chunks.
 
 Faults are not journaled, so a new owner does not know those that its predecessor found. The disks that held
 fragments at the takeover are therefore *unverified* until this owner has listed them.
+
+A fragment can be compared only with a sealed length, and a takeover's lengths enter the table only with the
+first journal batch. A disk is therefore listed again after the seal of a chunk that its listing left open.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ from blockstore.runtime.loop.slices import Sliced, for_each_slice, run_sliced
 from blockstore.volume.chunks.chunk_map import ChunkMap
 from blockstore.volume.chunks.inventory import DiskInventory, find_moved_fragments, is_stray
 from blockstore.volume.chunks.repair import DiskStates, RepairPlanner
-from blockstore.volume.chunks.table import DATA, with_disk
+from blockstore.volume.chunks.table import DATA, OPEN, with_disk
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.fragment_search import find_fragments
 from blockstore.volume.journal.owner_context import OwnerContext
@@ -110,6 +113,8 @@ class DiskExaminer:
         self._rests_until: dict[DiskId, float] = {}
         self._missing_open: dict[DiskId, frozenset[ChunkId]] = {}
         """Open chunks that were missing in the last listing. They are sealed if they are missing again."""
+        self._awaiting_seal: dict[DiskId, frozenset[ChunkId]] = {}
+        """The chunks whose fragments the last listing could not judge, because they had no final length."""
         self._retained_strays: dict[DiskId, ChunkMap[None]] = {}
         """Strays that are not queued for deletion yet, usually because a checkpoint still refers to them."""
         self._foreign_after: ChunkId | None = None
@@ -199,12 +204,16 @@ class DiskExaminer:
                 continue
             reason = (node.incarnation + disk.attachments, control.n_damaged(disk.disk))
             last_reason, examined_at = self._examined.get(disk.disk, (None, float("-inf")))
-            if last_reason != reason or now - examined_at > (
-                EXAMINE_DAMAGED_SECONDS if reason[1] else EXAMINE_SECONDS
-            ):
+            interval = EXAMINE_DAMAGED_SECONDS if reason[1] else EXAMINE_SECONDS
+            if last_reason != reason or now - examined_at > interval or self._has_unchecked_seal(disk.disk):
                 queried_at = self._queried_at.get(disk.disk, float("-inf"))
                 due.append((queried_at, position % len(disks), disk.disk, reason))
         return due
+
+    def _has_unchecked_seal(self, disk: DiskId) -> bool:
+        """Return True if a chunk that the disk's last listing could not judge has been sealed since."""
+        entries = map(self._table.find, self._awaiting_seal.get(disk, ()))
+        return any(entry is not None and entry.length != OPEN for entry in entries)
 
     async def _examine_for(self, chosen: DiskId, reason: _Reason) -> None:
         """Examine a disk and remember the reason, unless the listing fails."""
@@ -235,7 +244,7 @@ class DiskExaminer:
 
     async def _examine(self, disk: DiskId) -> None:
         """List the volume's fragments on a disk and act on strays, faults and missing seals."""
-        inventory = DiskInventory(self._table, disk, self._repairs)
+        inventory = DiskInventory(self._table, disk, self._repairs, self._owner.epoch)
         await run_sliced(inventory.prepare())
         unconfirmed = self.unconfirmed_seals.chunks_on(disk)
         unconfirmed_states: dict[ChunkId, FragmentState] = {}
@@ -255,7 +264,8 @@ class DiskExaminer:
             await self.unconfirmed_seals.check(disk, unconfirmed, unconfirmed_states)
         if n_listed >= PAGE_FRAGMENTS:
             self._rests_until[disk] = self._services.clock.now() + n_listed * REST_SECONDS_PER_FRAGMENT
-        if disk in self.unverified and not findings.lacks_open_data:
+        self._awaiting_seal[disk] = findings.awaiting_seal
+        if disk in self.unverified and not findings.lacks_open_data and not self._has_unchecked_seal(disk):
             self.unverified -= {disk}
         self._retained_strays[disk] = findings.unexpected
         for chunk, length in findings.to_seal:

@@ -141,7 +141,7 @@ def checkpoint_and_load(state: VolumeState) -> Sliced[VolumeState]:
 
 
 def list_empty_disk(state: VolumeState) -> Sliced[object]:
-    inventory = DiskInventory(state.chunks, DiskId(2), RepairPlanner(VOLUME, state.chunks))
+    inventory = DiskInventory(state.chunks, DiskId(2), RepairPlanner(VOLUME, state.chunks), 1)
     yield from inventory.prepare()
     return (yield from inventory.finish())
 

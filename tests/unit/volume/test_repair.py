@@ -64,8 +64,10 @@ def faulty_fragments(chunks: ChunkTable) -> set[Fragment]:
     }
 
 
-def begin_inventory(chunks: ChunkTable, repairs: RepairPlanner | None = None, disk: int = 3) -> DiskInventory:
-    inventory = DiskInventory(chunks, DiskId(disk), repairs or RepairPlanner(VOLUME, chunks))
+def begin_inventory(
+    chunks: ChunkTable, repairs: RepairPlanner | None = None, disk: int = 3, epoch: int = 1
+) -> DiskInventory:
+    inventory = DiskInventory(chunks, DiskId(disk), repairs or RepairPlanner(VOLUME, chunks), epoch)
     run_unsliced(inventory.prepare())
     return inventory
 
@@ -259,3 +261,24 @@ def test_recovered_open_fragment_without_its_referenced_data_leaves_the_disk_unv
             [FragmentState(DiskId(3), chunk(1), length, False, shard_index=2, is_known=False)]
         )
         assert run_unsliced(inventory.finish()).lacks_open_data == lacks_data
+
+
+def test_chunks_sealed_during_a_listing_need_another_unless_their_fragments_were_being_written() -> None:
+    chunks = table(o1=(1, 2, 3), o2=(1, 2, 3), o3=(1, 2, 3), o4=(1, 2, 3), o5=(1, 2, 4), c6=(1, 2, 3))
+    inventory = begin_inventory(chunks)
+    for number in range(1, 6):
+        chunks.seal(chunk(number), KiB)
+    inventory.on_listed(
+        [
+            FragmentState(DiskId(3), chunk(1), 1, False, shard_index=2, is_known=True),
+            FragmentState(DiskId(3), chunk(2), 1, False, shard_index=2, is_known=False),
+            FragmentState(DiskId(3), chunk(3), 1, False, doubtful=True, shard_index=2),  # an older release
+        ]
+    )
+    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2), chunk(3), chunk(4)}
+
+
+def test_open_chunk_of_an_earlier_epoch_needs_a_listing_after_its_seal() -> None:
+    inventory = begin_inventory(table(o1=(1, 2, 3)), epoch=2)
+    inventory.on_listed([FragmentState(DiskId(3), chunk(1), 1, False, shard_index=2, is_known=True)])
+    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(1)}
