@@ -280,7 +280,7 @@ class ClusterFaultInjector:
             return False
         self._faulted_nodes[one] = None
         async with self.administrator.destroy_lock:
-            is_done = await self._may_be_wiped(one) and may(one.node_file)
+            is_done = await self.may_lose_disk(one) and may(one.node_file)
             if is_done:
                 self._log_fault(one, text)
                 self._cluster.kill(one, power=True)
@@ -291,7 +291,7 @@ class ClusterFaultInjector:
         del self._faulted_nodes[one]
         return is_done
 
-    async def _may_be_wiped(self, sim_node: SimNode) -> bool:
+    async def may_lose_disk(self, sim_node: SimNode) -> bool:
         """Decide from the actual disk contents, not from status, whether the node's data may be lost."""
         return (
             await self.administrator.wait_for_redundancy()

@@ -27,12 +27,14 @@ from tests.support.simulation.faults import ClusterFaultInjector
 from tests.support.simulation.machines import draw_layout
 from tests.support.simulation.monitor import ClusterMonitor
 from tests.support.simulation.node_restore import RestoreInjector
+from tests.support.simulation.outages import OutageInjector
 from tests.support.simulation.placement_checks import summarize_problems
 from tests.support.simulation.plan import CLOCK_RATES, FaultPlan, draw_plan
 from tests.support.simulation.product_log import ProductLog, capture_product_log
 from tests.support.simulation.regression_seeds import REGRESSION_SEEDS
 from tests.support.simulation.safety_oracle import DEATH_SECONDS
 from tests.support.simulation.slow_disk import SlowDiskInjector
+from tests.support.simulation.waiting_reads import WaitingReads
 from tests.support.simulation.workload import EXPECTED_ERRORS, BucketBook, SimBucketWorkload, WorkloadCounters
 from tests.support.simulator.bus import BusFaults
 from tests.support.simulator.net import LinkFaults
@@ -64,6 +66,9 @@ KEEP_CONTROL_MAX = 2
 """Most nodes that keep their control plane state then: fewer than a majority of five voters."""
 DEVICES_IN = 2
 """Seeds with this remainder use block devices instead of clones."""
+OUTAGE_SHARE = 0.5
+"""Fraction of the seeds whose random faults are followed by outages and by reads that wait at old owners."""
+N_OUTAGES = 3
 DEVICE_PACE_SECONDS = 0.05
 IDLE_BUCKET = "idle"
 """The bucket whose only client pauses long enough for it to hibernate."""
@@ -161,6 +166,7 @@ class _Seed:
         self._cloners: list[CloneWorkload] = []
         self._numbering: BlockWorkload | None = None
         self._devices_unused = trio.Event()
+        self._has_latent_damage = bool(plan.victim)
 
     async def run(self) -> None:
         world = self.world
@@ -286,7 +292,7 @@ class _Seed:
             }
             outcome.n_faults, outcome.faults = faults.n_begun, faults.counts
             world.log("all faults are over")
-            await self._recover(store, nursery, faults.administrator)
+            await self._recover(store, nursery, faults)
 
     async def _make_buckets(self, store: aio.Store) -> list[BucketBook]:
         coded = self._rng.choice(("ec(2,1)", "ec(4,2)"))
@@ -346,7 +352,7 @@ class _Seed:
                 await numbering.snapshot(f"snapshot-{n_asked}")
         self._devices_unused.set()
 
-    async def _recover(self, store: aio.Store, nursery: trio.Nursery, administrator: SimOperator) -> None:
+    async def _recover(self, store: aio.Store, nursery: trio.Nursery, faults: ClusterFaultInjector) -> None:
         """Check that the cluster recovers after the faults and that all acknowledged data is intact."""
         world, watch = self.world, self._watch
         seconds = await self._seconds_until_available(store)
@@ -357,6 +363,9 @@ class _Seed:
         self._outcome.recovery_seconds = seconds
         world.log(f"everything answers and writes after {seconds:.1f} s")
         await self._slow_disk.end(store)
+        if not await self._inject_outages(store, faults):
+            nursery.cancel_scope.cancel()
+            return
         while self._tally.n_acknowledged < self._n_operations:
             await self._pause(0.5)
         for workload, _ in self._workloads:
@@ -371,7 +380,7 @@ class _Seed:
             await self._cut_power_everywhere(store, loses_control=loses_control)
         await self._wait_for_repair()
         await self._cut_a_link(store)
-        stopped = await self._stop_some(administrator)
+        stopped = await self._stop_some(faults.administrator)
         for workload, bucket in self._workloads:
             await workload.verify(bucket)
         for cloner in self._cloners:
@@ -386,6 +395,27 @@ class _Seed:
                 watch.accuse(violation)
         if self._cloners and self._rng.random() < 0.5:
             await self._delete_parents(store)
+
+    async def _inject_outages(self, store: aio.Store, faults: ClusterFaultInjector) -> bool:
+        """Alternate suspended owners and outages under load. Return False if the cluster does not recover."""
+        cluster, watch, rng = self._cluster, self._watch, random.Random(f"outages {self._seed}")
+        victim = cluster.node(self._plan.victim) if self._plan.victim else None
+        outages = OutageInjector(cluster, rng, faults.may_lose_disk, watch.see_safety, victim)
+        reads = WaitingReads(cluster, rng, watch.accuse, watch.see_safety)
+        has_outages = rng.random() < OUTAGE_SHARE and self._seed not in REGRESSION_SEEDS
+        for _ in range(N_OUTAGES * has_outages):
+            await reads.run(rng.choice(self._workloads)[1])
+            await outages.run()
+            if await self._seconds_until_available(store) is None:
+                watch.accuse(f"not everything answers {RECOVERY_SECONDS:.0f} s after an outage")
+                return False
+        self._has_latent_damage = outages.victim is not None
+        self._outcome.conditional_faults |= {
+            "outages with a damaged disk": outages.n_damaged,
+            "and with its node booting early": outages.n_staggered,
+            "reads that waited at a replaced owner": reads.n_delivered,
+        }
+        return True
 
     async def _cut_a_link(self, store: aio.Store) -> None:
         """Check that every node reports a single cut link and no risk to data."""
@@ -434,7 +464,7 @@ class _Seed:
         n = min(Policy.parse(workload.book.policy).m for workload, _ in self._workloads)
         stopped: list[SimNode] = []
         for member in self._rng.sample(self._cluster.nodes, len(self._cluster.nodes)):
-            if len(stopped) < n - bool(self._plan.victim) and await administrator.advice(member) is not None:
+            if len(stopped) < n - self._has_latent_damage and await administrator.advice(member) is not None:
                 self.world.log("is stopped, and not needed", member.machine.name)
                 self._watch.see_safety()
                 self._cluster.kill(member, power=False)

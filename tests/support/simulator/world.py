@@ -45,6 +45,9 @@ class TraceListener(Protocol):
 Spy = Callable[["SimMachine", "SimMachine", Message], None]
 """A hook called with the sender, receiver and message before each request is sent."""
 
+RequestHolder = Callable[["SimMachine", "SimMachine", Callable[[], None]], bool]
+"""A hook called with a request's sender, receiver and delivery. It returns True to deliver it itself."""
+
 
 class SimTrace:
     """A running checksum of all events, with an optional listener for their text."""
@@ -80,6 +83,7 @@ class SimulatedWorld:
         self.rpc = LaneCarrier(self.clock, self.fork(), LinkFaults(), agenda=self.agenda)
         self.bus = BusCarrier(self.fork(), self.clock, BusFaults(), agenda=self.agenda)
         self.spy: Spy | None = None
+        self.holder: RequestHolder | None = None
         self._at: dict[str, SimMachine] = {}  # by name and by address
         self._by_node: dict[NodeId, SimMachine] = {}
 
@@ -152,9 +156,9 @@ class SimulatedWorld:
         self.trace.add(self.clock.now(), f"{sender.name} {receiver.name} {type(about).__name__}".encode())
         if receiver.has_lost_quorum:
             return
-        self.rpc.transmit(
-            sender.name, receiver.name, receiver.guard(deliver, even_off=may_repeat), may_repeat=may_repeat
-        )
+        guarded = receiver.guard(deliver, even_off=may_repeat)
+        if self.holder is None or not self.holder(sender, receiver, guarded):
+            self.rpc.transmit(sender.name, receiver.name, guarded, may_repeat=may_repeat)
 
     def carry_bus(self, sender: NodeId, to: NodeId, message: bytes) -> bool:
         if not self._by_node[sender].is_on:
