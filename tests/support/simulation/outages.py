@@ -23,7 +23,8 @@ from tests.support.simulation.node_restore import turned_on
 from tests.support.simulator.disk import Backup, SimDisk
 
 Damage = Literal["zeroed log", "zeroed data", "older file", "older disk", "truncated", "flipped", "missing"]
-DAMAGES: tuple[Damage, ...] = get_args(Damage)
+DAMAGES: tuple[Damage, ...] = (*get_args(Damage), "flipped", "missing")
+"""The two kinds that a node notices when it starts are drawn twice as often as the others."""
 LATENT_DAMAGES: tuple[Damage, ...] = ("zeroed data", "truncated")
 """Damage that a node may not notice until the data is read."""
 
@@ -32,7 +33,8 @@ PRODUCTION_GRACE: dict[str, int | float] = {
     "LOST_AFTER_SECONDS_URGENT": config.LOST_AFTER_SECONDS_URGENT,
 }
 """No disk is declared lost while its node boots, because that is an exception to the invariant."""
-LATE_SECONDS = (3.0, 8.0)
+LATE_SECONDS = (6.0, 12.0)
+"""Usually long enough for a bare majority to elect a leader and for takeovers to give up waiting."""
 
 
 class OutageInjector:
