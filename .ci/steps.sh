@@ -1,0 +1,69 @@
+# The functions that .ci/run and .ci/full share. A step is a make target with its timeout in minutes, as in `test:20`,
+# so a hanging target does not hide the results of the others.
+results=$(mktemp)
+trap 'rm -f "$results"' EXIT
+
+# record NAME STATUS BEGAN: add a line to the summary.
+record() {
+  local verdict=passed
+  [ "$2" = 0 ] || verdict=FAILED
+  printf '%s %s in %d s\n' "$1" "$verdict" $((SECONDS - $3)) | tee -a "$results" | sed 's/^/== /'
+}
+
+step() {
+  local began=$SECONDS
+  timeout --kill-after=30 "${1#*:}m" make "${1%:*}"
+  record "make ${1%:*}" $? "$began"
+}
+
+# Run two steps that use about one core each at the same time. The second one's output is printed last.
+steps_in_parallel() {
+  local log
+  log=$(mktemp)
+  step "$2" >"$log" 2>&1 &
+  step "$1"
+  wait $!
+  cat "$log" && rm "$log"
+}
+
+# Install the missing ones of these Debian packages, if this is root on Debian. Tests report a skip for a missing program.
+install_packages() {
+  local began=$SECONDS missing=() package
+  [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null || return 0
+  for package; do
+    dpkg-query --show --showformat='${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
+  done
+  [ ${#missing[@]} != 0 ] || return 0
+  echo "== installing ${missing[*]}"
+  timeout 5m apt-get update -qq &&
+    DEBIAN_FRONTEND=noninteractive timeout 10m apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+  record apt-get $? "$began"
+}
+
+# Put an independent S3 server on the PATH for the backup tests, which report a skip if it is missing.
+install_seaweedfs() {
+  local began=$SECONDS
+  ! command -v weed >/dev/null && command -v micromamba >/dev/null || return 0
+  echo "== installing seaweedfs"
+  timeout 10m micromamba create --quiet --yes --prefix "$PWD/.venv-seaweedfs" --override-channels --channel conda-forge \
+    seaweedfs >/dev/null
+  record micromamba $? "$began"
+  mkdir -p .venv-seaweedfs/only && ln -sf ../bin/weed .venv-seaweedfs/only/weed
+  PATH="$PWD/.venv-seaweedfs/only:$PATH"
+}
+
+run_gate() {
+  step test:20
+  install_packages libnbd-bin e2fsprogs
+  install_seaweedfs
+  steps_in_parallel docs:5 newest-python:10
+  step test-integration:65
+  step lowest:10
+}
+
+# Print the summary, and fail if a step has failed.
+summarize() {
+  echo "== summary"
+  cat "$results"
+  ! grep -q FAILED "$results"
+}
