@@ -142,16 +142,23 @@ def test_holder_of_the_only_tail_may_die_directly_after_the_commit(monkeypatch) 
 
 def test_idle_owner_ends_its_journal_chunk_when_a_member_restarts() -> None:
     async def script(scenario: SimScenario) -> None:
+        async def read_for_a_while() -> None:
+            """Keep the volume from hibernating, which would also end the chunk."""
+            for _ in range(16):
+                await scenario.bucket.get("key")
+                await trio.sleep(0.25)
+
+        await scenario.settled()  # A repair would write to the journal, and so discover the restart.
         await scenario.bucket.put("key", b"value")
+        await read_for_a_while()
         record = volume_record(scenario)
+        assert record.journal[-1].length == OPEN
         member = scenario.cluster.node(
             next(disk for disk in record.journal[-1].disks if disk != record.owner)
         )
         scenario.cluster.kill(member, power=False)
         scenario.cluster.start(member)
-        for _ in range(16):  # Reads keep the volume from hibernating, which would also end the chunk.
-            await scenario.bucket.get("key")
-            await trio.sleep(0.25)
+        await read_for_a_while()
         later = volume_record(scenario)
         assert later.epoch == record.epoch
         assert record.journal[-1] not in later.journal
