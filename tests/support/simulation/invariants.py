@@ -69,6 +69,10 @@ class ClusterInvariants:
         elif before != now:
             self._accuse(f"the sealed fragment of {chunk} on disk {disk} was {before} and is {now}")
 
+    def on_damaged(self, disk: DiskId, chunk: ChunkId) -> None:
+        """Forget the recorded checksum of a fragment whose file an injected fault has changed."""
+        self._sealed.pop((disk, chunk), None)
+
     def on_repaired(self, disk: DiskId, chunk: ChunkId) -> None:
         """Forget the recorded checksum of a fragment that repair has rebuilt."""
         if self._sealed.pop((disk, chunk), None) is not None:

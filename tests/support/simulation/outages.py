@@ -19,6 +19,7 @@ from blockstore.volume.chunks.table import OPEN
 from tests.support.simulation import settings
 from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.fragment_files import FragmentFile, read_fragment_files
+from tests.support.simulation.monitor import ClusterMonitor
 from tests.support.simulation.node_restore import turned_on
 from tests.support.simulator.disk import Backup, SimDisk
 
@@ -43,7 +44,7 @@ class OutageInjector:
         cluster: SimCluster,
         rng: random.Random,
         may_lose_disk: Callable[[SimNode], Awaitable[bool]],
-        before_fault: Callable[[], None],
+        watch: ClusterMonitor,
         victim: SimNode | None,
     ) -> None:
         """Create the injector.
@@ -55,7 +56,7 @@ class OutageInjector:
         self.n_damaged = self.n_staggered = 0
         """Counts of outages with damage, and of those in which the damaged member booted first."""
         self._cluster, self._rng = cluster, rng
-        self._may_lose_disk, self._before_fault = may_lose_disk, before_fault
+        self._may_lose_disk, self._watch = may_lose_disk, watch
 
     async def run(self) -> None:
         """Inject one outage. All nodes have been started when this returns."""
@@ -103,7 +104,7 @@ class OutageInjector:
         }
 
     def _cut_power(self) -> None:
-        self._before_fault()
+        self._watch.see_safety()
         self._cluster.world.log("FAULT power fails everywhere")
         for sim_node in self._cluster.nodes:
             self._cluster.kill(sim_node, power=True)
@@ -124,20 +125,21 @@ class OutageInjector:
 
     def _damage(self, target: SimNode, disk: SimDisk, backup: Backup, journals: list[ChunkId]) -> None:
         """Damage the files of the open journal chunks, or those of all fragments."""
-        damage = self._rng.choice(DAMAGES)
+        damage, disk_id = self._rng.choice(DAMAGES), target.node_file.disks[0].disk
+        with turned_on(disk):
+            files = read_fragment_files(disk, disk_id)
+        is_everywhere = damage == "older disk" or self._rng.random() < 0.25
+        chosen = [file for chunk, file in files.items() if is_everywhere or chunk in journals]
+        if not chosen:
+            return
         if damage == "older disk":
             disk.restore(backup)
-            names = "all files"
         else:
-            with turned_on(disk):
-                files = read_fragment_files(disk, target.node_file.disks[0].disk)
-            is_everywhere = self._rng.random() < 0.25
-            chosen = [file for chunk, file in files.items() if is_everywhere or chunk in journals]
-            if not chosen:
-                return
             for file in chosen:
                 self._damage_file(file, damage, backup)
-            names = ", ".join(f"{file.name} ({file.header.chunk})" for file in chosen)
+        for file in chosen:
+            self._watch.claims.on_damaged(disk_id, file.header.chunk)
+        names = ", ".join(f"{file.name} ({file.header.chunk})" for file in chosen)
         self._cluster.world.log(f"FAULT {damage}: {names}", target.machine.name)
         self.n_damaged += 1
         if damage in LATENT_DAMAGES:

@@ -400,7 +400,7 @@ class _Seed:
         """Alternate suspended owners and outages under load. Return False if the cluster does not recover."""
         cluster, watch, rng = self._cluster, self._watch, random.Random(f"outages {self._seed}")
         victim = cluster.node(self._plan.victim) if self._plan.victim else None
-        outages = OutageInjector(cluster, rng, faults.may_lose_disk, watch.see_safety, victim)
+        outages = OutageInjector(cluster, rng, faults.may_lose_disk, watch, victim)
         reads = WaitingReads(cluster, rng, watch.accuse, watch.see_safety)
         has_outages = rng.random() < OUTAGE_SHARE and self._seed not in REGRESSION_SEEDS
         for _ in range(N_OUTAGES * has_outages):
