@@ -135,8 +135,8 @@ class DiskExaminer:
     def plan_unverified_listings(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the workers that examine the responsive unverified disks, to be run concurrently.
 
-        A disk gets one such attempt per start of its node. After a failure, it takes turns with the other
-        due disks.
+        A disk gets one such attempt per start of its node, and another if a seal has overtaken its listing.
+        After a failure, it takes turns with the other due disks.
         """
         untried = [
             (disk, reason)
@@ -205,7 +205,8 @@ class DiskExaminer:
             reason = (node.incarnation + disk.attachments, control.n_damaged(disk.disk))
             last_reason, examined_at = self._examined.get(disk.disk, (None, float("-inf")))
             interval = EXAMINE_DAMAGED_SECONDS if reason[1] else EXAMINE_SECONDS
-            if last_reason != reason or now - examined_at > interval or self._has_unchecked_seal(disk.disk):
+            has_changed = last_reason != reason or reason[1] > self._damage_seen.get(disk.disk, 0)
+            if has_changed or now - examined_at > interval or self._has_unchecked_seal(disk.disk):
                 queried_at = self._queried_at.get(disk.disk, float("-inf"))
                 due.append((queried_at, position % len(disks), disk.disk, reason))
         return due
@@ -228,7 +229,12 @@ class DiskExaminer:
             self._damage_seen[chosen] = reason[1]
 
     def doubtful(self, damaged: Mapping[DiskId, int]) -> frozenset[DiskId]:
-        """Return the disks with damage that has not yet been checked against this volume."""
+        """Return the disks with damage that has not yet been checked against this volume.
+
+        A count that falls lowers the checked one, so that new damage is not mistaken for repaired damage.
+        """
+        checked = self._damage_seen.items()
+        self._damage_seen = {disk: min(n, damaged[disk]) for disk, n in checked if disk in damaged}
         return frozenset(disk for disk, n in damaged.items() if n > self._damage_seen.get(disk, 0))
 
     def runs_of(self, volumes: Collection[VolumeId]) -> frozenset[Placement]:
@@ -265,7 +271,9 @@ class DiskExaminer:
         if n_listed >= PAGE_FRAGMENTS:
             self._rests_until[disk] = self._services.clock.now() + n_listed * REST_SECONDS_PER_FRAGMENT
         self._awaiting_seal[disk] = findings.awaiting_seal
-        if disk in self.unverified and not findings.lacks_open_data and not self._has_unchecked_seal(disk):
+        if self._has_unchecked_seal(disk):
+            self._tried_incarnations.pop(disk, None)
+        elif disk in self.unverified and not findings.lacks_open_data:
             self.unverified -= {disk}
         self._retained_strays[disk] = findings.unexpected
         for chunk, length in findings.to_seal:

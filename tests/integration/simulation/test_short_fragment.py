@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 
 import pytest
 import trio
@@ -10,9 +10,10 @@ import trio
 from blockstore.errors import PreconditionFailed
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.volume.chunks.table import DATA
+from blockstore.volume.maintenance.repair_driver import SCAN_SECONDS
 from tests.integration.simulation.test_damaged_replica import boot
 from tests.integration.simulation.test_first_inventory import before_listings
-from tests.integration.simulation.test_hibernation import service_of, until
+from tests.integration.simulation.test_hibernation import owner_of, service_of, until
 from tests.support.simulation.fragment_files import read_fragment_files
 from tests.support.simulation.scenario import SimScenario, run
 
@@ -104,3 +105,38 @@ def test_fragment_has_all_referenced_data_but_is_shorter_than_the_seal(crashes_a
         assert await scenario.has_all_values()
 
     run("replicated(3)", 3, script, SETTINGS, is_monitored=True)
+
+
+def test_disks_are_listed_concurrently_again_after_a_seal_overtook_their_listings(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def script(scenario: SimScenario) -> None:
+        await scenario.settled()
+        await scenario.bucket.put("last", LAST_VALUE)
+        fragment, times = DataFragment(scenario), defaultdict[DiskId, list[float]](list)
+
+        async def delay_until_sealed(disk: DiskId) -> None:
+            times[disk].append(trio.current_time())
+            await until(fragment.is_sealed_in_table)
+
+        scenario.cluster.kill(owner_of(scenario), power=False)
+        before_listings(monkeypatch, delay_until_sealed)
+        await scenario.bucket.put("later", b"value")  # A hibernating volume lists all due disks anyway.
+        await until(fragment.is_sealed_in_table)
+        await until(lambda: len(service_of(scenario).repair._examiner.unverified) == 1)
+        second_times = [listed_at[1] for listed_at in times.values() if len(listed_at) > 1]
+        assert len(second_times) == 5
+        assert max(second_times) - min(second_times) < SCAN_SECONDS
+
+    run("ec(4,2)", 6, script, SETTINGS)
+
+
+def test_new_damage_is_not_mistaken_for_repaired_damage() -> None:
+    async def script(scenario: SimScenario) -> None:
+        examiner, disk = service_of(scenario).repair._examiner, DiskId(1)
+        await examiner._examine_for(disk, (0, 2))
+        assert not examiner.doubtful({disk: 2})
+        assert not examiner.doubtful({disk: 1})
+        assert examiner.doubtful({disk: 2}) == {disk}
+
+    run("replicated(3)", 3, script, SETTINGS)
