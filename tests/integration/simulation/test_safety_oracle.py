@@ -42,6 +42,7 @@ class OracleHarness:
     accused: list[str] = field(default_factory=list[str])
     now: float = 0.0
     unacknowledged: frozenset[str] = frozenset()
+    strays: frozenset[tuple[str, int]] = frozenset()
 
     def __post_init__(self) -> None:
         self.check_images = SafetyOracle(self.accused.append)
@@ -66,6 +67,7 @@ class OracleHarness:
                 heard=running,
                 is_calm=True,
                 unacknowledged=self.unacknowledged,
+                strays=self.strays,
             )
             self.check_images.observe_epoch(moment)
             self.check_images.check_claim(replace(self.respond, **said))
@@ -116,6 +118,13 @@ def test_unacknowledged_chunks_are_exempt_from_guarantees(court: OracleHarness) 
 def test_offline_copy_permits_removal_but_not_stopping(court: OracleHarness) -> None:
     violations = court.hear(2 * DEATH_SECONDS, copies(3, 4), NODES - {4}, margin=0)
     assert set(violations) == {"node 1 says that node 3 may stop, and c is read from it only"}
+
+
+def test_nothing_is_read_from_a_stray(court: OracleHarness) -> None:
+    court.strays = frozenset({("c", 3)})
+    assert not court.hear(2 * DEATH_SECONDS, copies(3, 4), NODES - {4}, margin=0)
+    court.strays = frozenset({("c", 4)})
+    assert court.hear(1.0, copies(3, 4), NODES - {4}, margin=0)
 
 
 def test_voter_needed_for_quorum_may_not_stop(court: OracleHarness) -> None:

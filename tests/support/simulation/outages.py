@@ -13,7 +13,7 @@ from typing import Literal, get_args
 import trio
 
 from blockstore import config
-from blockstore.codec.files.fragment_file import RECORD_BYTES
+from blockstore.codec.files.fragment_file import RECORD_BYTES, SlotState
 from blockstore.ids import ChunkId, DiskId
 from blockstore.volume.chunks.table import OPEN
 from tests.support.simulation import settings
@@ -28,6 +28,8 @@ DAMAGES: tuple[Damage, ...] = (*get_args(Damage), "flipped", "missing")
 """The two kinds that a node notices when it starts are drawn twice as often as the others."""
 LATENT_DAMAGES: tuple[Damage, ...] = ("zeroed data", "truncated")
 """Damage that a node may not notice until the data is read."""
+LOG_DAMAGES: tuple[Damage, ...] = ("zeroed log", "flipped")
+"""Damage that is latent in a sealed fragment, whose records are not read at a start."""
 
 PRODUCTION_GRACE: dict[str, int | float] = {
     "LOST_AFTER_SECONDS": config.LOST_AFTER_SECONDS,
@@ -36,6 +38,7 @@ PRODUCTION_GRACE: dict[str, int | float] = {
 """No disk is declared lost while its node boots, because that is an exception to the invariant."""
 LATE_SECONDS = (6.0, 12.0)
 """Usually long enough for a bare majority to elect a leader and for takeovers to give up waiting."""
+WAIT_SECONDS_MAX = 30.0
 
 
 class OutageInjector:
@@ -61,6 +64,8 @@ class OutageInjector:
     async def run(self) -> None:
         """Inject one outage. All nodes have been started when this returns."""
         rng = self._rng
+        if not await self._wait_until(self._has_no_restored_disk):  # Such a disk counts as damaged.
+            return
         target = self.victim or rng.choice([*self._journal_members(), *self._cluster.nodes[:1]])
         disk = target.machine.disk(target.node_file.disks[0].directory)
         backup = disk.backup()
@@ -79,6 +84,25 @@ class OutageInjector:
                 await trio.sleep(rng.uniform(0.5, 3.0))
                 self._cut_power()
                 await self._boot(rng.sample(self._cluster.nodes, rng.randrange(3)))
+            await self._wait_until(self._has_booted)
+
+    async def _wait_until(self, is_done: Callable[[], bool]) -> bool:
+        """Return True as soon as the condition holds, or False after `WAIT_SECONDS_MAX`."""
+        with trio.move_on_after(WAIT_SECONDS_MAX):
+            while not is_done():  # noqa: ASYNC110 - polled in simulated time
+                await trio.sleep(0.1)
+        return is_done()
+
+    def _has_no_restored_disk(self) -> bool:
+        return not any(
+            disk.inventory.is_copy for node in self._cluster.running for disk in node.disks.values()
+        )
+
+    def _has_booted(self) -> bool:
+        """Return True if a leader hears all nodes."""
+        running = self._cluster.running
+        numbers = {sim_node.number for sim_node in self._cluster.nodes}
+        return any(node.control.is_leader and numbers.issubset(node.control.live_nodes()) for node in running)
 
     def _open_chunks(self) -> dict[ChunkId, list[SimNode]]:
         """Return the members of each volume's open journal chunk."""
@@ -142,7 +166,10 @@ class OutageInjector:
         names = ", ".join(f"{file.name} ({file.header.chunk})" for file in chosen)
         self._cluster.world.log(f"FAULT {damage}: {names}", target.machine.name)
         self.n_damaged += 1
-        if damage in LATENT_DAMAGES:
+        hits_sealed_log = damage in LOG_DAMAGES and any(
+            file.header.state is SlotState.SEALED for file in chosen
+        )
+        if damage in LATENT_DAMAGES or hits_sealed_log:
             self.victim = target
 
     def _damage_file(self, file: FragmentFile, damage: Damage, backup: Backup) -> None:

@@ -115,25 +115,29 @@ class SafetyMonitor:
         }
         there, sound, ever = dict[ChunkId, Chunk](), dict[ChunkId, Chunk](), dict[ChunkId, Chunk]()
         missing = dict[tuple[DiskId, ChunkId], float]()
-        unacknowledged = set[ChunkId]()
+        unacknowledged, strays = set[ChunkId](), set[tuple[ChunkId, int]]()
+        heard = numbers.intersection(*(node.control.live_nodes() for _, node in running))
         for chunk, needed in self._needed(running, owners):
             if not needed.is_acknowledged:
                 unacknowledged.add(chunk)
             anywhere = {(node, has[chunk]) for node, has in self._last_had.values() if chunk in has}
             here, whole = {piece for piece in anywhere if piece[0] in numbers}, set[Piece]()
+            unexpected = {node for node, _ in here}
             for disk, shard in needed.locations:
                 if disk not in self._last_had:
                     continue
                 piece = self._last_had[disk][0], shard
                 state = self._classify_fragment(disk, chunk, needed, fragments.get(disk), missing)
-                if state == "silent":
-                    anywhere.add(piece)
-                elif state == "gone":
+                unexpected.discard(piece[0])
+                if state == "silent" or (disk in fragments and piece[0] not in heard):
+                    anywhere.add(piece)  # A node that is cut off can report as little as a stopped one.
+                if state == "gone":
                     here.discard(piece)
-                else:
+                elif state != "silent":
                     here.add(piece)
                 if state == "there" and disk not in failing:
                     whole.add(piece)
+            strays |= {(chunk, node) for node in unexpected}
             there[chunk] = needed.k, frozenset(here)
             sound[chunk] = needed.k, frozenset(whole)
             ever[chunk] = needed.k, frozenset(anywhere | here)
@@ -153,9 +157,10 @@ class SafetyMonitor:
                 self.cluster.world.bus.n_lost + self.cluster.world.bus.n_cut,
                 self.n_resets,
             ),
-            heard := numbers.intersection(*(node.control.live_nodes() for _, node in running)),
+            heard,
             heard == numbers and not is_lagging and _is_calm(running, owners),
             frozenset(unacknowledged),
+            frozenset(strays),
         )
 
     def _classify_fragment(

@@ -85,6 +85,8 @@ class SafetyObservation:
     """True if all running nodes see each other and every volume is served."""
     unacknowledged: frozenset[Hashable] = frozenset()
     """Chunks without acknowledged data, which are exempt from guarantees."""
+    strays: frozenset[tuple[Hashable, int]] = frozenset()
+    """Chunks, each with a node that stores a fragment which the owner neither expects nor reads."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +151,9 @@ class SafetyOracle:
                 )
         for node in answer.may_stop.intersection(*(one.heard for one in recent)):
             if node in last_holders(there[-1]):
-                for chunk in _chunks_that(lambda one, node=node: node in _holders(one), there):
+                unread = frozenset(name for name, holder in recent[-1].strays if holder == node)
+                read = [_without(chunks, unread) for chunks in there]
+                for chunk in _chunks_that(lambda one, node=node: node in _holders(one), read):
                     self._accuse(
                         f"{answer.reporter} says that node {node} may stop, and {chunk} is read from it only"
                     )
