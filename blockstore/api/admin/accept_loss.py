@@ -8,7 +8,7 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import AcceptLoss, Status
-from blockstore.errors import NotFound, Unavailable
+from blockstore.errors import NotFound, PreconditionFailed, Unavailable
 
 POLL_SECONDS = 0.2
 
@@ -27,9 +27,12 @@ async def accept_loss(
     volume = next((view for view in (await fetch_status()).volumes if view.name == name), None)
     if volume is None:
         raise NotFound(f"volume {name!r}", "volume", name)
-    await VolumeSession(cluster, volume.name, volume.kind, volume.volume).request(
-        AcceptLoss(discard), timeout
-    )
+    session = VolumeSession(cluster, volume.name, volume.kind, volume.volume)
+    try:
+        await session.request(AcceptLoss(discard), timeout)
+    except PreconditionFailed as error:
+        error.next_step = "Nothing was changed. Run `blockstore cluster status` to see the volume's state."
+        raise
     problem = ("writes-lost" if discard else "volume-waiting", name)
     while any((fact.code, fact.subject) == problem for fact in (await fetch_status()).facts):
         if caller.now() >= deadline:

@@ -52,10 +52,12 @@ def check_lost_writes(views: Views) -> Iterator[Fact]:
                 f"{_describe(volume)} has lost acknowledged writes, because it continued from an incomplete "
                 "copy of its journal.",
                 0.0,
-                "The last writes before that takeover were undone. The volume can be read and written.",
+                "The last writes and snapshots before that takeover were undone. The volume can be read and "
+                "written, and later backups lack them too.",
                 f"The journal records are retained, but cannot be applied any more: {places}.",
-                "Repeat the lost writes or restore them from a backup. Then run "
-                f"`{_command(volume)} --discard` to delete the records.",
+                "Find `journal-unconfirmed` in `blockstore cluster events`, and replace the disk that it "
+                "names. Repeat the lost writes, or restore them from a backup made before that event. Then "
+                f"run `{_command(volume)} --discard` to delete the records.",
                 subject=volume.name,
             )
 

@@ -54,6 +54,8 @@ class TakeoverWait:
     on_begin: Callable[[], None] = lambda: None
     nodes: tuple[NodeId, ...] = ()
     """The nodes that are awaited, or () if the takeover does not wait."""
+    has_usable_copies: bool = True
+    """False if accepting the loss would not end the wait."""
     is_loss_accepted: bool = False
 
 
@@ -102,6 +104,7 @@ async def fence_journal(
                 tails.on_verified(step, is_intact=await _verify(world, step))
             else:
                 tails.on_copied(step, is_complete=await _copy(world, record, step))
+        wait.has_usable_copies = tails.has_usable_copies
         _report_wait(record, wait, tuple(sorted(set(map(views.node_of_disk, tails.blocking_disks())))))
         await check_not_lost(world, placements)
         control_record.current()
@@ -125,10 +128,13 @@ def _report_wait(record: VolumeRecord, wait: TakeoverWait, nodes: tuple[NodeId, 
 
 def _warn_of_risk(world: OwnerServices, record: VolumeRecord, tails: JournalTails) -> None:
     """Tell the operator if the journal's length could not be checked against a second disk."""
-    if tails.risky_chunks():
+    if disks := tails.risky_disks():
+        holders = " and ".join(
+            f"disk {disk} of node {world.control.views.node_of_disk(disk)}" for disk in disks
+        )
         text = (
             f"{kind_words(record.kind).capitalize()} {record.name!r} continues from the only available copy "
-            "of its latest writes. If that disk has lost some of them, they are missing."
+            f"of its latest writes, on {holders}. If that disk has lost some of them, they are missing."
         )
         log.warning("journal_tail_unconfirmed volume=%d text=%r", record.volume, text)
         world.control.event("journal-unconfirmed", text)

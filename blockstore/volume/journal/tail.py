@@ -148,10 +148,18 @@ class JournalTails(FenceResponses):
                 )
 
     def blocking_disks(self) -> list[DiskId]:
-        """Return the members that the takeover waits for, although it could continue if they were lost."""
+        """Return the members that the takeover waits for, because the responses so far do not suffice."""
         ends = self.ends()
-        blocked = (chunk for chunk in self._unsealed if chunk not in ends and self._credible(chunk))
+        blocked = (chunk for chunk in self._unsealed if chunk not in ends and self._reported[chunk])
         return sorted({disk for chunk in blocked for disk in self.awaited_disks(chunk)})
+
+    @property
+    def has_usable_copies(self) -> bool:
+        """Whether the takeover could continue without the silent members.
+
+        It cannot if all responses lack data that the checkpoint refers to.
+        """
+        return all(map(self._credible, self._unsealed))
 
     # --- securing tails
 
@@ -240,6 +248,10 @@ class JournalTails(FenceResponses):
     def risky_chunks(self) -> list[ChunkId]:
         """Return the chunks whose length rests on one disk's word, because the others were given up."""
         return [chunk for chunk in self.ends() if not self._is_conclusive(chunk)]
+
+    def risky_disks(self) -> list[DiskId]:
+        """Return the disks on whose word those lengths rest."""
+        return sorted({disk for chunk in self.risky_chunks() for disk in self._reported[chunk]})
 
     def unconfirmed_seals(self) -> tuple[UnconfirmedSeal, ...]:
         """Return the silent members of the chunks whose length no member knew. They may hold more."""

@@ -154,6 +154,12 @@ class VolumeOwner:
                     f"Volume {self.record.name!r} is not waiting for a second copy of its latest writes, so "
                     "there is no loss to accept."
                 )
+            if not self.wait.has_usable_copies:
+                raise PreconditionFailed(
+                    f"Volume {self.record.name!r} cannot continue from the available copy of its journal, "
+                    "because that copy is known to lack data that the volume needs. Start "
+                    f"{describe_awaited(self.wait.nodes)}, or restore the volume from a backup."
+                )
             text = (
                 f"{str(call.peer).capitalize()} let volume {self.record.name!r} continue without waiting for "
                 f"{describe_awaited(self.wait.nodes)}."

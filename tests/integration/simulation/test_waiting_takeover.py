@@ -82,6 +82,27 @@ def test_status_names_the_awaited_nodes_and_the_command_ends_the_wait() -> None:
     simulate(5, script)
 
 
+def test_loss_cannot_be_accepted_if_the_only_copy_lacks_checkpointed_data() -> None:
+    async def script(scenario: SimScenario) -> None:
+        replica = JournalReplica(scenario, 0)
+        backup = replica.disk.backup()
+        await put_small_values(scenario)
+        await scenario.bucket.snapshot("late")
+        await scenario.bucket.clone("late", "twin")  # A clone needs a checkpoint.
+        replica.disk.restore_file(replica.crash_cluster().name, backup)
+        for sim_node in scenario.cluster.nodes:
+            if sim_node not in replica.other_members:
+                scenario.cluster.start(sim_node)
+        assert (await wait_for_fact(scenario, "volume-waiting")).subject == "x"
+        with pytest.raises(PreconditionFailed):
+            await scenario.store.accept_loss("x")
+        for other in replica.other_members:
+            scenario.cluster.start(other)
+        await check_values(scenario, SMALL_VALUES)
+
+    simulate(5, script)
+
+
 def test_lost_writes_are_reported_and_retained_until_they_are_discarded() -> None:
     async def script(scenario: SimScenario) -> None:
         replica, chunk = await boot_one_member(scenario, is_damaged=True)

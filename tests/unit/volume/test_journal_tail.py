@@ -90,6 +90,14 @@ def test_length_below_the_checkpoint_is_never_chosen() -> None:
     assert not tails.is_settled
 
 
+def test_wait_is_reported_if_the_only_copy_lacks_checkpointed_data() -> None:
+    tails = start(floor=30)
+    assert not tails.blocking_disks()
+    respond(tails, 1, 20)
+    assert tails.blocking_disks() == [2, 3]
+    assert not tails.has_usable_copies
+
+
 def test_giving_up_the_other_members_ends_the_wait_and_is_recorded() -> None:
     given_up = set[int]()
     tails = start(given_up=given_up)
@@ -99,6 +107,7 @@ def test_giving_up_the_other_members_ends_the_wait_and_is_recorded() -> None:
     given_up.add(3)
     assert tails.ends() == {CHUNK: 20}
     assert tails.risky_chunks() == [CHUNK]
+    assert tails.risky_disks() == [1]
     assert tails.unconfirmed_seals() == tuple(UnconfirmedSeal(CHUNK, disk, 20) for disk in DISKS[1:])
 
 
