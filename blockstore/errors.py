@@ -470,15 +470,17 @@ class FileRefused(NoAccess, DiskFailed):
 
 
 class ControlLost(BlockStoreError):
-    """All copies of the control plane's state are lost. The data is still on the disks.
+    """All copies of the control plane's state are lost or outdated. The data is still on the disks.
 
-    Fields: the former location of the state.
+    Fields: the location of the state and, if it is outdated, the evidence.
     """
 
     exit_code = 74
     next_step = "Rebuild it from the disks. Start with `blockstore cluster recover DIRECTORY --plan`."
 
     def _format_message(self) -> str:
+        if len(self.fields) > 1:
+            return f"The control plane state in {self.fields[0]} has lost changes: {self.fields[1]}."
         return f"The control plane state in {self.fields[0]} is missing."
 
 

@@ -130,6 +130,37 @@ def read_snapshot(disk: DiskIo) -> RaftSnapshot | None:
     return max(snapshots, key=lambda snapshot: snapshot.index, default=None)
 
 
+@dataclass(frozen=True, slots=True)
+class StoredLog:
+    """A snapshot and the intact entries that follow it."""
+
+    snapshot: RaftSnapshot
+    entries: tuple[LogEntry, ...]
+    is_damaged: bool
+
+
+def read_log(disk: DiskIo) -> StoredLog | None:
+    """Return what `RaftLog.load` would find, or None if no snapshot is intact.
+
+    This call blocks and modifies nothing.
+    """
+    snapshot = read_snapshot(disk)
+    if snapshot is None:
+        return None
+    replay = RaftLogReplay(snapshot.index)
+    for name in disk.names(FOLDER):
+        digits = name.removeprefix(_SEGMENT_PREFIX)
+        if name.startswith(_SEGMENT_PREFIX) and digits.isdecimal():
+            content = read_redundant_file(disk, f"{FOLDER}/{name}") or b""
+            scanned = scan_segment(content, int(digits))
+            for batch in scanned.batches:
+                replay.on_batch(batch, int(digits))
+            if scanned.damaged or not content:
+                replay.on_damage(name)
+    entries = tuple(entry for entry in replay.above(snapshot)[2] if entry.index > snapshot.index)
+    return StoredLog(snapshot, entries, bool(replay.damage) or not replay.sequence)
+
+
 def may_vote(disk: DiskIo) -> bool:
     """Return True if the disk has a log and its member is not in doubt.
 

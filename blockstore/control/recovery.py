@@ -479,6 +479,8 @@ class _StateBuilder:
         """Advance the node, disk and volume ID counters past IDs that lost changes may have used."""
         for counter in ("node", "disk", "volume"):
             used = [int(key.partition("/")[2]) for key in self._items if key.startswith(f"{counter}/")]
+            if counter == "volume":  # A volume may have left nothing but a fence.
+                used += [volume for scan in self.scans for disk in scan.disks for volume, _ in disk.highest]
             highest = max(self._copy.next_id(counter), 1 + max(used, default=0))
             self._put(counter_key(counter), CounterRecord(highest + IDS_SKIPPED))
         self.report(

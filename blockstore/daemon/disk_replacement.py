@@ -72,6 +72,9 @@ async def replace_empty_disks(
     for location in empty:
         if Path(location.directory).is_absolute() and not accept_external:
             raise empty_disk_error(location, node_file.cluster, how_to_accept)
+    start_flags = replace(
+        start_flags, unopened_disks=tuple(location for location in node_file.disks if location not in empty)
+    )
     async with open_node(
         replace(node_file, disks=()), new_backend(), serves=False, start_flags=start_flags
     ) as node:

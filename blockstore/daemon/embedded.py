@@ -7,9 +7,10 @@ socket in the directory (docs/design/embedded.md).
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,8 @@ from pathlib import Path
 import trio
 
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
+from blockstore.config import OPERATION_SECONDS
+from blockstore.control.disk_removal import MissingDisk, record_presence
 from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disk_replacement import replace_empty_disks
@@ -24,11 +27,17 @@ from blockstore.daemon.embedded_add_disk import add_disks
 from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
-from blockstore.daemon.node import open_node
+from blockstore.daemon.node import StorageNode, open_node
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
-from blockstore.daemon.setup.node_directory import DISK_SUBDIRECTORY, NodeDirectory, NodeFile, path_exists
-from blockstore.errors import AlreadyExists, NotAStore, StoreLocked
+from blockstore.daemon.setup.node_directory import (
+    DISK_SUBDIRECTORY,
+    DiskLocation,
+    NodeDirectory,
+    NodeFile,
+    path_exists,
+)
+from blockstore.errors import AlreadyExists, NotAStore, StoreLocked, TransactionConflict
 from blockstore.node.disk.formatting import is_blank
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.interfaces import Address
@@ -36,6 +45,8 @@ from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.machine.file_systems import warn_if_unreliable
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.volume.serving.hosting_driver import VolumeHost
+
+log = logging.getLogger("blockstore.daemon")
 
 BACKUP_DELAY_SECONDS = 10.0
 """The delay before scheduled backups and expiry start, because a short-lived process would interrupt them."""
@@ -73,6 +84,7 @@ async def run_embedded(
             first.write(node_file)
         if lock is not None and not read_only and _has_blank_disk(first, node_file):
             node_file = await _replace_blank_disks(first, node_file, lock, accept_empty_disks)
+        listed_disks = node_file.disks
         if read_only:
             node_file = _drop_lost_disks(first, node_file)
         elif lock is not None and (new_disks := find_new_disks(first, node_file, paths)):
@@ -83,6 +95,8 @@ async def run_embedded(
         budget_bytes = memory_bytes or read_embedded_budget()
         backend = EmbeddedBackend(first, node_file, lock, read_only=read_only, memory_bytes=budget_bytes)
         async with open_node(node_file, backend) as node:
+            if lost_disks := [location for location in listed_disks if location not in node_file.disks]:
+                await _report_lost_disks(node, lost_disks)
             on_host(node.host)
             background = OwnedNursery()
             await background.open()
@@ -114,6 +128,22 @@ def _drop_lost_disks(first: NodeDirectory, node_file: NodeFile) -> NodeFile:
         location for location in node_file.disks if path_exists(first.path / location.directory / SUPERBLOCK)
     )
     return replace(node_file, disks=present or node_file.disks)
+
+
+async def _report_lost_disks(node: StorageNode, locations: Sequence[DiskLocation]) -> None:
+    """Log the disks that a read-only store lacks, and mark them as missing in its in-memory metadata."""
+    control, now, why = node.control, node.backend.clock.now(), "the disk's files are not there"
+    for location in locations:
+        log.warning("disk_missing disk=%d directory=%s why=%r", location.disk, location.directory, why)
+    missing = {location.disk: MissingDisk(f"{location.directory} ({why})", now) for location in locations}
+    while planned := record_presence(
+        control.views, node=control.me, missing=missing, returned=(), now=now, is_urgent=False,
+        request=control.next_request(),
+    ):  # fmt: skip
+        with suppress(TransactionConflict):
+            await control.transact(
+                planned.compares, planned.puts, request=planned.request, deadline=now + OPERATION_SECONDS
+            )
 
 
 async def _replace_blank_disks(

@@ -15,7 +15,7 @@ from functools import partial
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.decommission import add_disk
 from blockstore.daemon.backends import NodeBackend
-from blockstore.daemon.node import StorageNode, open_node
+from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile
 from blockstore.errors import NotAStore
 from blockstore.ids import DiskId
@@ -37,7 +37,10 @@ async def add_disks(
     Raises:
         NotAStore: A directory belongs to another store, or holds a disk that has been replaced.
     """
-    async with open_node(replace(node_file, disks=()), new_backend(), serves=False) as node:
+    flags = StartFlags(unopened_disks=node_file.disks)
+    async with open_node(
+        replace(node_file, disks=()), new_backend(), serves=False, start_flags=flags
+    ) as node:
         await node.control.started()
         for directory in directories:
             unassigned = [

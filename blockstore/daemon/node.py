@@ -46,15 +46,16 @@ from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
 from blockstore.daemon.backends import AuthCallbacks, NodeBackend, NodeBus
 from blockstore.daemon.disk_attachment import DiskAttachment
-from blockstore.daemon.disk_set import DiskSet
+from blockstore.daemon.disk_set import DiskSet, why_not_disk
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
 from blockstore.daemon.port_probe import probe_data_ports
 from blockstore.daemon.reclaim import reclaim
 from blockstore.daemon.reports import build_node_report, build_vitals, find_dependents
+from blockstore.daemon.setup.log_check import check_log
 from blockstore.daemon.setup.metadata_copies import maintain_metadata_copies, restore_metadata_if_lost
-from blockstore.daemon.setup.node_directory import CONTROL, NodeFile
+from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
 from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -94,6 +95,7 @@ class StartFlags:
     is_copy: bool = False  # The directory was restored from an older copy.
     machine: str = ""  # The machine name that was given when the node was created.
     allows_missing_disks: bool = False  # One usable disk is enough (`disk_set.py`).
+    unopened_disks: tuple[DiskLocation, ...] = ()  # The disks that a preliminary start leaves closed.
 
 
 DEFAULT_START_FLAGS = StartFlags()
@@ -204,8 +206,23 @@ class StorageNode:
         stack.push_async_callback(self.disk_set.close_all)
         await self.disk_set.open_all(node_file.disks, allow_missing=start_flags.allows_missing_disks)
         control_disk = await enter(backend.open_disk(CONTROL))
-        await restore_metadata_if_lost(control_disk, node_file.node, self._data_disks)
+        async with AsyncExitStack() as inspection:
+            unopened = {
+                location.disk: await inspection.enter_async_context(backend.inspect_disk(location.directory))
+                for location in start_flags.unopened_disks
+            }
+            await control_disk.offload(partial(self._check_metadata, control_disk, unopened))
         return control_disk
+
+    def _check_metadata(self, control_disk: DiskIo, unopened: dict[DiskId, DiskIo]) -> None:
+        """Restore or reject a `control/` that is lost or outdated. This blocks.
+
+        A preliminary start must check too, because its commits would hide that the log is too short.
+        """
+        me, cluster = self.node_file.node, self.node_file.cluster
+        restore_metadata_if_lost(control_disk, me, self._data_disks)
+        present = {disk: io for disk, io in unopened.items() if not why_not_disk(io, disk, cluster)}
+        check_log(control_disk, me, self._data_disks | present, self.disks)
 
     async def _read_generations(
         self, control_disk: DiskIo, start_flags: StartFlags, *, serves: bool

@@ -11,7 +11,6 @@ owners of volumes are not urgent, because the journals record them too.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Mapping
 from functools import partial
 
@@ -19,9 +18,8 @@ from blockstore import config
 from blockstore.codec.files.raft_file import RaftSnapshot, decode_snapshot
 from blockstore.consensus.raft_driver import read_snapshot
 from blockstore.control.bootstrap import bootstrap_from_copy
-from blockstore.control.recovery import INDICES_SKIPPED
 from blockstore.control.service import ControlPlane
-from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore
+from blockstore.errors import BlockStoreError, ControlLost, Corrupt
 from blockstore.ids import DiskId, NodeId
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import Clock, DiskIo
@@ -29,11 +27,6 @@ from blockstore.runtime.interfaces import Clock, DiskIo
 log = logging.getLogger("blockstore.daemon")
 
 NAME = "control-copy"
-
-_SUPERSEDED = (
-    "this disk is out of date, because the store was used without it and the other disks now have newer "
-    "data. To keep the newer data, pass an empty directory instead of this one"
-)
 
 _URGENT_FOLDERS = ("", "node/", "disk/", "policy/", "name/", "deleted/", "clone/", "credential/", "counter/")
 """The metadata folders that no other source can reconstruct. "" holds the cluster record."""
@@ -87,38 +80,21 @@ def read_copy(disk: DiskIo) -> RaftSnapshot | None:
         return None
 
 
-async def restore_metadata_if_lost(control_disk: DiskIo, me: NodeId, disks: Mapping[DiskId, DiskIo]) -> None:
-    """Restore `control/` from the newest copy on the data disks if it has no intact snapshot.
+def restore_metadata_if_lost(control_disk: DiskIo, me: NodeId, disks: Mapping[DiskId, DiskIo]) -> None:
+    """Restore `control/` from the newest copy on the data disks if it has no intact snapshot. This blocks.
 
     Raises:
         ControlLost: There is no copy, or no other node could have newer state.
-        NotAStore: The metadata was rebuilt from the other disks while this `control/` was missing.
+        FileRefused: A copy, which may be the newest, cannot be read.
     """
-
-    def take() -> None:
-        own = read_snapshot(control_disk)
-        if own is not None and (len(disks) == 1 or own.members.voters != (me,)):
-            return
-        copies = list[RaftSnapshot]()
-        for disk in disks.values():
-            try:
-                copy = read_copy(disk)
-            except FileRefused:  # The next change rewrites it. If a copy is needed now, it may be the newest.
-                if own is None:
-                    raise
-            else:
-                copies += [] if copy is None else [copy]
-        if own is not None:
-            if any(copy.index > own.index + INDICES_SKIPPED // 2 for copy in copies):
-                raise NotAStore(os.path.dirname(control_disk.path), _SUPERSEDED)
-            return
-        if not copies:
-            raise ControlLost(control_disk.path)
-        bootstrap_from_copy(control_disk, me, max(copies, key=lambda copy: copy.index))
-        log.warning(
-            "control_lost node=%d: Fetching the control plane state from the other nodes. If they have "
-            "also lost it, stop all nodes and run `blockstore cluster recover`.",
-            me,
-        )
-
-    await control_disk.offload(take)
+    if read_snapshot(control_disk) is not None:
+        return
+    copies = [copy for disk in disks.values() if (copy := read_copy(disk)) is not None]
+    if not copies:
+        raise ControlLost(control_disk.path)
+    bootstrap_from_copy(control_disk, me, max(copies, key=lambda copy: copy.index))
+    log.warning(
+        "control_lost node=%d: Fetching the control plane state from the other nodes. If they have "
+        "also lost it, stop all nodes and run `blockstore cluster recover`.",
+        me,
+    )

@@ -23,15 +23,17 @@ import msgspec
 import trio
 
 from blockstore.codec import credential
-from blockstore.codec.files.control_record import NodeRecord
-from blockstore.codec.files.raft_file import encode_snapshot
+from blockstore.codec.files.control_record import NodeRecord, VolumeRecord, decode_record
+from blockstore.codec.files.raft_file import RaftSnapshot, encode_snapshot
 from blockstore.codec.files.recovery_report import (
+    DiskRecoveryReport,
     NodeRecoveryReport,
     decode_recovery_report,
     encode_recovery_report,
 )
 from blockstore.consensus.raft_driver import may_vote, read_snapshot
 from blockstore.control.bootstrap import recover_cluster
+from blockstore.control.lost_commits import CommitEvidence, find_lost_commit
 from blockstore.control.recovery import (
     RecoveryObjection,
     RecoveryResult,
@@ -40,6 +42,7 @@ from blockstore.control.recovery import (
     recover,
 )
 from blockstore.daemon.setup.key_rotation import settle_keys
+from blockstore.daemon.setup.log_check import read_logged_state, read_members_revision
 from blockstore.daemon.setup.machine_name import read_machine_name
 from blockstore.daemon.setup.metadata_copies import NAME, read_copy
 from blockstore.daemon.setup.node_directory import (
@@ -56,7 +59,7 @@ from blockstore.node.disk.survey import survey_disk
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.disk.secret_file import read_secret_file, write_secret_file
 from blockstore.runtime.file_creation import create_directory
-from blockstore.runtime.interfaces import DiskIo
+from blockstore.runtime.interfaces import EMBEDDED, DiskIo
 from blockstore.runtime.net.real_bus import BusKeys
 
 __all__ = ["RecoveryObjection", "RecoveryPlan", "RecoveryStatement", "collect", "recover_control"]
@@ -75,6 +78,7 @@ class RecoveryPlan:
     statements: tuple[RecoveryStatement, ...]
     objections: tuple[RecoveryObjection, ...]
     is_done: bool
+    is_embedded: bool = False
 
 
 def collect(directory: Path, file: Path) -> NodeRecoveryReport:
@@ -116,8 +120,9 @@ async def _recover(
         is_refused = any(item.is_final for item in objections) or (bool(objections) and not insist)
         if carry_out and not is_refused:
             await _apply_recovery([NodeDirectory(path) for path in directories], recovered)
+    first, is_done = findings[0].node, carry_out and not is_refused
     return RecoveryPlan(
-        findings[0].node.node, directories[0], recovered.statements, objections, carry_out and not is_refused
+        first.node, directories[0], recovered.statements, objections, is_done, first.host == EMBEDDED
     )
 
 
@@ -170,18 +175,37 @@ def survey_node(
 ) -> NodeRecoveryReport:
     """Survey the disks and pick the newest metadata copy. This blocks.
 
-    A snapshot that remains in `control/` counts as one more copy. The copy's write time is left unset.
+    A snapshot that remains in `control/` counts as one more copy, and so does the rest of a sole voter's log
+    that has lost commits. The copy's write time is left unset.
     """
     surveys = tuple(survey_disk(disk, cluster) for disk in disks)
     copies = [(read_copy(disk), f"{disk.path}/{NAME}") for disk in disks]
+    has_control = False
     if control is not None:
-        copies.append((read_snapshot(control), control.path))
+        copy_index = max((copy.index for copy, _ in copies if copy is not None), default=0)
+        outdated = _read_if_outdated(control, record.node, copy_index, surveys)
+        copies.append((outdated or read_snapshot(control), control.path))
+        has_control = outdated is None and may_vote(control)
     intact = [(copy, source) for copy, source in copies if copy is not None]
     newest, source = max(intact, key=lambda copy: copy[0].index, default=(None, ""))
     content = b"" if newest is None else encode_snapshot(newest)
-    return NodeRecoveryReport(
-        cluster, record, surveys, control is not None and may_vote(control), content, 0.0, source
+    return NodeRecoveryReport(cluster, record, surveys, has_control, content, 0.0, source)
+
+
+def _read_if_outdated(
+    control: DiskIo, me: NodeId, copy_index: int, surveys: Sequence[DiskRecoveryReport]
+) -> RaftSnapshot | None:
+    """Return the state in a sole voter's log if that log has lost commits, and None otherwise."""
+    logged = read_logged_state(control, me)
+    if logged is None:
+        return None
+    evidence = CommitEvidence(
+        copy_index,
+        read_members_revision(control),
+        [dict(survey.highest) for survey in surveys],
+        [decode_record(note.volume, VolumeRecord, "volume/…") for survey in surveys for note in survey.notes],
     )
+    return logged.to_snapshot() if find_lost_commit(logged, evidence) else None
 
 
 def _record(node_dir: NodeDirectory, stored: NodeFile) -> NodeRecord:

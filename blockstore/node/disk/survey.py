@@ -94,17 +94,30 @@ def _headers(disk: DiskIo, disk_id: DiskId, damaged: list[str]) -> Iterable[Frag
 def _newest_note(disk: DiskIo, headers: Iterable[FragmentHeader]) -> RecoveredNote | None:
     """Return the newest note in the newest journal chunk. Every journal chunk starts with a note."""
     for header in sorted(headers, key=lambda header: header.chunk, reverse=True):
-        file = disk.open(file_name(header.slot))
-        try:
-            position, notes = 0, list[RecoveredNote]()
-            while (batch := _read_batch_header(file, header, position)) is not None:
-                notes += _read_notes(file, header.chunk, position, batch)
-                position += batch.length
-        finally:
-            file.close()
-        if position:
+        n_batches, notes = _read_batches(disk, header)
+        if n_batches:
             return max(notes, key=lambda note: (note.chunk, note.offset), default=None)
     return None
+
+
+def survey_journal_fragment(disk: DiskIo, header: FragmentHeader) -> tuple[int, VolumeRecord | None]:
+    """Return the number of journal batches in a fragment, and the record in its newest note."""
+    n_batches, notes = _read_batches(disk, header)
+    newest = max(notes, key=lambda note: (note.chunk, note.offset), default=None)
+    return n_batches, None if newest is None else decode_record(newest.volume, VolumeRecord, "volume/…")
+
+
+def _read_batches(disk: DiskIo, header: FragmentHeader) -> tuple[int, list[RecoveredNote]]:
+    """Return the number of journal batches in a fragment, and their notes."""
+    file = disk.open(file_name(header.slot))
+    try:
+        position, n_batches, notes = 0, 0, list[RecoveredNote]()
+        while (batch := _read_batch_header(file, header, position)) is not None:
+            notes += _read_notes(file, header.chunk, position, batch)
+            position, n_batches = position + batch.length, n_batches + 1
+    finally:
+        file.close()
+    return n_batches, notes
 
 
 def _read_batch_header(file: DiskFile, header: FragmentHeader, position: int) -> BatchHeader | None:

@@ -363,10 +363,13 @@ def recover(
         "statements": [{"certainty": entry.certainty, "text": entry.text} for entry in planned.statements],
         "objections": [entry.text for entry in planned.objections],
     }
-    success_message = f"Rebuilt the cluster metadata. Start node {planned.first} first, then all other nodes:"
-    print_result(
-        report, f"\n{success_message}\n  blockstore node start {planned.directory}" if planned.is_done else ""
+    next_step = (
+        "Open the store again."
+        if planned.is_embedded
+        else f"Start node {planned.first} first, then all other nodes:\n"
+        f"  blockstore node start {planned.directory}"
     )
+    print_result(report, f"\nRebuilt the cluster metadata. {next_step}" if planned.is_done else "")
 
 
 def _print_advertised_address(listen: str, address: str) -> None:
