@@ -6,7 +6,7 @@ The module performs no I/O; `maintenance/disk_inventory.py` lists the disks.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from blockstore.codec.messages import FragmentState, Placement
 from blockstore.ids import ChunkId, DiskId
@@ -39,10 +39,10 @@ class InventoryResult:
     """Whether the disk lacks acknowledged data of an open chunk, which the table cannot record as a fault."""
     recovered: tuple[ChunkId, ...] = ()
     """Open chunks whose fragment the disk's node has recovered at a restart, so it may be too short."""
-    awaiting_seal: frozenset[ChunkId] = frozenset()
-    """Chunks that were open when the listing began, and whose fragment may fall short of the sealed length.
+    awaiting_seal: Mapping[ChunkId, int] = field(default_factory=dict[ChunkId, int])
+    """The intact length of each fragment that may fall short when its chunk, which was open, is sealed.
 
-    The disk must be listed again once one of them is sealed, which may already have happened.
+    The disk must be listed again once one is sealed at a greater length, which may already have happened.
     """
 
 
@@ -57,7 +57,7 @@ class DiskInventory:
         self._expected: ChunkMap[int] = ChunkMap()
         """The shard of each sealed chunk that has not been listed yet."""
         self._open: set[ChunkId] = set()
-        self._awaiting_seal: set[ChunkId] = set()
+        self._awaiting_seal: dict[ChunkId, int] = {}
         self._n_faults = 0
         self._unexpected: ChunkMap[None] = ChunkMap()
         self._to_seal: list[tuple[ChunkId, int]] = []
@@ -68,7 +68,7 @@ class DiskInventory:
         """Note the fragments that the disk must have as of this call."""
         disk = self._disk
         self._open = {chunk for chunk, entry in self._table.open_chunks() if disk in entry.placement.disks}
-        self._awaiting_seal = set(self._open)
+        self._awaiting_seal = dict.fromkeys(self._open, 0)
         groups = [
             (group.chunks.copy(), group.placement.disks.index(disk))
             for group in self._table.groups.values()
@@ -89,7 +89,9 @@ class DiskInventory:
                 self._open.discard(chunk)
             # A takeover may have chosen an earlier epoch's length without this member.
             if chunk.epoch == self._epoch and _is_receiving_appends(state):
-                self._awaiting_seal.discard(chunk)
+                self._awaiting_seal.pop(chunk, None)
+            elif chunk in self._awaiting_seal and not state.damaged:
+                self._awaiting_seal[chunk] = state.length
             if entry is None or self._disk not in entry.placement.disks:
                 self._unexpected[chunk] = None
             elif entry.length == OPEN and state.damaged:
@@ -137,7 +139,7 @@ class DiskInventory:
             not self._n_faults and not self._open,
             any(entry.purpose == JOURNAL or entry.committed > 0 for _, entry in still_open),
             tuple(self._recovered),
-            frozenset(self._awaiting_seal),
+            self._awaiting_seal,
         )
 
 

@@ -9,7 +9,7 @@ Faults are not journaled, so a new owner does not know those that its predecesso
 fragments at the takeover are therefore *unverified* until this owner has listed them.
 
 A fragment can be compared only with a sealed length, and a takeover's lengths enter the table only with the
-first journal batch. A disk is therefore listed again after the seal of a chunk that its listing left open.
+first journal batch. A disk is therefore listed again if a chunk is sealed at more than its listed length.
 """
 
 from __future__ import annotations
@@ -113,8 +113,8 @@ class DiskExaminer:
         self._rests_until: dict[DiskId, float] = {}
         self._missing_open: dict[DiskId, frozenset[ChunkId]] = {}
         """Open chunks that were missing in the last listing. They are sealed if they are missing again."""
-        self._awaiting_seal: dict[DiskId, frozenset[ChunkId]] = {}
-        """The chunks whose fragments the last listing could not judge, because they had no final length."""
+        self._awaiting_seal: dict[DiskId, Mapping[ChunkId, int]] = {}
+        """The lengths that the last listing could not judge, because their chunks had no final length."""
         self._retained_strays: dict[DiskId, ChunkMap[None]] = {}
         """Strays that are not queued for deletion yet, usually because a checkpoint still refers to them."""
         self._foreign_after: ChunkId | None = None
@@ -135,8 +135,8 @@ class DiskExaminer:
     def plan_unverified_listings(self) -> list[Callable[[], Awaitable[None]]]:
         """Return the workers that examine the responsive unverified disks, to be run concurrently.
 
-        A disk gets one such attempt per start of its node, and another if a seal has overtaken its listing.
-        After a failure, it takes turns with the other due disks.
+        A disk gets one such attempt per start of its node. After a failure, it takes turns with the other
+        due disks.
         """
         untried = [
             (disk, reason)
@@ -212,9 +212,11 @@ class DiskExaminer:
         return due
 
     def _has_unchecked_seal(self, disk: DiskId) -> bool:
-        """Return True if a chunk that the disk's last listing could not judge has been sealed since."""
-        entries = map(self._table.find, self._awaiting_seal.get(disk, ()))
-        return any(entry is not None and entry.length != OPEN for entry in entries)
+        """Return True if a chunk was sealed at more than the disk had of it in its last listing."""
+        return any(
+            (entry := self._table.find(chunk)) is not None and entry.length != OPEN and entry.length > length
+            for chunk, length in self._awaiting_seal.get(disk, {}).items()
+        )
 
     async def _examine_for(self, chosen: DiskId, reason: _Reason) -> None:
         """Examine a disk and remember the reason, unless the listing fails."""
@@ -271,9 +273,7 @@ class DiskExaminer:
         if n_listed >= PAGE_FRAGMENTS:
             self._rests_until[disk] = self._services.clock.now() + n_listed * REST_SECONDS_PER_FRAGMENT
         self._awaiting_seal[disk] = findings.awaiting_seal
-        if self._has_unchecked_seal(disk):
-            self._tried_incarnations.pop(disk, None)
-        elif disk in self.unverified and not findings.lacks_open_data:
+        if disk in self.unverified and not findings.lacks_open_data and not self._has_unchecked_seal(disk):
             self.unverified -= {disk}
         self._retained_strays[disk] = findings.unexpected
         for chunk, length in findings.to_seal:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import Counter
 
 import pytest
 import trio
@@ -10,7 +10,6 @@ import trio
 from blockstore.errors import PreconditionFailed
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.volume.chunks.table import DATA
-from blockstore.volume.maintenance.repair_driver import SCAN_SECONDS
 from tests.integration.simulation.test_damaged_replica import boot
 from tests.integration.simulation.test_first_inventory import before_listings
 from tests.integration.simulation.test_hibernation import owner_of, service_of, until
@@ -107,26 +106,18 @@ def test_fragment_has_all_referenced_data_but_is_shorter_than_the_seal(crashes_a
     run("replicated(3)", 3, script, SETTINGS, is_monitored=True)
 
 
-def test_disks_are_listed_concurrently_again_after_a_seal_overtook_their_listings(
+def test_complete_fragments_verify_their_disks_although_a_seal_overtook_the_listing(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def script(scenario: SimScenario) -> None:
         await scenario.settled()
         await scenario.bucket.put("last", LAST_VALUE)
-        fragment, times = DataFragment(scenario), defaultdict[DiskId, list[float]](list)
-
-        async def delay_until_sealed(disk: DiskId) -> None:
-            times[disk].append(trio.current_time())
-            await until(fragment.is_sealed_in_table)
-
-        scenario.cluster.kill(owner_of(scenario), power=False)
-        before_listings(monkeypatch, delay_until_sealed)
-        await scenario.bucket.put("later", b"value")  # A hibernating volume lists all due disks anyway.
-        await until(fragment.is_sealed_in_table)
-        await until(lambda: len(service_of(scenario).repair._examiner.unverified) == 1)
-        second_times = [listed_at[1] for listed_at in times.values() if len(listed_at) > 1]
-        assert len(second_times) == 5
-        assert max(second_times) - min(second_times) < SCAN_SECONDS
+        fragment, owner = DataFragment(scenario), owner_of(scenario)
+        scenario.cluster.kill(owner, power=False)
+        before_listings(monkeypatch, lambda _: until(fragment.is_sealed_in_table))
+        await scenario.bucket.put("later", b"value")  # A hibernating volume lists its disks again anyway.
+        await until(lambda: not service_of(scenario).repair.is_verifying)
+        assert service_of(scenario).repair._examiner.unverified == {owner.number}
 
     run("ec(4,2)", 6, script, SETTINGS)
 

@@ -275,10 +275,10 @@ def test_chunks_sealed_during_a_listing_need_another_unless_their_fragments_were
             FragmentState(DiskId(3), chunk(3), 1, False, doubtful=True, shard_index=2),  # an older release
         ]
     )
-    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2), chunk(3), chunk(4)}
+    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(2): 1, chunk(3): 1, chunk(4): 0}
 
 
 def test_open_chunk_of_an_earlier_epoch_needs_a_listing_after_its_seal() -> None:
     inventory = begin_inventory(table(o1=(1, 2, 3)), epoch=2)
     inventory.on_listed([FragmentState(DiskId(3), chunk(1), 1, False, shard_index=2, is_known=True)])
-    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(1)}
+    assert run_unsliced(inventory.finish()).awaiting_seal == {chunk(1): 1}
