@@ -44,6 +44,9 @@ class _LastHeartbeat:
 FIRST_HEARING_SECONDS = 3.0
 """Time to first hear a peer. A bus connection that was refused for an unknown key retries twice in it."""
 
+ANNOUNCEMENT_SECONDS = 1.0
+"""Time to first hear a peer once there is a leader, without which a starting node sends no heartbeats."""
+
 RUNNING_SECONDS = 2 * config.HEARTBEAT_SECONDS
 """A longer gap between calls of `LiveSet.on_running` means that this process was paused."""
 
@@ -65,6 +68,15 @@ class LiveSet:
         self._heard: dict[NodeId, _LastHeartbeat] = {}
         self._ran: float | None = None
         self._paused_seconds = 0.0  # total seconds paused, as of `_ran`
+        self._first_hearing_until = started + FIRST_HEARING_SECONDS
+        self._has_had_leader = False
+
+    def on_leader(self, now: float) -> None:
+        """Record that there is a leader. A late first election extends the time for peers to be heard."""
+        if not self._has_had_leader:
+            self._has_had_leader = True
+            until = self._unpaused_time(now) + ANNOUNCEMENT_SECONDS
+            self._first_hearing_until = max(self._first_hearing_until, until)
 
     def on_running(self, now: float) -> None:
         """Record that this process is running. Call this with each heartbeat."""
@@ -102,7 +114,7 @@ class LiveSet:
         """
         if node == self._me or node in self._heard:
             return self.is_live(node, now)
-        return self._unpaused_time(now) - self._started <= FIRST_HEARING_SECONDS
+        return self._unpaused_time(now) <= self._first_hearing_until
 
     def live(self, now: float) -> frozenset[NodeId]:
         """Return the IDs of all live nodes, including this one."""

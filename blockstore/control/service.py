@@ -547,6 +547,8 @@ class ControlPlane:
 
     def _on_changed(self) -> None:
         """Wake parked calls after a state change, and report certificates that are no longer admitted."""
+        if self._replica.leader:
+            self._live.on_leader(self._clock.now())
         self._calls.wake()
         state = self.views.state
         listing = state.folder_modified("credential/"), state.folder_modified("node/")
