@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import math
+
 from blockstore import aio
+from blockstore.codec.files.control_record import CounterRecord, encode_record
 from blockstore.codec.files.fence_file import LAST_EPOCH
+from blockstore.control.state.views import counter_key
 from blockstore.ids import VolumeId
 from tests.support.node_harness import running, until
 
@@ -14,6 +18,9 @@ async def test_store_with_a_long_fence_file_opens_for_reading_and_writing(tmp_pa
     outcomes = []
     async with running(tmp_path) as harness:
         await (await harness.store.create_bucket("b")).put("a", b"value")
+        control = harness.node.control  # Only a volume whose ID was issued can have a fence.
+        issued = (counter_key("volume"), encode_record(CounterRecord(VOLUMES[-1] + 1)))
+        await control.transact((), (issued,), request=control.next_request(), deadline=math.inf)
         [disk] = harness.node.disks.values()
         for volume in VOLUMES:
             disk.fence(volume, LAST_EPOCH, (), outcomes.append)
