@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import contextmanager
 from typing import Any, TypeVar
 
 import outcome
@@ -82,12 +83,22 @@ def simulated_time() -> VirtualTime:
     return clock
 
 
-def run_simulated(seed: int, main: Callable[[], Awaitable[T]]) -> T:
-    """Run `main` under trio and return its result. A seed gives the same execution in every process."""
+@contextmanager
+def seeded_scheduling(seed: int) -> Generator[None]:
+    """Make trio choose the order of runnable tasks from `seed`."""
     rng, was_deterministic = _trio._r, _trio._ALLOW_DETERMINISTIC_SCHEDULING
     state = rng.getstate()
     _trio._ALLOW_DETERMINISTIC_SCHEDULING = True
     rng.seed(seed)
+    try:
+        yield
+    finally:
+        _trio._ALLOW_DETERMINISTIC_SCHEDULING = was_deterministic
+        rng.setstate(state)
+
+
+def run_simulated(seed: int, main: Callable[[], Awaitable[T]]) -> T:
+    """Run `main` under trio and return its result. A seed gives the same execution in every process."""
     time = VirtualTime()
 
     async def run() -> T:
@@ -97,11 +108,8 @@ def run_simulated(seed: int, main: Callable[[], Awaitable[T]]) -> T:
             nursery.cancel_scope.cancel()
         return result
 
-    try:
+    with seeded_scheduling(seed):
         return trio.run(run, clock=time, strict_exception_groups=True)
-    finally:
-        _trio._ALLOW_DETERMINISTIC_SCHEDULING = was_deterministic
-        rng.setstate(state)
 
 
 async def _fail_with_calls(time: VirtualTime) -> None:

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from blockstore.api.bucket import Bucket
 from blockstore.api.store import Store
+from tests.support.simulator.scheduler import seeded_scheduling
 from tests.unit.api.fake_store import FakeStore, opened_store
 
 
@@ -22,7 +23,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def _run(
     test: Callable[[], Awaitable[object]], clock: object, instruments: Sequence[trio.abc.Instrument]
 ) -> None:
-    trio.run(test, clock=MockClock(autojump_threshold=0), instruments=instruments)
+    with seeded_scheduling(1):  # The order of tasks decides which one draws which backoff.
+        trio.run(test, clock=MockClock(autojump_threshold=0), instruments=instruments)
 
 
 @pytest.fixture
