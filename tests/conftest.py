@@ -19,6 +19,7 @@ from blockstore.ids import MiB
 from blockstore.runtime.loop.collector import GC_THRESHOLD
 from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 from tests.support.cached_stores import close_cached_stores
+from tests.support.cpu_report import CpuReport
 from tests.support.forked_daemons import DaemonForkServer
 from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.seeds import SEED_VARIABLE
@@ -45,6 +46,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default="all",
         help="which API variants of tests/api to run; `others` is exactly what `default` omits",
     )
+    parser.addoption(
+        "--cpu-report",
+        type=Path,
+        metavar="FILE",
+        help="write the CPU time of every test file to FILE, and print the most expensive ones",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -52,6 +59,8 @@ def pytest_configure(config: pytest.Config) -> None:
         _detach_from_terminal()
     else:
         config.stash[WATCHDOG] = Watchdog()
+    if report_path := config.getoption("--cpu-report"):
+        config.pluginmanager.register(CpuReport(report_path))
     # A shell makes background jobs ignore Ctrl-C, and their children with them. Tests send it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)

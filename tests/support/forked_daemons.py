@@ -107,6 +107,13 @@ class DaemonForkServer:
             self._server_process.wait()
 
 
+def _reap_children(*_: object) -> None:
+    """Wait for the ended daemons. Ignoring SIGCHLD would discard their CPU time."""
+    with suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
 def main() -> None:
     """Fork a daemon for each request until the requesting process disconnects."""
     import blockstore_cli.cluster.node
@@ -116,7 +123,7 @@ def main() -> None:
     for wire in (FrameWire, BusWire):
         wire()  # the first instance inspects all message types
     request_socket = socket.socket(fileno=os.dup(0))
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap children automatically
+    signal.signal(signal.SIGCHLD, _reap_children)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     gc.freeze()
     while True:
