@@ -22,7 +22,7 @@ import yaml
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_client import CsiClient, mount_capability
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 COMMAND = (sys.executable, "-m", "blockstore_cli.main", "csi")
 PACKAGING = Path(__file__).parents[2] / "packaging"

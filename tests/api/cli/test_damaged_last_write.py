@@ -11,7 +11,7 @@ from blockstore.errors import Corrupt, StoreLocked
 from blockstore.ids import MiB
 from tests.support.processes.command import CommandRunner, command
 from tests.support.processes.rot import flip_stored_byte
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 __all__ = ["command"]
 

@@ -19,8 +19,8 @@ from blockstore.errors import AlreadyExists, InvalidRequest
 from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore_cli.backup.rebuild_credentials import report_credentials
 from tests.support.processes.command import command  # noqa: F401
-from tests.support.processes.waiting import wait_until
 from tests.support.s3.harness import gateway, send, signed
+from tests.support.waiting import wait_until
 
 SECRET = "wJalr/XUtn+FEMI K7MDENG=ü"
 

@@ -15,7 +15,7 @@ from blockstore.runtime.object_store import DirectoryStore
 from blockstore.schedules.slots import parse_schedule
 from tests.support.backup.fixtures import content_of
 from tests.support.processes.command import CommandRunner
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SECRET = "correct horse"
 

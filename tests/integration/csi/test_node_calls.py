@@ -19,7 +19,7 @@ from blockstore.gateway.csi.messages import AccessMode, EnumValue, NodeRpc, Volu
 from blockstore.gateway.csi.wire import Message
 from blockstore.ids import MiB
 from tests.support.csi_client import CsiClient, mount_capability
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 ONCE_POD, READ_MANY = AccessMode.SINGLE_NODE_SINGLE_WRITER, AccessMode.MULTI_NODE_READER_ONLY
 

@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_node import CsiNode
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 CONTENT = bytes(range(256)) * 1024
 LOOP = """

@@ -12,7 +12,7 @@ import blockstore
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse.takeover.restarts import HOPELESS_ATTEMPTS
 from tests.support.csi_node import PACKAGING
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("mistake", ["malformed", "role", "other-store", "no-store"])

@@ -19,7 +19,7 @@ from blockstore.ids import KiB, MiB
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.mounts.takeover import exchange
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 DATA = b"x" * 64 * KiB
 PROGRAM = "import os, sys; os.write(1, b'x' * int(sys.argv[1])); os.write(2, b'written\\n'); input()"

@@ -20,7 +20,7 @@ import pytest
 
 import blockstore
 from tests.support.mounts.fixtures import MountProcess
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

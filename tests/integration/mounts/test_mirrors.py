@@ -14,7 +14,7 @@ from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.ids import MiB
 from tests.support import volume_pair
 from tests.support.mounts.fixtures import MountProcess
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @contextmanager

@@ -25,7 +25,7 @@ from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
 from blockstore.models.tree import Inode, entry_key, orphan_key
 from blockstore.models.tree_rules import TreeTransaction
 from tests.support.mounts.fixtures import MountProcess
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @pytest.fixture(scope="module")

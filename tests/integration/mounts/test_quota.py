@@ -16,7 +16,7 @@ import pytest
 
 from blockstore.ids import GiB, KiB, MiB
 from tests.support.mounts.fixtures import home, mount, namespace, place, store
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 __all__ = ["home", "mount", "namespace", "place", "store"]
 

@@ -9,9 +9,9 @@ import pytest
 
 import blockstore
 from tests.api.trees.test_random import content, outcome, step
-from tests.support.processes.waiting import wait_until
 from tests.support.seeds import seeds
 from tests.support.trees.local_tree import RealTree
+from tests.support.waiting import wait_until
 
 N_STEPS = 200
 

@@ -17,7 +17,7 @@ import pytest
 import blockstore
 from blockstore.gateway.fuse.mounting import is_tree_mounted
 from tests.support.mounts.exported import COMMAND, signal_and_wait
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 USER = 1_000
 

@@ -19,7 +19,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.daemon.setup.shared_file_systems import describe_shared_file_systems
 from blockstore.ids import MiB
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 Mount = Callable[..., Path]
 

@@ -17,7 +17,7 @@ from blockstore.daemon.setup import setup
 from blockstore.errors import InvalidRequest
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 DATA = {f"object {number}": bytes([number]) * 300_000 for number in range(8)}
 

@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import PermissionDenied, PreconditionFailed, Unavailable
 from tests.support.processes.command import CommandRunner, command  # noqa: F401
 from tests.support.processes.release import released
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 RELEASED_CLIENT = """
 import blockstore

@@ -15,7 +15,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore_cli.dev import wait_until_settled
 from chaos.bit_rot import data_extents, fragment_files
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 N_FLIPS = 2_000
 TOLERATED = 2

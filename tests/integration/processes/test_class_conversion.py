@@ -19,7 +19,7 @@ from blockstore.daemon.setup.disk_identity import read_valid_superblock
 from blockstore.ids import NodeId
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 SECONDS_MAX = 120.0
 SIZES = (100, 3_000, 40_000, 700_000, 3_000_000)

@@ -11,7 +11,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def test_metrics_and_removal_know_the_classes(tmp_path):

@@ -21,7 +21,7 @@ from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from tests.support.paths import ROOT
 from tests.support.processes.command import CommandOutput, CommandRunner, command, mentions
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 __all__ = ["command"]
 

@@ -22,7 +22,7 @@ from blockstore.ids import DiskId, KiB
 from blockstore.volume.chunks.allocator import ChunkAllocator
 from chaos.bit_rot import fragment_files
 from tests.support.processes.command import mentions
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 
 def codes(store: blockstore.Store) -> set[str]:

@@ -21,7 +21,7 @@ from blockstore.errors import InvalidRequest
 from blockstore.ids import DiskId
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 SECONDS_MAX = 120.0
 

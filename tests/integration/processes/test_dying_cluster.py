@@ -14,7 +14,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.command import mentions
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 TIMEOUT = 2.0
 

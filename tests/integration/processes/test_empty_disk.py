@@ -18,7 +18,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SECONDS_MAX = 120.0
 

@@ -16,7 +16,7 @@ from blockstore.volume.journal.control_record import ControlRecordWriter
 from blockstore.volume.lsm.compaction import RUNS_PER_SIZE
 from blockstore.volume.maintenance import tasks
 from blockstore.volume.serving import owner_lifecycle
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 
 def failing(monkeypatch: pytest.MonkeyPatch, where: object, name: str, *errors: Exception) -> list[Exception]:

@@ -13,7 +13,7 @@ from blockstore.client.expiry_control import fetch_expiry_states
 from blockstore.codec.messages import ExpiryRun, ExpiryState
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 DAY = 86_400
 SHIFT = """

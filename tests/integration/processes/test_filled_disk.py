@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import NoSpace
 from blockstore.ids import KiB, MiB
 from blockstore.node.disk.reserved_slots import N_RESERVED, RESERVED_SLOT_BYTES
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 Opened = Callable[[], AbstractContextManager[blockstore.Store]]
 

@@ -15,7 +15,7 @@ import blockstore
 from blockstore.errors import UnknownFormat
 from blockstore.volume.maintenance import tasks
 from blockstore_cli import main
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.support.written_blocks import read_written_blocks
 
 STORE_FORMATS = {

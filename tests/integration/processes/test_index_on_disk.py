@@ -22,7 +22,7 @@ from blockstore.volume.lsm import compaction
 from blockstore.volume.lsm.versioned_map import VersionedMap
 from blockstore.volume.maintenance import packing, tasks
 from blockstore.volume.memory import shares
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 N_OPENED = 3
 N_OPERATIONS = 900

@@ -14,7 +14,7 @@ from blockstore.daemon.setup import setup
 from blockstore_cli import main
 from tests.integration.processes.test_cluster_setup import refused
 from tests.support.processes.command import mentions
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_one_credential_joins_every_disk_of_a_machine(

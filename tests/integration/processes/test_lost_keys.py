@@ -12,7 +12,7 @@ from blockstore.daemon.setup import setup
 from blockstore.errors import PermissionDenied
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 def test_a_new_administrator_replaces_the_lost_one(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 
 def find_copiers(parent: int) -> list[int]:

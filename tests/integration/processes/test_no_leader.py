@@ -10,8 +10,8 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import Unavailable
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_until
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import wait_until
 
 
 def wait_for_advice(cluster: LocalCluster, command: str) -> None:

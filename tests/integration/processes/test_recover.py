@@ -22,7 +22,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_p
 from blockstore.daemon.setup import metadata_copies, setup
 from blockstore.errors import AlreadyExists, BlockStoreError
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 BLOCK = 4096
 RULES = [blockstore.Expiry(prefix="tmp/", days=1, id="tmp")]

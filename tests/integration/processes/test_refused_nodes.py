@@ -13,7 +13,7 @@ from blockstore import connect
 from blockstore.codec.credential import create_authority, issue, write_bundle
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.daemon.setup.node_directory import NodeDirectory
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 WRONG = {
     "of another cluster": "unknown",

@@ -11,7 +11,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from tests.regression.released.contents import check
 from tests.regression.released.test_released import read_manifest, unpack, with_each, write_more
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 
 @with_each("cluster")

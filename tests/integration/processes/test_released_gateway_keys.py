@@ -10,8 +10,8 @@ from pathlib import Path
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from tests.support.processes.release import released
-from tests.support.processes.waiting import wait_for
 from tests.support.s3.harness import send, signed
+from tests.support.waiting import wait_for
 
 
 def test_released_gateway_refuses_prefix_keys_and_accepts_supplied_secrets(tmp_path: Path) -> None:

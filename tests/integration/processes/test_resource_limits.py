@@ -14,7 +14,7 @@ from blockstore.errors import NoSpace
 from blockstore.ids import MiB
 from blockstore.runtime.disk import limits, real_disk
 from blockstore.runtime.disk.fallocate import allocate
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 VALUE = os.urandom(1 * MiB)
 

@@ -11,8 +11,8 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
 from blockstore.errors import RunsElsewhere
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import LIMIT_SECONDS, wait_until
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 VALUES = {f"{number}": b"%d" % number * 100_000 for number in range(20)}
 

@@ -15,7 +15,7 @@ from blockstore.client.stable_file import FileStamp, read_file_stamp
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 from blockstore_cli import main
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 SIZE = 20 * MiB
 

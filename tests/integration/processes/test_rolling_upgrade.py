@@ -29,7 +29,7 @@ from blockstore.version import RELEASE
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_CLUSTER
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 PROGRAM = Path(__file__).with_name("rolling_client.py")
 

@@ -10,7 +10,7 @@ from blockstore.daemon.setup import setup
 from blockstore.errors import BlockStoreError, LastCopy
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 VALUE = bytes(range(256)) * 4096
 

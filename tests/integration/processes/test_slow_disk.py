@@ -8,7 +8,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.delayed_disk import set_delays, wrapper
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 N_BUCKETS = 3
 

@@ -13,7 +13,7 @@ from blockstore_cli.dev import wait_until_settled
 from tests.integration.processes.test_rolling_upgrade import replace
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_CLUSTER
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 
 def test_old_nodes_are_reported_until_the_last_one_is_upgraded(tmp_path, capsys):

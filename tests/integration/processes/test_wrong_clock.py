@@ -8,7 +8,7 @@ from pathlib import Path
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 AHEAD = """
 import time

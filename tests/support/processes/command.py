@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from blockstore_cli import main
-from tests.support.processes.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def mentions(text: str, *values: str) -> bool:

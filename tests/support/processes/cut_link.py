@@ -19,7 +19,7 @@ from blockstore.daemon.local_cluster import LocalNode
 from blockstore_cli.dev import wait_until_settled
 from chaos.cluster import ChaosCluster
 from chaos.network import INSIDE, NamespaceNetwork
-from tests.support.processes.waiting import wait_for, wait_until
+from tests.support.waiting import wait_for, wait_until
 
 SCRAPE = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1], timeout=60).read().decode())"
 """Runs on the node's host, because metrics are served on loopback."""

@@ -10,7 +10,7 @@ from blockstore.codec.files.fragment_file import DATA_START, piece_crc, piece_se
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import NotFound
 from chaos.file_damage import FragmentFile, read_disk_id, read_fragments
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 REPAIR_SECONDS_MAX = 180.0
 

@@ -24,7 +24,7 @@ from blockstore.codec.messages import MachineMargins
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.ids import ChunkId, DiskId, KiB, NodeId
 from chaos.network import PORT, NamespaceNetwork, address
-from tests.support.processes.waiting import LIMIT_SECONDS, wait_for, wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 
 HOSTS = {"m1": 1, "m2": 2, "m3": 3}
 N_DISKS = 4

@@ -25,7 +25,7 @@ from blockstore.errors import BlockStoreError, PermissionDenied
 from blockstore.ids import MiB
 from blockstore.runtime.interfaces import REQUEST, FramePrefix, Message
 from blockstore.runtime.net.tls import client_context
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 WIRE = FrameWire()
 

@@ -23,7 +23,7 @@ from statistics import median
 
 import blockstore
 from blockstore.runtime.disk.directory_lock import find_holder
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 KINDS = ("fork", "spawn")
 LARGE_BYTES = 200_000

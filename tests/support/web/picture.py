@@ -19,7 +19,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import GiB, KiB
 from blockstore.runtime.object_store import DirectoryStore
 from tests.support.paths import ROOT
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.support.web.chromium import find_missing_dependency, launched, window
 from tests.support.web.harness import PUBLIC, serve
 

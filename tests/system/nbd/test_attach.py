@@ -22,7 +22,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli.gateways.attachment import Attachment, choose_attach_method
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.system.nbd.gateways import command
 from tests.system.nbd.programs import attempt, need, run
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from blockstore.ids import MiB
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.system.s3.bare_client import BROKEN, RawS3Connection
 from tests.system.s3.gateways import LIMIT_SECONDS, GatewayEndpoint
 

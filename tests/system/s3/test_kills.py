@@ -14,7 +14,7 @@ import pytest
 from blockstore.ids import MiB
 from blockstore_cli.dev import wait_until_settled
 from tests.support.backup.s3_server import is_listening
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.system.s3.bare_client import RawS3Connection
 from tests.system.s3.folders import contents, fill
 from tests.system.s3.gateways import LIMIT_SECONDS, S3GatewayProcess, kill_all, wait_for_exits, watching

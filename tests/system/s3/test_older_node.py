@@ -13,8 +13,8 @@ from blockstore.ids import MiB
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import released
 from tests.support.processes.released_scripts import CREATE_CLUSTER
-from tests.support.processes.waiting import wait_until
 from tests.support.s3.harness import raises_s3_error
+from tests.support.waiting import wait_until
 from tests.system.s3.folders import SIZES, contents, fill
 from tests.system.s3.gateways import LIMIT_SECONDS, S3GatewayProcess, ServedStore
 from tests.system.s3.programs import Boto3, boto

@@ -19,7 +19,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalNode
 from blockstore.ids import NodeId
 from tests.support.link_proxy import LinkProxy
-from tests.support.processes.waiting import LIMIT_SECONDS
+from tests.support.waiting import LIMIT_SECONDS
 
 PORT = 7440
 CLONE_NEWNET = 0x40000000

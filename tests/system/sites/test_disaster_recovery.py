@@ -20,7 +20,7 @@ from blockstore.ids import KiB, MiB
 from tests.support.doc_examples import BLOCK
 from tests.support.link_proxy import LinkProxy
 from tests.support.paths import ROOT
-from tests.support.processes.waiting import LIMIT_SECONDS, wait_for, wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 from tests.system.sites.clusters import Site
 
 ROUND_TRIP_SECONDS = 0.04

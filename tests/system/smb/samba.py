@@ -6,7 +6,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 
 PROGRAMS = ("smbd", "smbpasswd", "smbclient", "smbtorture", "ip", "unshare", "nsenter", "chattr")
 USER = "daemon"

@@ -7,7 +7,7 @@ import shutil
 import time
 
 import blockstore
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.system.smb.conftest import SharedTree
 from tests.system.smb.samba import Samba
 

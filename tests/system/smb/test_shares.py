@@ -11,7 +11,7 @@ from subprocess import PIPE, STDOUT
 import pytest
 
 from blockstore.gateway.fuse.mounting import unmount
-from tests.support.processes.waiting import wait_until
+from tests.support.waiting import wait_until
 from tests.system.smb.conftest import SharedTree
 from tests.system.smb.samba import USER, Samba
 
