@@ -17,9 +17,9 @@ import blockstore
 import blockstore.asyncio
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from blockstore.ids import KiB, MiB
+from tests.support.command_line import CommandRunner, command
 from tests.support.command_start import record_start
-from tests.support.embedded_cli import read_files, write_files
-from tests.support.processes.command import CommandRunner, command
+from tests.support.local_files import read_files, write_files
 from tests.support.processes.fixtures import cluster, configured
 from tests.support.s3 import harness
 

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import command
+from tests.support.embedded_store import directory, select_store, store
 from tests.support.s3 import harness
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 def test_restored_object_has_its_latest_tags_checksum_and_parts(

@@ -12,12 +12,12 @@ import pytest
 import blockstore
 from blockstore.ids import KiB
 from tests.support.backup.s3_server import SeaweedServer
-from tests.support.embedded_cli import read_files
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import read_files
 from tests.support.s3 import harness
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 REPOSITORY = "s3://backups/nightly"
 

@@ -19,10 +19,10 @@ from blockstore.errors import TakenOver, Unavailable
 from blockstore.ids import GiB, KiB, MiB, TiB
 from blockstore.volume.maintenance import flatten, tasks
 from blockstore_cli.volumes import block, clones
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store
 
-__all__ = ["command", "directory"]
+__all__ = ["command", "directory", "select_store"]
 
 BLOCK = 4 * KiB
 DATA = random.Random(1).randbytes(MiB)

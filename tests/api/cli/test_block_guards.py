@@ -11,10 +11,10 @@ from blockstore.errors import Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.backup import restore_device
 from blockstore_cli.volumes import block, common_commands
-from tests.support.processes.command import mentions
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import command, mentions
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 CHANGES = [
     "block rollback vm@empty",

@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 from tests.support.folder_digests import tree_of
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 pytestmark = pytest.mark.usefixtures("store")
 

@@ -10,10 +10,12 @@ import pytest
 
 import blockstore
 from blockstore.api.sync.object_transfer import PIECE_BYTES
-from tests.support.embedded_cli import read_files, run, shared_store, store, write_files
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
 from tests.support.equal_checksums import with_own_crc
+from tests.support.local_files import empty_working_directory, read_files, write_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 NUMBERS = itertools.count()
 OLD = {"same": b"same", "small": with_own_crc(b"old"), "large": with_own_crc(bytes(PIECE_BYTES) + b"old")}

@@ -11,10 +11,10 @@ import blockstore
 from blockstore.client import expiry_control
 from blockstore.daemon.one_shot import is_one_shot
 from tests.support.calendar_days import Days, days
-from tests.support.processes.command import CommandRunner, mentions
-from tests.support.processes.embedded_command import command
+from tests.support.command_line import CommandRunner, command, mentions
+from tests.support.embedded_store import select_store
 
-__all__ = ["command", "days"]
+__all__ = ["command", "days", "select_store"]
 
 EXPIRE, RULES = ("bucket", "expire", "logs"), ("bucket", "rules", "logs")
 RULE = ("--prefix", "tmp/", "--days", "30")

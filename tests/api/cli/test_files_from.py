@@ -9,9 +9,11 @@ import pytest
 
 import blockstore
 from blockstore.errors import InvalidRequest
-from tests.support.embedded_cli import read_files, run, shared_store, store, write_files
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory, read_files, write_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 LISTED = {"a.txt": b"a", "docs/bü 日本.txt": b"b"}
 SOURCE = {**LISTED, "unlisted.txt": b"c", "docs/unlisted.txt": b"d"}

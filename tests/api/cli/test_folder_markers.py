@@ -7,9 +7,11 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from tests.support.embedded_cli import read_files, run, shared_store, store
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory, read_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 
 def test_copy_skips_only_empty_markers(store: blockstore.Store) -> None:

@@ -9,7 +9,8 @@ import pytest
 
 import blockstore
 from blockstore.api.sync.protected import protect_credentials
-from tests.support.embedded_cli import run, write_files
+from tests.support.command_line import run
+from tests.support.local_files import write_files
 
 
 @pytest.fixture

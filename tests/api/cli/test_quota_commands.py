@@ -6,9 +6,10 @@ import pytest
 
 import blockstore
 from blockstore.ids import GiB, KiB
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 def limits(volume) -> tuple[int | None, int | None]:

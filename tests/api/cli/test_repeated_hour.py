@@ -11,7 +11,7 @@ import trio
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore_cli.backup import rebuild, restore
 from blockstore_cli.trees import mount
-from tests.support.embedded_cli import run
+from tests.support.command_line import run
 from tests.unit.cli.test_timestamps import FIRST, SECOND, berlin
 
 __all__ = ["berlin"]

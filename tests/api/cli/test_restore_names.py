@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import blockstore
-from tests.support.embedded_cli import run, shared_store, store
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 
 def test_recursive_restore_of_object_or_missing_name(store: blockstore.Store) -> None:

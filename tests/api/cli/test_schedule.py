@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store
 
-__all__ = ["command", "directory"]
+__all__ = ["command", "directory", "select_store"]
 
 HOUR = 3_600.0
 

@@ -9,9 +9,11 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from tests.support.embedded_cli import read_files, run, shared_store, store, write_files
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory, read_files, write_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 SECOND_NS = 10**9
 MTIME_NS = 1_700_000_000 * SECOND_NS + 500

@@ -7,9 +7,10 @@ import pytest
 import blockstore
 from blockstore.ids import GiB
 from blockstore.runtime.machine import service
-from tests.support.processes.embedded_command import command, directory
+from tests.support.command_line import command
+from tests.support.embedded_store import directory, select_store
 
-__all__ = ["command", "directory"]
+__all__ = ["command", "directory", "select_store"]
 
 
 def test_schedules_are_stored_in_canonical_form(command, directory):

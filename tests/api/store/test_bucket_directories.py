@@ -17,9 +17,11 @@ import blockstore
 import blockstore.asyncio
 from blockstore import aio
 from blockstore.ids import MiB
-from tests.support.embedded_cli import read_files, run, shared_store, store, write_files
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory, read_files, write_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 FILES = {"a": b"1", "d/b": b"22", "d/empty": b""}
 

@@ -6,10 +6,10 @@ import pytest
 
 from blockstore import FileTree
 from blockstore.errors import Corrupt, InvalidRequest
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 LEFTOVER = "/.blockstore-0123456789abcdef"
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from blockstore.errors import InvalidRequest
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 PATTERNS = "*.tmp\n\n#notes\n  \n/café/\n"
 NUMBERS = itertools.count()

@@ -12,10 +12,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 NAMES = ("a.txt", "b.tmp", "cache/c.txt", "docs/d.txt", "docs/e.tmp", "docs/cache/f.txt")
 

@@ -11,11 +11,11 @@ import pytest
 from blockstore.api.sync import upload
 from blockstore.errors import FileChanged
 from blockstore.models.tree_rules import DEPTH_MAX
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory
-from tests.support.processes.embedded_command import store as opened
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store
+from tests.support.embedded_store import store as opened
 
-__all__ = ["command", "directory", "opened"]
+__all__ = ["command", "directory", "opened", "select_store"]
 
 IN_2300 = 10_413_792_000
 

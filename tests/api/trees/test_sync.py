@@ -15,10 +15,10 @@ from blockstore.api.objects.filters import INCLUDE_ALL
 from blockstore.api.sync.tree_sync import find_download_changes, find_upload_changes
 from blockstore.errors import NotFound
 from tests.api.trees.test_copying import describe_directory, fill
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 def change(root: Path, rng: random.Random) -> None:

@@ -13,10 +13,10 @@ from msgspec.structs import replace
 import blockstore
 from blockstore.backup.repository import Repository
 from tests.support.backup.fixtures import damage
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 @pytest.fixture(autouse=True)

@@ -11,7 +11,7 @@ import blockstore
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt
 from blockstore.ids import MiB
-from tests.support.embedded_cli import run
+from tests.support.command_line import run
 
 MARKER = b"the last write"
 

@@ -13,7 +13,7 @@ from blockstore.backup.verify import schedule_repair, verify_files
 from blockstore.codec.checksum import crc32c
 from blockstore.ids import MiB
 from tests.support.backup.fixtures import SECRET, BackupHarness, damage
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command"]
 

@@ -11,10 +11,11 @@ import pytest
 import blockstore
 from blockstore.control.state.views import Views
 from blockstore.ids import MiB
-from tests.support.backup.own_store import command, repository, run_released, store
+from tests.support.backup.own_store import repository, run_released, select_store, store
+from tests.support.command_line import command
 from tests.support.equal_checksums import checksummed
 
-__all__ = ["command", "repository", "store"]
+__all__ = ["command", "repository", "select_store", "store"]
 
 PADDING = b"x" * (MiB + 4096)
 

@@ -20,8 +20,8 @@ from blockstore.runtime.object_store import DirectoryStore
 from tests.regression.released.test_released import unpack
 from tests.support.backup import reader
 from tests.support.backup.fixtures import SECRET, BackupHarness, damage
+from tests.support.command_line import CommandRunner, command
 from tests.support.paths import ROOT
-from tests.support.processes.command import CommandRunner, command
 
 __all__ = ["command"]
 

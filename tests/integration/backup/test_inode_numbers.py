@@ -8,9 +8,10 @@ import blockstore
 from blockstore.api.trees.inode_numbers import allocation
 from blockstore.control.state.views import Views
 from blockstore.ids import MiB
-from tests.support.backup.own_store import command, repository, run_released, run_released_python, store
+from tests.support.backup.own_store import repository, run_released, run_released_python, select_store, store
+from tests.support.command_line import command
 
-__all__ = ["command", "repository", "store"]
+__all__ = ["command", "repository", "select_store", "store"]
 
 N_FILES = 12
 

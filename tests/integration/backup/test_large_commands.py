@@ -15,9 +15,11 @@ from blockstore.chunk import striping
 from blockstore.client import segment_writer
 from blockstore.client.segment_writer import ExtentCollector
 from blockstore.ids import KiB, MiB
-from tests.support.embedded_cli import read_files, run, shared_store, store
+from tests.support.command_line import run
+from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import empty_working_directory, read_files
 
-__all__ = ["shared_store", "store"]
+__all__ = ["directory", "empty_working_directory", "select_store", "store"]
 
 DATA = random.Random(1).randbytes(400 * KiB)
 
@@ -34,9 +36,9 @@ def segmented(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     return keys
 
 
-def test_concurrent_file_writers_and_a_rebuild(store, shared_store, segmented):
+def test_concurrent_file_writers_and_a_rebuild(store, directory, segmented):
     bucket = store.create_bucket("files")
-    files = fsspec.filesystem("blockstore", store=str(shared_store[0]))
+    files = fsspec.filesystem("blockstore", store=str(directory))
 
     def write(number: int) -> None:
         for mode in ("wb", "ab"):

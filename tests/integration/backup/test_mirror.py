@@ -8,10 +8,10 @@ import pytest
 
 import blockstore
 from blockstore.backup import prune as prune_module
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 @pytest.fixture

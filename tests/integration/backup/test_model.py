@@ -11,10 +11,11 @@ import pytest
 
 import blockstore
 from blockstore.ids import KiB, MiB
-from tests.support.backup.own_store import command, repository
+from tests.support.backup.own_store import repository, select_store
+from tests.support.command_line import command
 from tests.support.equal_checksums import checksummed
 
-__all__ = ["command", "repository"]
+__all__ = ["command", "repository", "select_store"]
 
 BLOCK = 4 * KiB
 SIZES = (BLOCK, 100 * KiB, MiB + 2 * BLOCK)

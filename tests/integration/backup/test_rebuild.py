@@ -17,7 +17,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore_cli.dev import wait_until_settled
 from tests.support.backup.fixtures import damage
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command"]
 

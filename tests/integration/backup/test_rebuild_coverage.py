@@ -18,7 +18,7 @@ from blockstore.errors import Unavailable
 from blockstore.ids import MiB
 from blockstore.runtime.object_store import DirectoryStore
 from tests.support.backup.fixtures import SECRET, damage
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command"]
 

@@ -15,7 +15,7 @@ from blockstore.errors import QuorumLost
 from blockstore.ids import KiB, MiB
 from blockstore.models import block
 from tests.integration.backup.test_unreadable_data import flip, store
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command", "store"]
 

@@ -14,7 +14,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore.schedules.slots import parse_schedule
 from tests.support.backup.fixtures import content_of
-from tests.support.processes.command import CommandRunner
+from tests.support.command_line import CommandRunner
 from tests.support.waiting import wait_until
 
 SECRET = "correct horse"

@@ -18,7 +18,7 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import KiB, MiB
 from tests.support.backup.fixtures import SECRET, BackupHarness
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command"]
 

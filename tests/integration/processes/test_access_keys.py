@@ -11,7 +11,12 @@ import blockstore
 import blockstore.asyncio
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest, NotFound, PermissionDenied
-from tests.support.processes.embedded_command import command, directory, store  # noqa: F401
+from tests.support.command_line import command  # noqa: F401
+from tests.support.embedded_store import (
+    directory,  # noqa: F401
+    select_store,  # noqa: F401
+    store,  # noqa: F401
+)
 
 
 def test_cli_creates_lists_and_revokes_keys(command, store) -> None:  # noqa: F811

@@ -14,7 +14,7 @@ import blockstore
 from blockstore.codec.credential import read_bundle
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import PermissionDenied, PreconditionFailed, Unavailable
-from tests.support.processes.command import CommandRunner, command  # noqa: F401
+from tests.support.command_line import CommandRunner, command  # noqa: F401
 from tests.support.processes.release import released
 from tests.support.waiting import wait_until
 

@@ -13,7 +13,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import TakenOver
 from blockstore.ids import KiB, MiB
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 
 __all__ = ["command"]
 

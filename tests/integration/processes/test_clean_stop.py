@@ -9,7 +9,7 @@ import pytest
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import Corrupt
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 from tests.support.processes.rot import flip_stored_byte
 from tests.support.waiting import wait_until
 

@@ -26,8 +26,8 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import MiB
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore_cli import main
+from tests.support.command_line import mentions
 from tests.support.paths import ROOT
-from tests.support.processes.command import mentions
 
 CONTENT = b"kept" * 1_000
 SECONDS = 60.0

@@ -19,8 +19,8 @@ from blockstore.client import mirror_control
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
+from tests.support.command_line import CommandOutput, CommandRunner, command, mentions
 from tests.support.paths import ROOT
-from tests.support.processes.command import CommandOutput, CommandRunner, command, mentions
 from tests.support.waiting import wait_for
 
 __all__ = ["command"]

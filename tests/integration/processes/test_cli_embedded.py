@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from blockstore_cli import main
-from tests.support.processes.command import CommandRunner, mentions
-from tests.support.processes.embedded_command import command, directory
+from tests.support.command_line import CommandRunner, command, mentions
+from tests.support.embedded_store import directory, select_store
 
-__all__ = ["command", "directory"]
+__all__ = ["command", "directory", "select_store"]
 
 THIS = Path(__file__).name
 

@@ -12,10 +12,10 @@ import pytest
 
 from blockstore.ids import KiB, MiB
 from blockstore_cli.volumes import snapshot_commands
-from tests.support.processes.command import CommandRunner, mentions
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command, mentions
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 pytestmark = pytest.mark.usefixtures("store")
 

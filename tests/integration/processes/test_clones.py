@@ -13,7 +13,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.command import CommandRunner, command, mentions
+from tests.support.command_line import CommandRunner, command, mentions
 
 __all__ = ["command"]
 

@@ -17,10 +17,10 @@ from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli import main, output
 from blockstore_cli.files import transfers
-from tests.support.processes.command import CommandRunner, mentions
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command, mentions
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 LARGE = random.Random(4).randbytes(9 * MiB + 7)
 ODD_NAMES = [

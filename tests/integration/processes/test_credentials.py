@@ -49,7 +49,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import BlockStoreError, InvalidRequest, PermissionDenied
 from blockstore.ids import ChunkId, DiskId, MiB, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import HELLO, Message
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 from tests.support.processes.raw_client import (
     REFUSED_SECONDS,
     WIRE,

@@ -21,7 +21,7 @@ from blockstore.codec.messages import Placement
 from blockstore.ids import DiskId, KiB
 from blockstore.volume.chunks.allocator import ChunkAllocator
 from chaos.bit_rot import fragment_files
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 from tests.support.waiting import wait_for, wait_until
 
 

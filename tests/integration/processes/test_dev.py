@@ -20,8 +20,8 @@ import blockstore
 from blockstore.daemon.local_cluster import find_free_ports
 from blockstore.volume.memory.shares import split_budget
 from blockstore_cli import main
+from tests.support.command_line import mentions
 from tests.support.pidfd import pidfd_open
-from tests.support.processes.command import mentions
 
 SECONDS = 30.0
 

@@ -13,7 +13,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 from tests.support.waiting import wait_for
 
 TIMEOUT = 2.0

@@ -12,10 +12,10 @@ import blockstore
 from blockstore.api.sync import download
 from blockstore.api.sync.local_target import PartFile
 from blockstore_cli import signals
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 CONTENT = b"1" * (9 << 20)
 

@@ -13,7 +13,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_p
 from blockstore.daemon.setup import setup
 from blockstore_cli import main
 from tests.integration.processes.test_cluster_setup import refused
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 from tests.support.waiting import wait_until
 
 

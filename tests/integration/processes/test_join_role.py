@@ -14,7 +14,7 @@ from blockstore.daemon.setup import setup
 from blockstore_cli import main
 from tests.integration.processes.test_cluster_setup import refused
 from tests.integration.processes.test_node_starts import started
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 
 
 def test_join_credential_admits_one_node_and_nothing_else(

@@ -14,11 +14,11 @@ import pytest
 import blockstore
 from blockstore.ids import KiB
 from blockstore_cli import main
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 from tests.support.paths import ROOT
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 OBJECT = {"name", "size", "etag", "modified", "metadata"}
 RESTORED = {"snapshot", "added", "changed", "removed", "safety"}

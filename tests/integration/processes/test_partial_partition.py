@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from chaos import network
-from tests.support.processes.command import mentions
+from tests.support.command_line import mentions
 
 
 @pytest.fixture(scope="module")

@@ -13,8 +13,8 @@ import pytest
 from blockstore_cli.trees.fs import fs
 from blockstore_cli.volumes.block import block
 from blockstore_cli.volumes.bucket import bucket
+from tests.support.command_line import CommandRunner, command
 from tests.support.paths import ROOT
-from tests.support.processes.command import CommandRunner, command
 
 __all__ = ["command"]
 

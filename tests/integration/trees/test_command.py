@@ -16,11 +16,11 @@ from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.gateway.fuse.mount_options import parse_flags
 from blockstore_cli.mount_helper import translate_arguments
 from tests.integration.trees.test_blocks import older_tree
+from tests.support.command_line import CommandRunner, command
+from tests.support.embedded_store import directory, select_store, store
 from tests.support.paths import ROOT
-from tests.support.processes.command import CommandRunner
-from tests.support.processes.embedded_command import command, directory, store
 
-__all__ = ["command", "directory", "store"]
+__all__ = ["command", "directory", "select_store", "store"]
 
 
 def test_directory_is_copied_in_and_recovered_from_a_snapshot(command: CommandRunner, tmp_path: Path) -> None:

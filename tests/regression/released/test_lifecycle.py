@@ -16,7 +16,7 @@ import pytest
 import blockstore
 from tests.regression.released.test_gateways import sha256
 from tests.regression.released.test_released import unpack
-from tests.support.processes.command import CommandRunner, command
+from tests.support.command_line import CommandRunner, command
 from tests.support.s3.harness import client, gateway, raises_s3_error
 
 __all__ = ["command"]

@@ -9,16 +9,14 @@ import pytest
 
 import blockstore
 from tests.support.backup.fixtures import SECRET
-from tests.support.processes.command import CommandRunner
 from tests.support.processes.release import released
 
 
-@pytest.fixture
-def command(tmp_path, monkeypatch, capfd):
+@pytest.fixture(autouse=True)
+def select_store(tmp_path, monkeypatch):
     monkeypatch.setenv("BLOCKSTORE", str(tmp_path / "store"))
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
-    return CommandRunner(capfd)
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 
 from blockstore.codec.messages import Fact, NodeStatus, Status, VolumeView
 from blockstore.ids import GiB, TiB
-from blockstore_cli import main
 from blockstore_cli.settings import CliSettings
+from tests.support.command_line import CommandRunner
 
 
 class ResultSequence:
@@ -50,11 +50,11 @@ class ScriptedStore:
         return call
 
 
-class CommandRunner:
-    """A runner that executes commands in this process and checks their exit codes."""
+class ScriptedCommands:
+    """Runs commands against a `ScriptedStore`."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-        self._monkeypatch, self._capsys = monkeypatch, capsys
+        self._monkeypatch, self._command = monkeypatch, CommandRunner(capsys)
         self.err = ""
 
     def to(self, store: ScriptedStore) -> None:
@@ -62,12 +62,9 @@ class CommandRunner:
 
     def __call__(self, line: str, code: int = 0) -> str:
         """Run a command and return its stdout. Its stderr is stored in `err`."""
-        exit_code = main.run(line.split())
-        sys.stdout.flush()
-        captured = self._capsys.readouterr()
-        self.err = captured.err
-        assert exit_code == code, captured.err + captured.out
-        return captured.out
+        output = self._command(*line.split(), code=code)
+        self.err = output.err
+        return output.out
 
     def json(self, line: str, code: int = 0) -> Any:
         return json.loads(self(f"{line} --json", code))

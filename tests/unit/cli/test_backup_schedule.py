@@ -12,20 +12,22 @@ from blockstore.backup import key_slots
 from blockstore.backup.repository import create
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore_cli.backup import schedule
-from tests.unit.cli.scripted_store import CommandRunner, ScriptedStore
+from tests.unit.cli.scripted_store import ScriptedCommands, ScriptedStore
 
 SCHEDULE = "--store tcp://here:7440 backup schedule s3://vault/ours daily=3 --zone UTC"
 PERMANENT_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "AKIA1", "AWS_SECRET_ACCESS_KEY": "s"}
 
 
 @pytest.fixture
-def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> CommandRunner:
+def say(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> ScriptedCommands:
     monkeypatch.setattr(key_slots, "_COST", 2)
     repository, _ = create(DirectoryStore(tmp_path), "secret")
     monkeypatch.setattr(schedule, "unlock_repository", lambda *_: repository)
     for name in [name for name in os.environ if name.startswith("AWS_")]:
         monkeypatch.delenv(name)
-    return CommandRunner(monkeypatch, capsys)
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 def sent_environments(store: ScriptedStore) -> Any:
@@ -44,7 +46,7 @@ def sent_environments(store: ScriptedStore) -> Any:
     ],
 )
 def test_temporary_credentials_cause_warning(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch, temporary: dict[str, str], end: str
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch, temporary: dict[str, str], end: str
 ) -> None:
     variables = {**PERMANENT_CREDENTIALS, **temporary}
     for name, value in variables.items():
@@ -57,7 +59,7 @@ def test_temporary_credentials_cause_warning(
     assert sent_environments(store) == [variables], "a script that takes them goes on"
 
 
-def test_permanent_credentials_are_passed_on(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_permanent_credentials_are_passed_on(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in PERMANENT_CREDENTIALS.items():
         monkeypatch.setenv(name, value)
     store = ScriptedStore(buckets=list, block_devices=list)

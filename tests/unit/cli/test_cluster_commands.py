@@ -16,7 +16,7 @@ from blockstore.errors import QuorumLost, Unavailable
 from blockstore.ids import GiB, KiB, TiB
 from blockstore_cli.cluster import scrub
 from blockstore_cli.cluster.events import FOLLOW_SECONDS
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore, fact, node, status
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, fact, node, status
 
 NOON = 1_790_000_000.0
 STATUS = status(
@@ -29,12 +29,12 @@ VITALS = NodeVitals(Vitals(1, "1.2.3", NOON, "10.0.0.1:9100", "3.12", "isa-l", 1
 
 
 @pytest.fixture
-def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> CommandRunner:
-    return CommandRunner(monkeypatch, capsys)
+def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ScriptedCommands:
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 @pytest.fixture
-def store(say: CommandRunner) -> ScriptedStore:
+def store(say: ScriptedCommands) -> ScriptedStore:
     created = ScriptedStore(status=ResultSequence(STATUS), vitals=ResultSequence([VITALS]))
     say.to(created)
     return created
@@ -50,7 +50,7 @@ def when(seconds: float) -> str:
 
 
 @pytest.mark.usefixtures("store")
-def test_nodes_are_listed_with_state_role_and_space(say: CommandRunner) -> None:
+def test_nodes_are_listed_with_state_role_and_space(say: ScriptedCommands) -> None:
     assert [line.split("  ") for line in map(squeeze, say("node list").splitlines())] == [
         ["NODE", "STATE", "ROLE", "ADDRESS", "ZONE", "DISKS", "USED", "CAPACITY"],
         ["1", "live", "leader", "10.0.0.1:7440", "hall/rack-1", "2", "3.0 GiB", "3.0 TiB"],
@@ -66,7 +66,7 @@ def squeeze(line: str) -> str:
 
 
 @pytest.mark.usefixtures("store")
-def test_node_list_and_show_as_json(say: CommandRunner) -> None:
+def test_node_list_and_show_as_json(say: ScriptedCommands) -> None:
     first, second, third, _ = say.json("node list")["nodes"]
     assert first == {
         "id": 1,
@@ -95,7 +95,7 @@ def test_node_list_and_show_as_json(say: CommandRunner) -> None:
 
 
 @pytest.mark.usefixtures("store")
-def test_one_node_is_shown_with_its_disks(say: CommandRunner) -> None:
+def test_one_node_is_shown_with_its_disks(say: ScriptedCommands) -> None:
     printed = say("node show 1").splitlines()
     assert re.match(r"Node 1 at 10\.0\.0\.1:7440 .*live.* leader.* 11 ", printed[0])
     assert re.search(r"1\.2\.3 .*http://10\.0\.0\.1:9100/metrics", printed[1])
@@ -117,7 +117,7 @@ def test_one_node_is_shown_with_its_disks(say: CommandRunner) -> None:
 
 
 @pytest.mark.usefixtures("store")
-def test_may_stop_result_is_the_exit_code(say: CommandRunner) -> None:
+def test_may_stop_result_is_the_exit_code(say: ScriptedCommands) -> None:
     assert say("node may-stop 3").startswith("Node 3 can ")
     assert say.json("node may-stop 3") == {"node": 3, "may_stop": True, "why_not": "", "warning": ""}
     assert re.fullmatch(r"Node 1 .*not .*: vm could not be read\.\n", say("node may-stop 1", code=1))
@@ -126,14 +126,14 @@ def test_may_stop_result_is_the_exit_code(say: CommandRunner) -> None:
 
 
 @pytest.mark.parametrize("severity", [0, 1, 2])
-def test_status_exit_code_is_the_severity(say: CommandRunner, severity: int) -> None:
+def test_status_exit_code_is_the_severity(say: ScriptedCommands, severity: int) -> None:
     result = status(node(1), severity=severity, sentence="So it is.")
     say.to(ScriptedStore(status=ResultSequence(result)))
     assert say("cluster status", code=severity).startswith("So it is.\n")
     assert say.json("cluster status", code=severity)["severity"] == severity
 
 
-def test_status_shows_last_backup_time(say: CommandRunner) -> None:
+def test_status_shows_last_backup_time(say: ScriptedCommands) -> None:
     backed_up = status(node(1), backups=(BackupView("vm", "/b", NOON),))
     say.to(ScriptedStore(status=ResultSequence(backed_up)))
     assert [squeeze(line).split("  ")[-1] for line in say("cluster status").splitlines()[-3:]] == [
@@ -142,7 +142,7 @@ def test_status_shows_last_backup_time(say: CommandRunner) -> None:
 
 
 def test_status_lists_health_checks_nodes_and_volumes(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: NOON)
     facts = (
@@ -191,7 +191,7 @@ def test_status_lists_health_checks_nodes_and_volumes(
 
 
 @pytest.mark.parametrize("error", [Unavailable("Nobody is there."), QuorumLost("Control", 1, 2)])
-def test_unreachable_cluster_has_severity_two(say: CommandRunner, error: Exception) -> None:
+def test_unreachable_cluster_has_severity_two(say: ScriptedCommands, error: Exception) -> None:
     say.to(ScriptedStore(status=ResultSequence(error)))
     assert say("cluster status", code=2) == ""
     assert say.err == f"{error}\n{error.next_step}\n"
@@ -205,7 +205,7 @@ def test_unreachable_cluster_has_severity_two(say: CommandRunner, error: Excepti
     ("written", "seconds"), [("45s", 45), ("90m", 5_400), ("2h", 7_200), ("1d", 86_400), ("1.5h", 5_400)]
 )
 def test_mute_lasts_for_given_duration(
-    say: CommandRunner, store: ScriptedStore, monkeypatch: pytest.MonkeyPatch, written: str, seconds: float
+    say: ScriptedCommands, store: ScriptedStore, monkeypatch: pytest.MonkeyPatch, written: str, seconds: float
 ) -> None:
     monkeypatch.setattr(time, "time", lambda: NOON)
     printed = say(f"cluster mute node-down --of 3 --for {written}")
@@ -216,7 +216,7 @@ def test_mute_lasts_for_given_duration(
     assert result == {"code": "node-down", "of": "", "until": NOON + seconds}
 
 
-def test_mute_requires_duration_and_can_be_undone(say: CommandRunner, store: ScriptedStore) -> None:
+def test_mute_requires_duration_and_can_be_undone(say: ScriptedCommands, store: ScriptedStore) -> None:
     for written in ("90", "2x", "-1h", "1h30", ""):
         say(f"cluster mute node-down --for={written}", code=64)
     say("cluster mute node-down", code=64)
@@ -235,7 +235,7 @@ def no_trail(**filters: object) -> AuditTrail:
     return AuditTrail((), 0)
 
 
-def test_events_are_printed_in_local_time(say: CommandRunner) -> None:
+def test_events_are_printed_in_local_time(say: ScriptedCommands) -> None:
     store = ScriptedStore(
         events=ResultSequence(page(8)), past_events=ResultSequence(page(7, 8).events), audit_trail=no_trail
     )
@@ -250,7 +250,7 @@ def test_events_are_printed_in_local_time(say: CommandRunner) -> None:
     }  # fmt: skip
 
 
-def test_followed_events_are_printed_once(say: CommandRunner) -> None:
+def test_followed_events_are_printed_once(say: ScriptedCommands) -> None:
     events = ResultSequence(page(8), page(9), KeyboardInterrupt())
     store = ScriptedStore(events=events, past_events=ResultSequence(page(7, 8).events), audit_trail=no_trail)
     say.to(store)
@@ -263,7 +263,7 @@ def disk(number: int, finished: float, damaged: int = 0, read_bytes: int = 10) -
     return DiskScrub(number, 100, read_bytes, NOON, finished, damaged)
 
 
-def test_scrub_starts_in_background(say: CommandRunner) -> None:
+def test_scrub_starts_in_background(say: ScriptedCommands) -> None:
     store = ScriptedStore(status=ResultSequence(STATUS), scrub=ResultSequence([disk(1, 0), disk(2, 5)]))
     say.to(store)
     assert re.search(r"2 disks .*background", say("cluster scrub"))
@@ -275,7 +275,7 @@ def test_scrub_starts_in_background(say: CommandRunner) -> None:
 
 
 def test_scrub_wait_reports_damage_after_all_disks_finish(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waits: list[float] = []
     monkeypatch.setattr(scrub.time, "sleep", waits.append)

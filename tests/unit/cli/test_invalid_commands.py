@@ -10,7 +10,7 @@ import pytest
 
 from blockstore import ClaimStatus
 from blockstore.ids import MiB
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore
 
 LOOKS = {"bucket", "block_device", "block_devices", "buckets"}
 
@@ -92,7 +92,7 @@ def test_invalid_command_is_rejected(
     store = ScriptedStore(
         block_device=ResultSequence(device), bucket=ResultSequence(SimpleNamespace(name="b", facts=None))
     )
-    say = CommandRunner(monkeypatch, capsys)
+    say = ScriptedCommands(monkeypatch, capsys)
     say.to(store)
     assert say(line.format(here=tmp_path), code=64) == ""
     assert re.search(said, say.err)
@@ -108,7 +108,7 @@ def test_missing_or_held_snapshot_is_reported_before_prompt(
     held = SimpleNamespace(name="held", held=True)
     volume = SimpleNamespace(name="v", size=MiB, snapshots=ResultSequence([existing, held]))
     store = ScriptedStore(block_device=ResultSequence(volume), bucket=ResultSequence(volume))
-    say = CommandRunner(monkeypatch, capsys)
+    say = ScriptedCommands(monkeypatch, capsys)
     say.to(store)
     say("block snapshot delete v two", code=66)
     assert "snapshot 'two' of block device 'v'" in say.err

@@ -21,15 +21,17 @@ from blockstore.daemon.setup import recover, setup
 from blockstore.errors import AddressInUse, NotFound, Unavailable
 from blockstore_cli import dev, main
 from blockstore_cli import doctor as examined
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore, fact, node, status
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, fact, node, status
 
 
 @pytest.fixture
-def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> CommandRunner:
+def say(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], tmp_path: Path
+) -> ScriptedCommands:
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
     for name in ("BLOCKSTORE", "BLOCKSTORE_CREDENTIALS"):
         monkeypatch.delenv(name, raising=False)
-    return CommandRunner(monkeypatch, capsys)
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 def recorded(calls: list[Any], result: Any = None) -> Callable[..., Any]:
@@ -40,7 +42,7 @@ def recorded(calls: list[Any], result: Any = None) -> Callable[..., Any]:
     return call
 
 
-def test_cluster_init_forwards_options(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_init_forwards_options(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     created = SimpleNamespace(address="10.0.0.1:7440", credentials=Path("keys/admin.pem"))
     monkeypatch.setattr(setup, "init_cluster", recorded(calls, created))
@@ -75,7 +77,7 @@ def test_cluster_init_forwards_options(say: CommandRunner, monkeypatch: pytest.M
     assert calls.pop() == ((Path("n"),), usual)
 
 
-def test_cluster_join_forwards_options(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_join_forwards_options(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(setup, "join_cluster", recorded(calls, 4))
     monkeypatch.setattr(socket, "gethostname", lambda: "host")
@@ -96,7 +98,7 @@ def test_cluster_join_forwards_options(say: CommandRunner, monkeypatch: pytest.M
     assert say.json(line) == {"node": 4, "address": "10.0.0.4:7440", "dir": "n", "machine": "host"}
 
 
-def test_node_start_forwards_options(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_start_forwards_options(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(daemon, "run_node", recorded(calls))
     usual = {
@@ -128,7 +130,7 @@ def planned(*objections: str, is_done: bool = False) -> recover.RecoveryPlan:
     )
 
 
-def test_recover_prints_plan_and_prompts(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_prints_plan_and_prompts(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
 
     def recover_control(*arguments: Any, **options: Any) -> recover.RecoveryPlan:
@@ -155,7 +157,7 @@ def test_recover_prints_plan_and_prompts(say: CommandRunner, monkeypatch: pytest
 
 
 def test_recover_with_objections_requires_confirmation(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(recover, "recover_control", recorded(calls, planned("Control is not lost.")))
@@ -168,7 +170,7 @@ def test_recover_with_objections_requires_confirmation(
     assert say.err.startswith("Control is not lost.\n")
 
 
-def test_recover_collect_writes_report_file(say: CommandRunner, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recover_collect_writes_report_file(say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     result = SimpleNamespace(
         node=SimpleNamespace(node=2), disks=[SimpleNamespace(disk=21), SimpleNamespace(disk=22)]
@@ -191,7 +193,7 @@ def test_recover_collect_writes_report_file(say: CommandRunner, monkeypatch: pyt
 
 @pytest.mark.parametrize(("verdicts", "code"), [("ok ok", 0), ("ok advice", 1), ("problem advice", 2)])
 def test_the_doctors_worst_finding_is_the_exit_code(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch, verdicts: str, code: int
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch, verdicts: str, code: int
 ) -> None:
     calls: list[Any] = []
     first, second = verdicts.split()
@@ -282,7 +284,7 @@ class FakeDevCluster:
     ],
 )
 def test_dev_prints_address_and_exited_nodes(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch, options: str, made_with: dict[str, object]
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch, options: str, made_with: dict[str, object]
 ) -> None:
     calls: list[Any] = []
     cluster = FakeDevCluster()
@@ -322,7 +324,7 @@ def test_dev_prints_address_and_exited_nodes(
     ],
 )
 def test_dev_restarts_existing_cluster_unchanged(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch, options: str, refused: str
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch, options: str, refused: str
 ) -> None:
     calls: list[Any] = []
     cluster: Any = FakeDevCluster()
@@ -350,11 +352,11 @@ def test_dev_restarts_existing_cluster_unchanged(
 # --- general behavior
 
 
-def test_version_is_printed(say: CommandRunner) -> None:
+def test_version_is_printed(say: ScriptedCommands) -> None:
     assert say("--version").startswith("blockstore, version ")
 
 
-def test_internal_error_prints_traceback(say: CommandRunner) -> None:
+def test_internal_error_prints_traceback(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(buckets=ResultSequence(ZeroDivisionError("ours"))))
     say("ls", code=70)
     assert "Traceback" in say.err
@@ -364,7 +366,7 @@ def test_internal_error_prints_traceback(say: CommandRunner) -> None:
 @pytest.mark.parametrize(
     ("shell", "line"), [("bash", "complete -"), ("zsh", "#compdef blockstore"), ("fish", "complete ")]
 )
-def test_a_completion_script_can_be_had_as_json(say: CommandRunner, shell: str, line: str) -> None:
+def test_a_completion_script_can_be_had_as_json(say: ScriptedCommands, shell: str, line: str) -> None:
     script = say(f"completion {shell}")
     assert line in script
     assert say.json(f"completion {shell}") == {"shell": shell, "script": script.removesuffix("\n")}
@@ -384,7 +386,7 @@ def test_the_shell_completes_commands(
     assert capsys.readouterr().out == f"plain,{found}\n"
 
 
-def test_unknown_command_may_get_several_suggestions(say: CommandRunner) -> None:
+def test_unknown_command_may_get_several_suggestions(say: ScriptedCommands) -> None:
     for line, meant in (
         ("show", "`blockstore cluster show`"),
         ("rename", "`blockstore mv`"),

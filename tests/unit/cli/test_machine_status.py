@@ -10,12 +10,12 @@ from blockstore.codec.messages import MachineMargins, MachineStatus, Status, Vit
 from blockstore.errors import NotFound
 from blockstore.formatting import format_ranges
 from blockstore.gateway.web.overview_page import Overview, overview_page
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore, node, status
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, node, status
 
 
 @pytest.fixture
-def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> CommandRunner:
-    return CommandRunner(monkeypatch, capsys)
+def run(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ScriptedCommands:
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 def large_cluster() -> Status:
@@ -28,7 +28,7 @@ def large_cluster() -> Status:
     return status(*nodes, machines=machines, machine_margins=MachineMargins(2, 1))
 
 
-def test_status_has_one_row_per_machine(run: CommandRunner) -> None:
+def test_status_has_one_row_per_machine(run: ScriptedCommands) -> None:
     run.to(ScriptedStore(status=ResultSequence(large_cluster()), vitals=ResultSequence([])))
     lines = run("cluster status").splitlines()
     rows = {line.split()[0]: " ".join(line.split()[1:]) for line in lines if line.startswith("m")}
@@ -42,7 +42,7 @@ def test_status_has_one_row_per_machine(run: CommandRunner) -> None:
 
 
 @pytest.mark.parametrize("layout", ["abc", "aaa"])
-def test_status_is_unchanged_if_machines_do_not_group_nodes(run: CommandRunner, layout: str) -> None:
+def test_status_is_unchanged_if_machines_do_not_group_nodes(run: ScriptedCommands, layout: str) -> None:
     named = status(*(node(number, machine=name) for number, name in enumerate(layout, 1)))
     run.to(ScriptedStore(status=ResultSequence(named, status(node(1), node(2), node(3)))))
     assert run("cluster status") == run("cluster status")
@@ -56,7 +56,7 @@ def test_web_overview_has_one_row_per_machine() -> None:
 
 
 @pytest.mark.parametrize(("reason", "exit_code"), [("", 0), ("busy", 1)])
-def test_may_stop_answers_for_a_machine(run: CommandRunner, reason: str, exit_code: int) -> None:
+def test_may_stop_answers_for_a_machine(run: ScriptedCommands, reason: str, exit_code: int) -> None:
     run.to(ScriptedStore(check_machine_stop=ResultSequence(MachineStatus("a", (1, 2), not reason, reason))))
     report = run.json("node may-stop --machine a", exit_code)
     assert report == {
@@ -69,7 +69,7 @@ def test_may_stop_answers_for_a_machine(run: CommandRunner, reason: str, exit_co
 
 
 @pytest.mark.parametrize("arguments", ["", "1 --machine a"])
-def test_may_stop_needs_either_a_node_or_a_machine(run: CommandRunner, arguments: str) -> None:
+def test_may_stop_needs_either_a_node_or_a_machine(run: ScriptedCommands, arguments: str) -> None:
     run(f"node may-stop {arguments}", 64)
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from blockstore.api.admin.node_info import NodeVitals
 from blockstore.codec.messages import Vitals
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore, node, status
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, node, status
 
 
 @pytest.mark.parametrize(
@@ -27,7 +27,7 @@ def test_stop_is_refused_if_another_live_node_does_not_respond(
 ) -> None:
     nodes = [node(number, may_stop=True, live=number != 4) for number in (1, 2, 3, 4)]
     vitals = [NodeVitals(Vitals(number, "1", 0.0, "", "3.11", "isa-l", 0), 0.0) for number in answering]
-    run = CommandRunner(monkeypatch, capsys)
+    run = ScriptedCommands(monkeypatch, capsys)
     run.to(ScriptedStore(status=ResultSequence(status(*nodes)), vitals=ResultSequence(vitals)))
     assert run.json(f"node may-stop {stopped}", exit_code)["may_stop"] == (exit_code == 0)
 
@@ -36,7 +36,7 @@ def test_failing_writes_are_only_a_warning_for_a_node(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cluster = status(node(1, may_stop=True, stop_warning="writes would fail"))
-    run, notices = CommandRunner(monkeypatch, capsys), list[str]()
+    run, notices = ScriptedCommands(monkeypatch, capsys), list[str]()
     monkeypatch.setattr("blockstore_cli.cluster.node.print_notice", notices.append)
     run.to(ScriptedStore(status=ResultSequence(cluster), vitals=ResultSequence([])))
     report = run.json("node may-stop 1")

@@ -12,7 +12,7 @@ from blockstore.codec.messages import Fact, RepairFacts
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB
 from blockstore_cli.cluster import decommission
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore, node, status
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, node, status
 
 
 def plan(
@@ -31,9 +31,9 @@ def facts(action: str, **others: object) -> dict[str, object]:
 
 
 @pytest.fixture
-def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> CommandRunner:
+def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ScriptedCommands:
     monkeypatch.setattr(decommission.time, "sleep", lambda seconds: None)
-    return CommandRunner(monkeypatch, capsys)
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 def changes(store: ScriptedStore) -> list[tuple[object, ...]]:
@@ -45,7 +45,7 @@ def changes(store: ScriptedStore) -> list[tuple[object, ...]]:
     ("line", "planned"),
     [("drain 3", ("drain", 3)), ("remove 3", ("remove", 3, 0)), ("replace 3 --with 7", ("replace", 3, 7))],
 )
-def test_a_plan_changes_nothing(say: CommandRunner, line: str, planned: tuple[object, ...]) -> None:
+def test_a_plan_changes_nothing(say: ScriptedCommands, line: str, planned: tuple[object, ...]) -> None:
     action, successor = str(planned[0]), 7 if "7" in line else 0
     store = ScriptedStore(plan_node=ResultSequence(plan(action, successor)))
     say.to(store)
@@ -60,12 +60,12 @@ def test_a_plan_changes_nothing(say: CommandRunner, line: str, planned: tuple[ob
 @pytest.mark.parametrize(
     ("seconds", "text"), [(1, "1 min"), (5_399, "90 min"), (5_400, "1.5 h"), (36_000, "10.0 h")]
 )
-def test_duration_is_shown_in_minutes_or_hours(say: CommandRunner, seconds: float, text: str) -> None:
+def test_duration_is_shown_in_minutes_or_hours(say: ScriptedCommands, seconds: float, text: str) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(plan("drain", seconds=seconds))))
     assert f" {text}." in say("node drain 3 --plan")
 
 
-def test_drain_runs_in_background_without_prompt(say: CommandRunner) -> None:
+def test_drain_runs_in_background_without_prompt(say: ScriptedCommands) -> None:
     store = ScriptedStore(plan_node=ResultSequence(plan("drain")))
     say.to(store)
     assert re.search(r"node 3 .*background", say("node drain 3"))
@@ -74,7 +74,7 @@ def test_drain_runs_in_background_without_prompt(say: CommandRunner) -> None:
 
 
 @pytest.mark.parametrize("line", ["node remove 3", "node replace 3 --with 7", "plan apply remove-3-1f2e"])
-def test_remove_requires_confirmation(say: CommandRunner, line: str) -> None:
+def test_remove_requires_confirmation(say: ScriptedCommands, line: str) -> None:
     store = ScriptedStore(plan_node=ResultSequence(plan("remove")), apply_plan=ResultSequence(plan("remove")))
     say.to(store)
     say(line, code=64)
@@ -87,14 +87,14 @@ def test_remove_requires_confirmation(say: CommandRunner, line: str) -> None:
     assert changes(store) == [(*done, {"accept_loss": False}), (*done, {"accept_loss": True})]
 
 
-def test_drain_plan_is_applied_without_prompt(say: CommandRunner) -> None:
+def test_drain_plan_is_applied_without_prompt(say: ScriptedCommands) -> None:
     store = ScriptedStore(apply_plan=ResultSequence(plan("drain")))
     say.to(store)
     say("plan apply drain-3-1f2e")
     assert store.asked == [("apply_plan", "drain-3-1f2e", {"accept_loss": False})]
 
 
-def test_prompt_lists_data_that_would_be_lost(say: CommandRunner) -> None:
+def test_prompt_lists_data_that_would_be_lost(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(plan("remove", last_copies=("photos", "vm")))))
     say("node remove 3", code=64)
     assert re.match(r"[^?]*node 3 [^?]*\? ", say.err)
@@ -103,7 +103,7 @@ def test_prompt_lists_data_that_would_be_lost(say: CommandRunner) -> None:
     assert re.match(r"[^?]*node 3 .*lose .*photos, vm\)?\? ", say.err)
 
 
-def test_affected_backups_are_listed_before_removal(say: CommandRunner) -> None:
+def test_affected_backups_are_listed_before_removal(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(replace(plan("remove"), backups=("/mnt/a", "s3://b")))))
     printed = say("node remove 3 --plan").splitlines()[2]
     assert re.search(r"/mnt/a, s3://b.*`blockstore backup schedule`", printed)
@@ -117,7 +117,7 @@ EMPTY = node(3, disks=((31, 10, 0, "leaving"),))
 FULL = node(3, disks=((31, 10, 5, "leaving"), (32, 10, 0, "leaving")))
 
 
-def test_waiting_ends_when_the_disks_are_empty(say: CommandRunner) -> None:
+def test_waiting_ends_when_the_disks_are_empty(say: ScriptedCommands) -> None:
     statuses = ResultSequence(status(node(1), FULL), status(node(1), FULL), status(node(1), EMPTY))
     store = ScriptedStore(plan_node=ResultSequence(plan("drain")), status=statuses)
     say.to(store)
@@ -127,7 +127,7 @@ def test_waiting_ends_when_the_disks_are_empty(say: CommandRunner) -> None:
 
 
 def test_wait_queries_other_nodes_when_removed_node_is_isolated(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The removed node still responds with its old state, but knows no leader."""
     alone = ScriptedStore(
@@ -146,7 +146,7 @@ def test_wait_queries_other_nodes_when_removed_node_is_isolated(
     assert requests == ["tcp://10.0.0.1:7440"]
 
 
-def test_wait_for_removal_ends_when_repair_finishes(say: CommandRunner) -> None:
+def test_wait_for_removal_ends_when_repair_finishes(say: ScriptedCommands) -> None:
     rest = status(node(1), repairs=(RepairFacts(1, 2, 500, 0, 0),), is_unfinished=True)
     over = status(node(1), is_unfinished=False)
     # an older release without `is_unfinished`
@@ -169,7 +169,7 @@ def test_wait_for_removal_ends_when_repair_finishes(say: CommandRunner) -> None:
 SILENT = status(node(1), node(3, live=False, last_copies=("photos",)))
 
 
-def test_node_dying_during_removal_needs_accept_loss(say: CommandRunner) -> None:
+def test_node_dying_during_removal_needs_accept_loss(say: ScriptedCommands) -> None:
     refused = LastCopy("Node 3 has the last copy of some of photos.")
     store = ScriptedStore(
         plan_node=ResultSequence(plan("remove")),
@@ -182,7 +182,7 @@ def test_node_dying_during_removal_needs_accept_loss(say: CommandRunner) -> None
     assert changes(store) == [("remove_node", 3, {"accept_loss": False})] * 2
 
 
-def test_accepted_loss_is_reported(say: CommandRunner) -> None:
+def test_accepted_loss_is_reported(say: ScriptedCommands) -> None:
     store = ScriptedStore(
         plan_node=ResultSequence(plan("remove")),
         status=ResultSequence(SILENT, status(node(1), is_unfinished=False)),
@@ -193,7 +193,7 @@ def test_accepted_loss_is_reported(say: CommandRunner) -> None:
     assert changes(store) == [("remove_node", 3, {"accept_loss": True})] * 2
 
 
-def test_a_loss_is_named_also_if_the_node_was_never_seen_dead(say: CommandRunner) -> None:
+def test_a_loss_is_named_also_if_the_node_was_never_seen_dead(say: ScriptedCommands) -> None:
     lost = Fact("data-lost", "danger", "", 0.0, "", "", "", subject="photos")
     gone = status(node(1), is_unfinished=False, facts=(lost,))
     say.to(ScriptedStore(plan_node=ResultSequence(plan("remove")), status=ResultSequence(gone)))
@@ -201,7 +201,7 @@ def test_a_loss_is_named_also_if_the_node_was_never_seen_dead(say: CommandRunner
     assert re.search(r"node 3\b.*\bphotos\b.* lost", printed)
 
 
-def test_a_node_that_dies_while_it_is_drained_is_not_removed(say: CommandRunner) -> None:
+def test_a_node_that_dies_while_it_is_drained_is_not_removed(say: ScriptedCommands) -> None:
     store = ScriptedStore(plan_node=ResultSequence(plan("drain")), status=ResultSequence(SILENT))
     say.to(store)
     say("node drain 3 --wait", code=75)
@@ -209,13 +209,13 @@ def test_a_node_that_dies_while_it_is_drained_is_not_removed(say: CommandRunner)
     assert changes(store) == [("drain_node", 3)]
 
 
-def test_ctrl_c_does_not_cancel_drain(say: CommandRunner) -> None:
+def test_ctrl_c_does_not_cancel_drain(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(plan_node=ResultSequence(plan("drain")), status=ResultSequence(KeyboardInterrupt())))
     say("node drain 3 --wait", code=130)
     assert "`blockstore node keep 3`" in say.err
 
 
-def test_keep_pause_and_move_commands(say: CommandRunner) -> None:
+def test_keep_pause_and_move_commands(say: ScriptedCommands) -> None:
     store = ScriptedStore()
     say.to(store)
     assert say.json("node keep 3") == {"node": 3, "state": "active"}

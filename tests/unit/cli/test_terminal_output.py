@@ -22,8 +22,8 @@ from blockstore_cli.output import CLEAR_LINE, ProgressLine, format_stats_table, 
 from blockstore_cli.streams import prepare_standard_streams
 from blockstore_cli.timestamps import format_timestamp
 from tests.unit.cli.scripted_store import (
-    CommandRunner,
     ResultSequence,
+    ScriptedCommands,
     ScriptedStore,
     Terminal,
     node,
@@ -92,7 +92,7 @@ def test_waiting_commands_show_progress(
     seconds = iter(range(10_000))
     monkeypatch.setattr(time, "monotonic", lambda: next(seconds))
     monkeypatch.setattr(time, "sleep", lambda _: None)
-    say = CommandRunner(monkeypatch, capsys)
+    say = ScriptedCommands(monkeypatch, capsys)
     for line, store, drawn in (
         (
             "node drain 3 --wait",

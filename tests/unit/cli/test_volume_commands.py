@@ -22,13 +22,13 @@ from blockstore.ids import ChunkId, MiB
 from blockstore.models.object_history import Restored
 from blockstore_cli.volumes import clones as flattening
 from blockstore_cli.volumes import set_policy
-from tests.unit.cli.scripted_store import CommandRunner, ResultSequence, ScriptedStore
+from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore
 
 
 @pytest.fixture
-def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> CommandRunner:
+def say(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ScriptedCommands:
     monkeypatch.setattr(flattening.time, "sleep", lambda seconds: None)
-    return CommandRunner(monkeypatch, capsys)
+    return ScriptedCommands(monkeypatch, capsys)
 
 
 def view(name: str, kind: str = "bucket", **facts: Any) -> VolumeView:
@@ -43,7 +43,7 @@ REACHED = Protection("ec(4,2)", "photos", "bucket", 11, 11.28, 13.57, 7.96, 0.5,
 ASSUMED = (("disk_failures_a_year", 0.02), ("repair_bytes_per_second", 50.0 * MiB))
 
 
-def test_durability_show_has_one_column_per_model(say: CommandRunner) -> None:
+def test_durability_show_has_one_column_per_model(say: ScriptedCommands) -> None:
     result = Durability((OF_POLICY, OF_VOLUME, REACHED), True, "Yes, it could.", ASSUMED)
     say.to(ScriptedStore(durability=ResultSequence(result)))
     printed = say("durability show").splitlines()
@@ -113,7 +113,7 @@ def chunk(*states: str, spare: int = 2, length: int = 100, seconds: float = 0.0)
     ],
 )
 def test_explain_reports_chunk_state_and_repair_time(
-    say: CommandRunner, report: ChunkReport, first: str, fragment: str
+    say: ScriptedCommands, report: ChunkReport, first: str, fragment: str
 ) -> None:
     say.to(ScriptedStore(explain=ResultSequence([report])))
     printed = say("durability explain photos").splitlines()
@@ -126,7 +126,7 @@ def test_explain_reports_chunk_state_and_repair_time(
     }]  # fmt: skip
 
 
-def test_explain_reports_fully_redundant_volume(say: CommandRunner) -> None:
+def test_explain_reports_fully_redundant_volume(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(explain=ResultSequence([])))
     assert re.match(r"Every chunk of photos\b", say("durability explain photos"))
 
@@ -134,7 +134,7 @@ def test_explain_reports_fully_redundant_volume(say: CommandRunner) -> None:
 # --- credentials
 
 
-def test_credentials_are_listed_with_role_and_state(say: CommandRunner) -> None:
+def test_credentials_are_listed_with_role_and_state(say: ScriptedCommands) -> None:
     result = [
         CredentialView("ann", "admin", "a1" * 32, False),
         CredentialView("bob", "read", "b2" * 32, True),
@@ -167,7 +167,7 @@ def test_credentials_are_listed_with_role_and_state(say: CommandRunner) -> None:
 
 
 @pytest.mark.parametrize(("options", "file"), [("", "trainer.pem"), ("--out keys/t.pem", "keys/t.pem")])
-def test_credential_create_reports_key_file(say: CommandRunner, options: str, file: str) -> None:
+def test_credential_create_reports_key_file(say: ScriptedCommands, options: str, file: str) -> None:
     store = ScriptedStore(create_credential=ResultSequence(CredentialView("trainer", "write", "a1", False)))
     say.to(store)
     printed = say(f"credential create trainer --role write {options}")
@@ -180,7 +180,7 @@ def test_credential_create_reports_key_file(say: CommandRunner, options: str, fi
     ] * 2
 
 
-def test_credential_revoke_requires_confirmation(say: CommandRunner) -> None:
+def test_credential_revoke_requires_confirmation(say: ScriptedCommands) -> None:
     store = ScriptedStore()
     say.to(store)
     say("credential revoke trainer", code=64)
@@ -199,7 +199,7 @@ CLONES = tuple(f"c{number}" for number in range(7))
     [(CLONES[:1], "c0"), (CLONES[:5], "c0, c1, c2, c3, c4"), (CLONES, "c0, c1, c2, c3, c4 and 2 more")],
 )
 def test_before_a_volume_is_deleted_its_clones_are_named(
-    say: CommandRunner, clones: tuple[str, ...], named: str
+    say: ScriptedCommands, clones: tuple[str, ...], named: str
 ) -> None:
     volume = SimpleNamespace(name="v", sharing=ResultSequence(Sharing(clones, 5 * MiB, 70 * MiB)))
     store = ScriptedStore(
@@ -214,7 +214,7 @@ def test_before_a_volume_is_deleted_its_clones_are_named(
     assert not [call for call in store.asked if call[0].startswith("delete")]
 
 
-def test_failed_clone_lookup_does_not_block_deletion(say: CommandRunner) -> None:
+def test_failed_clone_lookup_does_not_block_deletion(say: ScriptedCommands) -> None:
     for error, prefix in (
         (Unavailable("Nobody is there."), "Could not check"),
         (InvalidRequest("Unfinished."), "Delete bucket"),
@@ -230,7 +230,7 @@ def test_failed_clone_lookup_does_not_block_deletion(say: CommandRunner) -> None
         assert store.asked[-1] == ("delete_bucket", "v", {"even_held": True})
 
 
-def test_flatten_reports_wait_reasons_until_independent(say: CommandRunner) -> None:
+def test_flatten_reports_wait_reasons_until_independent(say: ScriptedCommands) -> None:
     waits = [
         {"keys": 9, "flattened_values": 0, "flatten_waits_for": word}
         for word in ("", "turn", "turn", "room", "")
@@ -255,7 +255,7 @@ def test_flatten_reports_wait_reasons_until_independent(say: CommandRunner) -> N
 
 
 @pytest.mark.parametrize("kind", ["bucket", "block"])
-def test_show_reports_clone_parent(say: CommandRunner, kind: str) -> None:
+def test_show_reports_clone_parent(say: ScriptedCommands, kind: str) -> None:
     views = [
         view("a", kind, clone_of="p@one"),
         view("copy", kind, clone_of="p@two", is_flattening=True),
@@ -282,7 +282,7 @@ def test_show_reports_clone_parent(say: CommandRunner, kind: str) -> None:
 
 
 @pytest.mark.parametrize("shared", ["", "kept_for_clones_chunks", "foreign_chunks"])
-def test_set_policy_reports_data_shared_with_clones(say: CommandRunner, shared: str) -> None:
+def test_set_policy_reports_data_shared_with_clones(say: ScriptedCommands, shared: str) -> None:
     facts = {"epoch": 4, "bytes_of_former_policy": 0, "kept_for_clones_chunks": 0, "foreign_chunks": 0}
     volume = SimpleNamespace(name="v", facts=ResultSequence(facts | ({shared: 1} if shared else {})))
     say.to(
@@ -299,7 +299,7 @@ def test_set_policy_reports_data_shared_with_clones(say: CommandRunner, shared: 
 
 @pytest.mark.parametrize("kind", ["bucket", "block"])
 def test_set_policy_waits_until_conversion_finishes(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch, kind: str
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch, kind: str
 ) -> None:
     waits: list[float] = []
     monkeypatch.setattr(set_policy.time, "sleep", waits.append)
@@ -329,7 +329,7 @@ def test_set_policy_waits_until_conversion_finishes(
 # --- undo
 
 
-def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: CommandRunner) -> None:
+def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: ScriptedCommands) -> None:
     """The undo command names the safety snapshot, whatever was restored."""
     done = Restored("one", 1, 2, 3, "before-restore")
     volume = SimpleNamespace(
@@ -354,7 +354,7 @@ def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: Command
 # --- empty and unfinished states
 
 
-def test_empty_store_suggests_create_command(say: CommandRunner) -> None:
+def test_empty_store_suggests_create_command(say: ScriptedCommands) -> None:
     say.to(ScriptedStore(buckets=ResultSequence([]), block_devices=ResultSequence([])))
     assert "`blockstore bucket create NAME`" in say("bucket list")
     assert "`blockstore block create NAME SIZE`" in say("block list")
@@ -364,7 +364,7 @@ def test_empty_store_suggests_create_command(say: CommandRunner) -> None:
     assert say.json("ls") == {"buckets": []}
 
 
-def test_unfinished_device_is_listed_and_deletable(say: CommandRunner) -> None:
+def test_unfinished_device_is_listed_and_deletable(say: ScriptedCommands) -> None:
     store = ScriptedStore(
         block_devices=ResultSequence([view("v", "block")]),
         block_device=ResultSequence(InvalidRequest("Its making was cut short.")),
@@ -379,7 +379,7 @@ def test_unfinished_device_is_listed_and_deletable(say: CommandRunner) -> None:
 
 
 def test_ctrl_c_leaves_conversion_and_scrub_running(
-    say: CommandRunner, monkeypatch: pytest.MonkeyPatch
+    say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = SimpleNamespace(name="v", facts=ResultSequence({"epoch": 4, "bytes_of_former_policy": 9}))
     disk = SimpleNamespace(disk=1, finished=0.0, total_bytes=9, read_bytes=1, n_damaged=0)
@@ -403,7 +403,7 @@ def test_ctrl_c_leaves_conversion_and_scrub_running(
 # --- creation
 
 
-def test_create_commands_forward_options(say: CommandRunner) -> None:
+def test_create_commands_forward_options(say: ScriptedCommands) -> None:
     device = SimpleNamespace(name="v", size=MiB, policy="ec(4,2)")
     store = ScriptedStore(create_bucket=ResultSequence(view("b")), create_block_device=ResultSequence(device))
     say.to(store)

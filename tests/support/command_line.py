@@ -15,6 +15,11 @@ from blockstore_cli import main
 from tests.support.waiting import wait_for
 
 
+def run(line: str) -> int:
+    """Return the exit code of a command whose arguments contain no spaces."""
+    return main.run(line.split())
+
+
 def mentions(text: str, *values: str) -> bool:
     """Return True if `text` contains the values in this order, none as part of a longer word or number."""
     pattern = ".*".join(rf"(?<!\w){re.escape(value)}(?!\w)" for value in values)

@@ -1,4 +1,4 @@
-"""Fixtures that run commands on an embedded store shared by a module. Each test uses its own buckets."""
+"""Fixtures for an embedded store that a module shares. Each test uses its own buckets."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from tests.support.processes.command import CommandRunner
 
 
 @pytest.fixture(scope="module")
@@ -23,10 +22,9 @@ def store(directory: Path) -> Iterator[blockstore.Store]:
         yield opened
 
 
-@pytest.fixture
-def command(
-    directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
-) -> CommandRunner:
+@pytest.fixture(autouse=True)
+def select_store(directory: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Make the commands of the importing module use the store in `directory` by default."""
     monkeypatch.setenv("BLOCKSTORE", str(directory))
+    monkeypatch.delenv("BLOCKSTORE_CREDENTIALS", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
-    return CommandRunner(capfd)
