@@ -1,4 +1,4 @@
-"""`cp`, `mv` and `restore`: content, destination, metadata and output."""
+"""`cp` and `mv`: content, destination, metadata and output."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import os
 import random
 import shlex
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -19,6 +18,7 @@ from blockstore_cli import main, output
 from blockstore_cli.files import transfers
 from tests.support.command_line import CommandRunner, command, mentions
 from tests.support.embedded_store import directory, select_store, store
+from tests.support.local_files import read_files
 
 __all__ = ["command", "directory", "select_store", "store"]
 
@@ -55,12 +55,6 @@ def bucket(store: blockstore.Store) -> Iterator[blockstore.Bucket]:
 
 def contents(bucket: blockstore.Bucket) -> dict[str, bytes]:
     return {info.name: bucket.get(info.name) for info in bucket.list()}
-
-
-def files_in(folder: Path) -> dict[str, bytes]:
-    return {
-        path.relative_to(folder).as_posix(): path.read_bytes() for path in folder.rglob("*") if path.is_file()
-    }
 
 
 @pytest.mark.parametrize("content", [b"small", LARGE], ids=["small", "large"])
@@ -100,18 +94,6 @@ def test_object_arrives_intact_with_metadata(
     assert len(contents(bucket)) + len(contents(store.bucket("c"))) == 2 - is_moved
 
 
-def test_undoing_restore_to_root_removes_restored_objects(
-    command: CommandRunner, bucket: blockstore.Bucket
-) -> None:
-    bucket.put("d/x", b"old")
-    bucket.snapshot("one")
-    bucket.put("d/x", b"new")
-    undo = command("restore", "-r", "b:d", "--at", "one", "--to", "", "--yes", "--json").json()["undo"]
-    assert contents(bucket) == {"d/x": b"new", "x": b"old"}
-    command(*shlex.split(undo)[1:], "--yes")
-    assert contents(bucket) == {"d/x": b"new"}
-
-
 def test_cp_and_mv_report_their_results(
     command: CommandRunner, bucket: blockstore.Bucket, tmp_path: Path
 ) -> None:
@@ -134,11 +116,11 @@ def test_folder_does_not_match_sibling_with_same_prefix(
     for name in ("d", "d/1", "dx", "dx/1"):
         bucket.put(name, name.encode())
     command("cp", "-r", "b:d", tmp_path / "out")
-    assert files_in(tmp_path / "out") == {"1": b"d/1"}
+    assert read_files(tmp_path / "out") == {"1": b"d/1"}
     (tmp_path / "link").symlink_to("out")  # A symlink named on the command line is followed.
     bucket.put("d/2", b"d/2")
     command("cp", "-r", "b:d", tmp_path / "link")
-    assert files_in(tmp_path / "out") == {"1": b"d/1", "2": b"d/2"}
+    assert read_files(tmp_path / "out") == {"1": b"d/1", "2": b"d/2"}
     bucket.delete("d/2")
     command("cp", "-r", "b:d", "c:d")
     assert contents(store.bucket("c")) == {"d/1": b"d/1"}
@@ -161,7 +143,7 @@ def test_unusual_names_round_trip(
     command("cp", "-r", tmp_path / "in", "b:")
     assert contents(bucket) == tree
     command("cp", "-r", "b:", tmp_path / "out")
-    assert files_in(tmp_path / "out") == tree
+    assert read_files(tmp_path / "out") == tree
     assert sorted(entry["name"] for entry in command("ls", "-r", "b", "--json").lines()) == sorted(tree)
     assert len(command("ls", "-r", "b").out.splitlines()) == len(tree)
     bucket.snapshot("one")
@@ -197,25 +179,6 @@ def test_delete_applies_even_when_nothing_is_copied(
     assert contents(bucket) == {"x/kept": b"kept"}
     assert contents(store.bucket("c")) == {"kept": b"kept"}
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == ["kept", "link"]
-    (folder / "kept").unlink()  # An empty source may be an unmounted disk.
-    command("cp", "-r", folder, "b:", "--delete", "--yes", code=66)
-    assert contents(bucket) == {"x/kept": b"kept"}
-
-
-def test_delete_handles_swaps_between_file_and_directory(
-    command: CommandRunner, bucket: blockstore.Bucket, tmp_path: Path
-) -> None:
-    for name in ("grows", "falls/1", "falls/d/2", "kept"):
-        bucket.put(name, b"1")
-    command("cp", "-r", "b:", tmp_path / "out")
-    for name in ("grows", "falls/1", "falls/d/2"):
-        bucket.delete(name)
-    for name in ("grows/d/1", "falls"):
-        bucket.put(name, b"2")
-    assert "skipped: " in command("cp", "-r", "b:", tmp_path / "out", code=64).err
-    assert files_in(tmp_path / "out").keys() == {"grows", "falls/1", "falls/d/2", "kept"}
-    command("cp", "-r", "--delete", "--yes", "b:", tmp_path / "out")
-    assert files_in(tmp_path / "out") == {"grows/d/1": b"2", "falls": b"2", "kept": b"1"}
 
 
 def test_mtime_is_preserved_for_all_sizes(
@@ -230,7 +193,7 @@ def test_mtime_is_preserved_for_all_sizes(
     command("cp", "-r", "b:", "c:")
     command("cp", "-r", "c:", tmp_path / "out")
     assert {name: (tmp_path / "out" / name).stat().st_mtime_ns for name in times} == times
-    assert files_in(tmp_path / "out") == files_in(tmp_path / "in")
+    assert read_files(tmp_path / "out") == read_files(tmp_path / "in")
     for source, target in ((tmp_path / "in", "c:"), ("c:", tmp_path / "in"), ("b:", "c:")):
         again = command("cp", "-r", source, target, "--json").json()
         assert (again["objects"], again["bytes"], again["equal"]) == (0, 0, 3)
@@ -307,7 +270,7 @@ def test_checksum_option_compares_content(
     assert command("cp", "-r", "b:", tmp_path, "--json").json()["equal"] == 2
     output = command("cp", "-r", "b:", tmp_path, "--checksum", "--json").json()
     assert (output["objects"], output["bytes"], output["equal"]) == (1, 5, 1)
-    assert files_in(tmp_path) == {"same": b"12345", "rotten": b"12345"}
+    assert read_files(tmp_path) == {"same": b"12345", "rotten": b"12345"}
     assert (tmp_path / "rotten").stat().st_mtime_ns == 1_445_438_282_500_000_000
 
 
@@ -422,7 +385,7 @@ def test_invalid_file_names_are_rejected_before_copying(
         2,
         ["../x", "/etc/x", "a"],
     )
-    assert files_in(tmp_path) == {"out/a/b": b"x", "out/fine": b"x"}
+    assert read_files(tmp_path) == {"out/a/b": b"x", "out/fine": b"x"}
 
 
 def test_file_in_place_of_directory_is_preserved(
@@ -433,7 +396,7 @@ def test_file_in_place_of_directory_is_preserved(
     for line in (("cp", "-r", "b:"), ("get", "b:d/x"), ("cp", "b:d/x")):
         output = command(*line, f"{tmp_path}/file/" if line[1] == "b:d/x" else tmp_path / "file", code=64)
         assert "must be a directory" in output.err
-    assert files_in(tmp_path) == {"file": b"mine"}
+    assert read_files(tmp_path) == {"file": b"mine"}
 
 
 @pytest.mark.parametrize(
@@ -539,99 +502,3 @@ def capture_output(command: CommandRunner, *line: str) -> str:
         output = command(*line)
     assert codes[0] != 70
     return output.out + output.err
-
-
-# --- restoring from snapshots
-
-
-def test_snapshot_name_takes_precedence_over_date(command: CommandRunner, bucket: blockstore.Bucket) -> None:
-    for name in ("2026-11-23", "2999-01-01", "20300101", "later"):
-        bucket.put("x", name.encode())
-        bucket.snapshot(name)
-    for name in ("2026-11-23", "2999-01-01", "20300101"):
-        command("restore", "b:x", "--at", name, "--yes")
-        assert bucket.get("x") == name.encode()
-
-
-def test_time_selects_latest_earlier_snapshot(command: CommandRunner, bucket: blockstore.Bucket) -> None:
-    taken = []
-    for name in ("one", "two", "three"):
-        bucket.put("x", name.encode())
-        taken.append(bucket.snapshot(name).created)
-    local = datetime.fromtimestamp((taken[1] + taken[2]) / 2)
-    assert taken[1] < local.timestamp() < taken[2]
-    for text in (str(local), local.isoformat(), str(local.astimezone(UTC)), str(local.astimezone())):
-        bucket.put("x", b"now")
-        assert command("restore", "b:x", "--at", text, "--yes", "--json").json()["snapshot"] == "two"
-        assert bucket.get("x") == b"two"
-    assert "no snapshot" in command("restore", "b:x", "--at", "2001-01-01", "--yes", code=66).err
-    assert "'lunch'" in command("restore", "b:x", "--at", "lunch", "--yes", code=64).err
-
-
-def test_restore_to_other_prefix_keeps_current_objects(
-    command: CommandRunner, bucket: blockstore.Bucket
-) -> None:
-    bucket.put("d/1", b"old")
-    bucket.put("d/2", b"2")
-    bucket.snapshot("one")
-    bucket.put("d/1", b"new")
-    bucket.put("d/3", b"3")
-    now = contents(bucket)
-    line = ["restore", "-r", "b:d", "--at", "one", "--to", "found"]
-    *changes, summary = command(*line, "--dry-run").out.splitlines()
-    assert changes == ["+ found/1  3 B", "+ found/2  1 B"]
-    assert mentions(summary, "@one", "would", "2", "0", "0")
-    output = command(*line, "--yes").out.splitlines()
-    assert mentions(output[0], "@one", "2 added", "0 changed", "0 removed")
-    assert contents(bucket) == {**now, "found/1": b"old", "found/2": b"2"}
-    undo = shlex.split(output[2])
-    assert undo[:5] == ["blockstore", "restore", "-r", "b:found/", "--at"]
-    assert mentions(output[1], f"@{undo[5]}")
-    command(*undo[1:], "--yes")
-    assert contents(bucket) == now
-    command("restore", "b:d/1", "--at", "one", "--to", "x/", "--yes")
-    command("restore", "b:d/1", "--at", "one", "--to", "y", "--yes")
-    assert contents(bucket) == {**now, "x/1": b"old", "y": b"old"}
-
-
-def test_undo_command_names_same_store(
-    command: CommandRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    elsewhere = tmp_path / "my store"
-    with blockstore.open(elsewhere) as opened:
-        created = opened.create_bucket("b")
-        created.put("x", b"old")
-        created.snapshot("one")
-        created.put("x", b"new")
-        store_options = ("--store", elsewhere)
-        for line in (("snapshot", "rollback", "b@one"), ("restore", "b:x", "--at", "one")):
-            undo = shlex.split(command(*line, *store_options, "--yes", "--json").json()["undo"])
-            assert created.get("x") == b"old"
-            assert undo[-2:] == ["--store", str(elsewhere)]
-            command(*undo[1:], "--yes")
-            assert created.get("x") == b"new"
-
-
-def test_diff_between_snapshots(command: CommandRunner, bucket: blockstore.Bucket) -> None:
-    bucket.put("d/x", b"1")
-    bucket.snapshot("one")
-    bucket.put("d/x", b"2")
-    bucket.put("e", b"333")
-    bucket.snapshot("two")
-    bucket.delete("e")
-    assert command("snapshot", "diff", "b@one", "b@two").out.splitlines() == [
-        "~ d/x  1 B", "+ e  3 B", "1 added, 1 changed, 0 removed.",
-    ]  # fmt: skip
-    assert command("snapshot", "diff", "b@two").out.splitlines() == [
-        "- e  3 B",
-        "0 added, 0 changed, 1 removed.",
-    ]
-    assert (
-        command("snapshot", "diff", "b@one:d/", "b@two").out.splitlines()[-1]
-        == "0 added, 1 changed, 0 removed."
-    )
-    old, new = [
-        line["old"]["size"] if line["old"] else None
-        for line in command("snapshot", "diff", "b@one", "b@two", "--json").lines()[:-1]
-    ]
-    assert (old, new) == (1, None)

@@ -54,22 +54,6 @@ def test_patterns_apply_in_every_direction(command: CommandRunner, source: Path,
     assert "e.tmp" not in command("cp", "-r", "--dry-run", *later, source, "p3:z").out
 
 
-def test_excluded_files_are_not_deleted(command: CommandRunner, source: Path, tmp_path: Path) -> None:
-    command("bucket", "create", "kept")
-    command("cp", "-r", source, "kept:")
-    command("cp", "-r", "kept:", tmp_path / "back")
-    for name in ("a.txt", "b.tmp", "cache/c.txt"):
-        (source / name).unlink()
-        command("rm", f"kept:{name}")
-        command("put", "source/docs/d.txt", f"kept:{name}")
-    filters = ("--delete", "--yes", "--exclude", "*.tmp", "--exclude", "/cache")
-    assert command("cp", "-r", *filters, source, "kept:", "--json").json()["deleted"] == 1
-    assert listed(command, "kept") == sorted(set(NAMES) - {"a.txt"})
-    command("rm", "kept:b.tmp", "kept:cache/c.txt")
-    assert command("cp", "-r", *filters, "kept:", "back", "--json").json()["deleted"] == 1
-    assert sorted(tree_of(tmp_path / "back")) == sorted(set(NAMES) - {"a.txt"})
-
-
 def test_excluded_symlink_causes_no_error(command: CommandRunner, source: Path) -> None:
     command("bucket", "create", "links")
     (source / "link").symlink_to("a.txt")

@@ -134,8 +134,13 @@ def test_dry_run_changes_nothing_and_only_buckets_fail_for_skipped_files(remote:
 
 
 def test_delete_swaps_files_and_directories(remote: Remote) -> None:
-    new = {"a": b"file", "b/x": b"below"}
+    old = {"a/x": b"1", "a/d/y": b"1", "b": b"1"}
+    new = {"a": b"file", "b/d/x": b"below"}
     write_files("in", new)
-    write_files("out", {"a/x": b"1", "b": b"1"})
-    assert remote.upload("in") == remote.download("out", "--delete") == 0
+    write_files("out", old)
+    assert remote.upload("in") == 0
+    if not remote.is_tree:
+        assert remote.download("out") == 64
+        assert read_files("out") == old
+    assert remote.download("out", "--delete") == 0
     assert read_files("out") == new
