@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,9 +22,9 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import NotOwner
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import RpcResponse
+from tests.support.waiting import LIMIT_SECONDS
 
 VOLUME = VolumeId(1)
-SECONDS_MAX = 20.0
 
 
 @dataclass
@@ -36,7 +36,7 @@ class NodeHarness:
     async def call(self, op: Put, request: RequestId, value: bytes) -> WriteResponse:
         """Send a put as a client session would, retrying until the volume has an owner."""
         program, address = self.backend.program, self.backend.address
-        deadline = program.now() + SECONDS_MAX
+        deadline = program.now() + LIMIT_SECONDS
         record = self.node.control.views.volume(VOLUME)
         assert record is not None
         message = VolumeCall(VOLUME, record.epoch, request, request.number, op)
@@ -55,7 +55,7 @@ class NodeHarness:
         record = self.node.control.views.volume(VOLUME)
         assert record is not None
         message = VolumeCall(VOLUME, record.epoch, RequestId(SessionId(78), 1), 1, op)
-        return await program.call(address, message, (), program.now() + SECONDS_MAX)
+        return await program.call(address, message, (), program.now() + LIMIT_SECONDS)
 
     def n_fragments(self) -> int:
         return sum(disk.stats().n_fragments for disk in self.node.disks.values())
@@ -92,9 +92,3 @@ def client(doors: EmbeddedBackend) -> Store:
         yield StoreResources(session, trio.to_thread.run_sync, None)
 
     return Store(opened())
-
-
-async def until(holds: Callable[[], bool]) -> None:
-    with trio.fail_after(SECONDS_MAX):
-        while not holds():  # noqa: ASYNC110 - many things bring it about
-            await trio.sleep(0.01)

@@ -16,13 +16,18 @@ T = TypeVar("T")
 LIMIT_SECONDS = 420
 """The time after which a wait counts as a hang."""
 
+NEVER_SECONDS = 3_600.0
+"""A lease or timeout that outlasts the test, so that waiting for it is a hang."""
+
 POLL_SECONDS = 0.05
+ASYNC_POLL_SECONDS = 0.01
+"""Shorter, because most async conditions only read the memory of the test's own process."""
 
 
 def wait_for(
     fetch: Callable[[], T],
     holds: Callable[[T], object],
-    description: str = "a condition",
+    description: str = "another answer",
     *,
     poll_seconds: float = POLL_SECONDS,
 ) -> T:
@@ -33,13 +38,13 @@ def wait_for(
     """
     deadline = time.monotonic() + LIMIT_SECONDS
     while not holds(answer := fetch()):
-        assert time.monotonic() < deadline, f"Timed out waiting for {description}. Last answer: {answer!r}"
+        assert time.monotonic() < deadline, f"Timed out. Expected: {description}. Last answer: {answer!r}"
         time.sleep(poll_seconds)
     return answer
 
 
 def wait_until(
-    holds: Callable[[], T], description: str = "a condition", *, poll_seconds: float = POLL_SECONDS
+    holds: Callable[[], T], description: str = "another answer", *, poll_seconds: float = POLL_SECONDS
 ) -> T:
     """Poll until `holds` returns a true value, and return it."""
     return wait_for(holds, bool, description, poll_seconds=poll_seconds)
@@ -49,7 +54,7 @@ async def async_wait_for(
     fetch: Callable[[], T | Awaitable[T]],
     holds: Callable[[T], object],
     *,
-    poll_seconds: float = POLL_SECONDS,
+    poll_seconds: float = ASYNC_POLL_SECONDS,
     simulated_seconds: float | None = None,
 ) -> T:
     """Poll like `wait_for`, under trio.
@@ -63,7 +68,11 @@ async def async_wait_for(
     import trio.testing
 
     if simulated_seconds is not None:
-        assert isinstance(trio.lowlevel.current_clock(), trio.testing.MockClock), "The clock is real"
+        from tests.support.simulator.scheduler import VirtualTime
+
+        assert isinstance(trio.lowlevel.current_clock(), (trio.testing.MockClock, VirtualTime)), (
+            "The clock is real"
+        )
     answer = None
     with trio.move_on_after(LIMIT_SECONDS if simulated_seconds is None else simulated_seconds):
         while True:
@@ -72,13 +81,13 @@ async def async_wait_for(
             if holds(answer):
                 return answer
             await trio.sleep(poll_seconds)
-    raise AssertionError(f"Timed out waiting for a condition. Last answer: {answer!r}")
+    raise AssertionError(f"Timed out. Last answer: {answer!r}")
 
 
 async def async_wait_until(
     holds: Callable[[], T | Awaitable[T]],
     *,
-    poll_seconds: float = POLL_SECONDS,
+    poll_seconds: float = ASYNC_POLL_SECONDS,
     simulated_seconds: float | None = None,
 ) -> T:
     """Poll like `wait_until`, under trio."""

@@ -18,6 +18,7 @@ from blockstore.gateway.nbd.merge_driver import BackgroundMerger
 from blockstore.ids import KiB, MiB
 from blockstore.models import block, span_merge
 from tests.support.nbd.harness import nbd_gateway
+from tests.support.waiting import async_wait_for
 
 SIZE = 2 * MiB
 MOST = b"m" * (MiB - 4 * KiB)
@@ -68,11 +69,7 @@ async def keys_of(store, span=0):
 
 
 async def wait_until_merged(store):
-    while True:
-        view = await keys_of(store)
-        if view.base is not None and not view.blocks:
-            return
-        await trio.sleep(0.01)
+    await async_wait_for(lambda: keys_of(store), lambda view: view.base is not None and not view.blocks)
 
 
 async def changes(device, *snapshots):
@@ -108,10 +105,7 @@ async def test_gateway_merges_after_its_client_has_left(store, tmp_path, monkeyp
         client = await connect("vm")
         await client.write(0, MOST)
         await client.disconnect()
-        while True:
-            if (released := await fetch_use(session, None)).claim is None:
-                break
-            await trio.sleep(0.01)
+        released = await async_wait_for(lambda: fetch_use(session, None), lambda use: use.claim is None)
         has_left.set()
         await wait_until_merged(store)
         assert await fetch_use(session, None) == released

@@ -10,6 +10,7 @@ import trio
 
 import blockstore.asyncio
 from blockstore import aio
+from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture(params=["trio", "asyncio"])
@@ -83,7 +84,9 @@ def test_methods_with_hints_are_still_coroutine_functions(run):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(store.create_bucket, "new")
         else:
-            await asyncio.gather(store.create_bucket("new"), asyncio.wait_for(store.bucket("b"), 60))
+            await asyncio.gather(
+                store.create_bucket("new"), asyncio.wait_for(store.bucket("b"), LIMIT_SECONDS)
+            )
             task = asyncio.create_task(store.bucket("b"))
             task.cancel()
             with pytest.raises(asyncio.CancelledError):

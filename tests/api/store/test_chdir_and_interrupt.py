@@ -18,6 +18,7 @@ import trio
 import blockstore
 from blockstore.api.embedded_bridge import EmbeddedBridge
 from blockstore.api.store_methods.base import StoreResources
+from tests.support.waiting import async_wait_until
 
 
 def test_relative_store_path_survives_chdir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,8 +36,7 @@ def test_relative_store_path_survives_chdir(tmp_path: Path, monkeypatch: pytest.
 def test_interrupted_open_leaves_no_thread() -> None:
     @asynccontextmanager
     async def opening() -> AsyncGenerator[StoreResources]:
-        while not is_waiting_for_opening():  # noqa: ASYNC110
-            await trio.sleep(0.001)
+        await async_wait_until(is_waiting_for_opening, poll_seconds=0.001)
         signal.pthread_kill(main_thread, signal.SIGINT)
         await trio.sleep(0.1)
         yield StoreResources(cast(Any, None), cast(Any, None), None)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import random
 import uuid
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -19,9 +18,9 @@ from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, Precondit
 from blockstore.ids import KiB, MiB
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import async_wait_until
 
 LARGE = random.Random(1).randbytes(3 * MiB)
-FLAT_SECONDS_MAX = 60.0
 
 
 @pytest.fixture(params=["blocking embedded", "aio embedded", "blocking cluster"])
@@ -48,12 +47,6 @@ async def create_filled_bucket(store: aio.Store) -> aio.Bucket:
 
 async def names(bucket: aio.Bucket, prefix: str = "") -> list[str]:
     return [entry.name async for entry in bucket.list(prefix)]
-
-
-async def wait_until(predicate: Callable[[], Awaitable[bool]]) -> None:
-    with trio.fail_after(FLAT_SECONDS_MAX):
-        while not await predicate():  # noqa: ASYNC110 - nobody is told when a background task is done
-            await trio.sleep(0.1)
 
 
 async def is_flat(store: aio.Store, clone: str) -> bool:
@@ -121,7 +114,7 @@ async def test_clone_survives_parent_deletion_and_can_be_flattened(store: aio.St
     await check()
     assert not await is_flat(store, second.name), "flattening must happen only on request"
     await second.flatten()
-    await wait_until(lambda: is_flat(store, second.name))
+    await async_wait_until(lambda: is_flat(store, second.name), poll_seconds=0.1)
     await check()
     stats = await second.facts()
     assert (stats["foreign_chunks"], stats["foreign_runs"]) == (0, 0)
@@ -134,10 +127,10 @@ async def test_flatten_makes_clone_independent(store: aio.Store) -> None:
     assert (await clone.flatten()).is_flattening
     assert (await bucket.flatten()).clone_of == ""  # It is not a clone.
     await clone.restore(["small/000"], at=(await clone.snapshot("t")).name, to="copy")
-    await wait_until(lambda: is_flat(store, clone.name))
+    await async_wait_until(lambda: is_flat(store, clone.name), poll_seconds=0.1)
     assert await clone.get("large") == LARGE
     assert await clone.read_many(["small/000", "copy"]) == [b"0", b"0"]
-    await wait_until(lambda: has_no_clones(bucket))
+    await async_wait_until(lambda: has_no_clones(bucket), poll_seconds=0.1)
 
 
 async def test_invalid_clone_requests_are_rejected(store: aio.Store) -> None:
@@ -151,7 +144,9 @@ async def test_invalid_clone_requests_are_rejected(store: aio.Store) -> None:
         await bucket.clone("s", "No Name")
     with pytest.raises(InvalidRequest, match=r"datetime.*NoneType"):
         await bucket.clone(None, new_name())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    await wait_until(lambda: has_no_clones(bucket))  # Failed attempts release their references.
+    await async_wait_until(
+        lambda: has_no_clones(bucket), poll_seconds=0.1
+    )  # Failed attempts release their references.
 
 
 async def test_sharing_reports_dependent_clones(store: aio.Store) -> None:
@@ -214,5 +209,5 @@ async def test_device_clone_has_its_own_writer(store: aio.Store) -> None:
     with raises_for(NotFound, "snapshot", "other", match="block device"):
         await device.clone("other", new_name())
     await store.delete_block_device(device.name)
-    await wait_until(lambda: is_flat(store, clone.name))
+    await async_wait_until(lambda: is_flat(store, clone.name), poll_seconds=0.1)
     assert await clone.read(0, 4 * MiB) == image

@@ -16,6 +16,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.volume.maintenance import clones, flatten, tasks
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS
 
 DATA = random.Random(1).randbytes(MiB)
 
@@ -78,7 +79,7 @@ async def test_flattening_preserves_data_and_snapshots(store: aio.Store) -> None
     )
     assert (await device.flatten()).clone_of == ""
     assert (await clone.flatten()).is_flattening
-    with trio.fail_after(30):
+    with trio.fail_after(LIMIT_SECONDS):
         while [entry.clone_of for entry in await store.block_devices()] != ["", ""]:
             await clone.write(2 * MiB, b"it is written meanwhile")
     assert await clone.read(0, 2 * MiB) == current_image[: 2 * MiB]

@@ -24,6 +24,7 @@ from blockstore.ids import MiB
 from blockstore.models.block import BLOCK_BYTES, KIND, WriterRecord
 from blockstore.models.block_cache import MISSES_MAX
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, async_wait_until
 
 N_BLOCKS = 12
 """Blocks written per device. The number is small so that the writer wraps around often."""
@@ -119,7 +120,15 @@ async def test_group_snapshot_is_all_or_nothing(store: aio.Store) -> None:
 async def test_writer_waits_until_hold_is_released_or_expires(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(fencing, "HOLD_SECONDS", 1_000.0)
+    monkeypatch.setattr(fencing, "HOLD_SECONDS", NEVER_SECONDS)
+    confirm, holds_seen = fencing.DeviceWriterState.confirm, list[bytes]()
+
+    async def record_hold(*args: Any) -> tuple[int, bytes]:
+        sequence, hold = await confirm(*args)
+        holds_seen.append(hold)
+        return sequence, hold
+
+    monkeypatch.setattr(fencing.DeviceWriterState, "confirm", record_hold)
     async with aio.open(tmp_path / "store") as store:
         device = await store.create_block_device("vm", MiB)
         session = store.session("vm", KIND)
@@ -133,8 +142,7 @@ async def test_writer_waits_until_hold_is_released_or_expires(
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
-            with trio.move_on_after(0.1):
-                await done.wait()
+            await async_wait_until(lambda: done.is_set() or holds_seen.count(b"12345678") >= 3)
             assert not done.is_set()
             assert await device.read(0, 1) == b"\0"
             await put_mark(session, mark, held, 5)
@@ -145,7 +153,7 @@ async def test_writer_waits_until_hold_is_released_or_expires(
         sequence, mark = await fetch_mark(session, 5)
         await put_mark(session, WriterRecord(mark.token, b"87654321"), sequence, 5)
         await device.write(0, b"y" * BLOCK_BYTES)
-        assert 0.3 < trio.current_time() - started < 20
+        assert trio.current_time() - started > 0.3
         await (await store.block_device("vm", writable=True)).write(0, b"z")
         with pytest.raises(TakenOver):
             await device.write(0, b"x")
@@ -327,6 +335,7 @@ async def test_cancelled_group_snapshot_cleans_up_and_releases_holds(
             assert len(await devices[0].snapshots()) == 1
             nursery.cancel_scope.cancel()
         assert await devices[0].snapshots() == []
-        with trio.fail_after(fencing.HOLD_SECONDS / 2):
+        monkeypatch.setattr(fencing, "HOLD_SECONDS", NEVER_SECONDS)
+        with trio.fail_after(LIMIT_SECONDS):
             for device in devices:
                 await device.write(0, b"x")

@@ -22,6 +22,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.models.block import BLOCK_BYTES, KIND
 from blockstore.volume.maintenance import tasks
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture(params=["aio", "blocking"])
@@ -243,12 +244,12 @@ async def check_space_is_reclaimed(store: aio.Store) -> None:
     await device.discard(0, 8 * MiB)
     assert await taken() == 6
     await device.delete_snapshot("a")
-    with trio.fail_after(20):
+    with trio.fail_after(LIMIT_SECONDS):
         while await taken() != 3:
             await device.write(7 * MiB, b"x")
     assert await (await device.at("b")).read(3 * MiB - 1, 2) == b"2\0"
     await device.delete_snapshot("b")
-    with trio.fail_after(20):
+    with trio.fail_after(LIMIT_SECONDS):
         while await taken():
             await device.write(7 * MiB, b"x")
 

@@ -15,6 +15,7 @@ from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
 from blockstore.models.block import BLOCK_BYTES
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture(params=["aio", "blocking"])
@@ -65,7 +66,7 @@ async def test_read_timeout_names_device(store: aio.Store, nodes: ExtentReadFaul
     await device.write(0, b"x" * 3 * MiB)
     for source in (device, await device.snapshot("s"), await store.block_device("vm")):
         nodes.n_failures = 10**9
-        with trio.fail_after(10):
+        with trio.fail_after(LIMIT_SECONDS):
             with pytest.raises(Unavailable, match=r"Timed out.*'vm'"):
                 await source.read(0, 5, timeout=0.2)
         nodes.n_failures = 0

@@ -8,7 +8,6 @@ import os
 import signal
 import sys
 import threading
-import time
 from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -21,6 +20,7 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.runtime.loop.inline_loop import InlineLoop
 from blockstore.volume.serving import hibernation_driver
 from blockstore.volume.serving.activity_driver import Phase
+from tests.support.waiting import wait_until
 
 OLD, NEW = b"o" * 4096, b"n" * 4096
 
@@ -154,8 +154,7 @@ def test_reads_count_as_use_and_wake_a_hibernating_volume(values, monkeypatch) -
     assert service.used_at > used_at
     with monkeypatch.context() as patch:
         patch.setattr(hibernation_driver, "HIBERNATE_AFTER_SECONDS", 0.0)
-        while service.activity.phase is not Phase.HIBERNATING:
-            time.sleep(0.01)
+        wait_until(lambda: service.activity.phase is Phase.HIBERNATING, poll_seconds=0.01)
     assert values.get("key") == OLD
     assert service.activity.phase is Phase.AWAKE
 

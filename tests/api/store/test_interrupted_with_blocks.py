@@ -1,5 +1,7 @@
 """A `with` block commits nothing after an error, Ctrl-C, `sys.exit` or cancellation."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -54,6 +56,10 @@ async def test_interrupted_async_block_changes_nothing(tmp_path):
     async def exit_program():
         raise SystemExit
 
+    async def cancel(scope):
+        scope.cancel()
+        await trio.sleep_forever()
+
     async with aio.open(tmp_path) as store:
         bucket = await store.create_bucket("b")
         await bucket.put("a", b"old")
@@ -61,8 +67,8 @@ async def test_interrupted_async_block_changes_nothing(tmp_path):
         for kind in ("batch", "w", "wb", "a", "r+b"):
             with pytest.raises(SystemExit):
                 await fill_async(kind, bucket, exit_program)
-            with trio.move_on_after(0.05) as scope:
-                await fill_async(kind, bucket, trio.sleep_forever)
+            with trio.CancelScope() as scope:
+                await fill_async(kind, bucket, partial(cancel, scope))
             assert scope.cancelled_caught
             assert await bucket.read_many(["a", "b"]) == [b"old", b"old"], kind
 

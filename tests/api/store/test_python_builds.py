@@ -15,5 +15,5 @@ def test_a_reopened_store_is_readable_without_nonblocking_reads(tmp_path, monkey
         for key, value in values.items():
             bucket.put(key, value)
     for read_only in (False, True):
-        with blockstore.open(tmp_path / "store", read_only=read_only, timeout=10) as store:
+        with blockstore.open(tmp_path / "store", read_only=read_only) as store:
             assert {key: store.bucket("data").get(key) for key in values} == values

@@ -2,6 +2,7 @@
 
 import pytest
 import trio
+import trio.testing
 
 import blockstore
 from blockstore import aio
@@ -64,8 +65,10 @@ async def test_exception_in_block_propagates_unchanged(tmp_path, error):
         async with snapshot.samples(batch=4) as batches:
             async for _ in batches:
                 break
-        with trio.move_on_after(0.05) as scope:
+        with trio.CancelScope() as scope:
             async with snapshot.samples(batch=4):
+                await trio.testing.wait_all_tasks_blocked()
+                scope.cancel()
                 await trio.sleep_forever()
         assert scope.cancelled_caught
 

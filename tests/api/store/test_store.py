@@ -9,6 +9,7 @@ import io
 import math
 import os
 import random
+import time
 import uuid
 from functools import partial
 from pathlib import Path
@@ -31,6 +32,7 @@ from blockstore.models.object_history import Change
 from blockstore.placement.policy import Policy
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import StoreVariant, put_all
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def some_bytes(size: int) -> bytes:
@@ -134,7 +136,7 @@ async def test_concurrent_puts_complete_unless_cancelled(bucket: aio.Bucket) -> 
     stored = {entry.name async for entry in bucket.list()}
     assert len(acknowledged) >= n_puts // 3
     assert stored.issuperset(acknowledged)
-    await bucket.put("afterwards", b"x", timeout=5)
+    await bucket.put("afterwards", b"x", timeout=LIMIT_SECONDS)
 
 
 async def test_write_amplification_is_reported(bucket: aio.Bucket) -> None:
@@ -463,8 +465,9 @@ async def test_status_events_and_muting(store: aio.Store) -> None:
     await store.unmute("disk-nearly-full")
     with pytest.raises(NotFound):
         await store.unmute("disk-nearly-full")
+    before = time.time()
     for node in await store.vitals():
-        assert abs(node.ahead_seconds) < 5.0
+        assert abs(node.ahead_seconds) <= time.time() - before  # All nodes share this clock.
 
 
 async def test_writers_race_and_one_wins(bucket: aio.Bucket) -> None:

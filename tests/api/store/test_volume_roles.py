@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.volume.serving import hibernation_driver
 from blockstore.volume.serving.activity_driver import Phase
 from blockstore.volume.serving.read_leases import ReadLeases
+from tests.support.waiting import wait_until
 
 T = 30.0
 
@@ -100,8 +100,7 @@ def test_hibernating_mirror_keeps_its_transfer(mirror: Mirror, monkeypatch: pyte
     activity = bucket._bridge._store._bridge._reader._find_service(bucket._volume).activity
     with monkeypatch.context() as patch:
         patch.setattr(hibernation_driver, "HIBERNATE_AFTER_SECONDS", 0.0)
-        while activity.phase is not Phase.HIBERNATING:
-            time.sleep(0.01)
+        wait_until(lambda: activity.phase is Phase.HIBERNATING, poll_seconds=0.01)
     assert mirror.run(roles.fetch_role).until == 2_000
     check_first_state(bucket)
     mirror.run(roles.publish, 2_000, "second", 6.0)

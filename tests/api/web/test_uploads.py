@@ -16,6 +16,7 @@ from blockstore.gateway.objects.form import BrokenForm, FormReader
 from blockstore.gateway.web import uploading
 from blockstore.ids import MiB
 from tests.support import volume_pair
+from tests.support.waiting import LIMIT_SECONDS
 from tests.support.web.harness import BOUNDARY, END, FORM, form, part_header
 
 
@@ -73,7 +74,7 @@ def test_large_upload_is_streamed(served, editor, name, monkeypatch):
 
     def body():
         yield part_header("files", "large") + half
-        assert written.wait(600)
+        assert written.wait(LIMIT_SECONDS)
         yield half + b"\r\n" + END
 
     monkeypatch.setattr(type(served.store.session(name)), "write_extents", noting)

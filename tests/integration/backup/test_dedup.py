@@ -15,6 +15,7 @@ from blockstore.backup.run import BackupResult, BackupRun
 from blockstore.backup.verify import schedule_repair, verify_files
 from blockstore.ids import KiB, MiB
 from tests.support.backup.fixtures import BackupHarness, damage
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def damaged(bench: BackupHarness) -> dict[str, str]:
@@ -155,19 +156,19 @@ def test_run_retracts_a_version_whose_pack_is_pruned_concurrently(
     def store_later(self, writer):
         if threading.current_thread() is run:
             has_looked.set()
-            assert may_store.wait(60)
+            assert may_store.wait(LIMIT_SECONDS)
         return store_listing(self, writer)
 
     def publish_later(self, version):
         if threading.current_thread() is run:
             has_checked.set()
-            assert may_publish.wait(60)
+            assert may_publish.wait(LIMIT_SECONDS)
         return publish(self, version)
 
     def put_later(self, number, mark):
         if number == 2:
             may_store.set()
-            assert has_checked.wait(60)
+            assert has_checked.wait(LIMIT_SECONDS)
         return put_mark(self, number, mark)
 
     monkeypatch.setattr(Repository, "store_listing", store_later)
@@ -175,7 +176,7 @@ def test_run_retracts_a_version_whose_pack_is_pruned_concurrently(
     monkeypatch.setattr(Repository, "put_mark", put_later)
     run = threading.Thread(target=bench.back_up)
     run.start()
-    assert has_looked.wait(60)
+    assert has_looked.wait(LIMIT_SECONDS)
     other.delete("a")
     back_up_other(bench)
     prune(bench.repository, [previous])

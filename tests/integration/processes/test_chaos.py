@@ -48,6 +48,7 @@ async def test_kills_under_load_lose_and_corrupt_nothing(
     assert verdict.n_snapshots == 2 * 2 * len(steps)  # Two buckets, before and during each step.
     assert verdict.n_device_writes >= 20
     assert verdict.n_device_snapshots == len(steps)
+    # A bound on real time: a longer outage would fail calls that use the default timeout.
     assert report.longest_gap_together() < CALL_SECONDS_MAX
     with capsys.disabled():
         print(

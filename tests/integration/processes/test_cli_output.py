@@ -45,8 +45,9 @@ def local(seconds: float) -> str:
 def test_object_text_and_json_output_agree(command: CommandRunner, file: Path) -> None:
     command("bucket", "create", "a1")
     assert mentions(command("put", file, "a1:d/x", "--meta", "b=2").out, "a1:d/x", "2.0 KiB")
+    before = int(time.time())
     info = command("put", file, "a1:d/x", "--meta", "a=1", "--meta", "formula=e=m c²", "--json").json()
-    assert abs(info["modified"] - time.time()) < 60
+    assert before <= info["modified"] <= time.time()
     assert info == {
         "name": "d/x", "size": 2_000, "etag": info["etag"], "modified": info["modified"],
         "metadata": {"a": "1", "formula": "e=m c²"},

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable
 
 import pytest
 import trio
@@ -14,6 +13,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
 from blockstore_cli.dev import wait_until_settled
 from tests.support.command_line import CommandRunner, command, mentions
+from tests.support.waiting import async_wait_until
 
 __all__ = ["command"]
 
@@ -52,12 +52,6 @@ class Writer:
             assert await self.bucket.read_many(some) == [self.model[name] for name in some]
 
 
-async def until(holds: Callable[[], Awaitable[bool]]) -> None:
-    with trio.fail_after(90.0):
-        while not await holds():  # noqa: ASYNC110 - there is no event to wait for
-            await trio.sleep(0.2)
-
-
 async def owner_of(store: aio.Store, cluster: LocalCluster, name: str) -> LocalNode:
     (owner,) = [view.owner for view in await store.buckets() if view.name == name]
     return next(node for node in cluster.nodes if node.node == owner)
@@ -73,7 +67,7 @@ async def kill_its_owner(store: aio.Store, cluster: LocalCluster, name: str, wri
             writer.n_written >= n + WRITTEN_AFTER_A_KILL for writer, n in zip(writers, before, strict=True)
         )
 
-    await until(go_on)
+    await async_wait_until(go_on, poll_seconds=0.2)
     await trio.to_thread.run_sync(killed.start)
     await trio.to_thread.run_sync(wait_until_settled, cluster)
 
@@ -129,7 +123,7 @@ async def test_clones_survive_owner_kills_and_parent_deletion(
                 except BlockStoreError:
                     return False
 
-            await until(are_flat)
+            await async_wait_until(are_flat, poll_seconds=0.2)
             clone_writer.stop()
         for writer in (clone_writer, late):
             await writer.check()
@@ -139,7 +133,7 @@ async def test_clones_survive_owner_kills_and_parent_deletion(
         async def is_given_back() -> bool:
             return await used_bytes(store) <= at_first + 64 * KiB
 
-        await until(is_given_back)
+        await async_wait_until(is_given_back, poll_seconds=0.2)
 
 
 @pytest.mark.usefixtures("configured")

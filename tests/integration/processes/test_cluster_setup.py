@@ -17,6 +17,7 @@ from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from blockstore.daemon.setup import setup
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def refused(capsys: pytest.CaptureFixture[str], code: int, *arguments: str | Path) -> str:
@@ -56,7 +57,7 @@ def test_cluster_init_start_and_join(tmp_path: Path, capsys: pytest.CaptureFixtu
             assert [entry["zone"] for entry in nodes] == [["room", "rack-1"], ["room", "rack-2"]]
         finally:
             process.send_signal(signal.SIGTERM)
-            assert process.wait(30) == 0
+            assert process.wait(LIMIT_SECONDS) == 0
 
 
 @pytest.mark.parametrize("listen", ["nowhere", "127.0.0.1:0", "127.0.0.1:99999", "127.0.0.1:http", ":"])

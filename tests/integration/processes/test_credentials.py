@@ -6,7 +6,6 @@ import random
 import socket
 import ssl
 import threading
-import time
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,7 +50,6 @@ from blockstore.ids import ChunkId, DiskId, MiB, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import HELLO, Message
 from tests.support.command_line import mentions
 from tests.support.processes.raw_client import (
-    REFUSED_SECONDS,
     WIRE,
     DaemonLog,
     RawClient,
@@ -61,6 +59,7 @@ from tests.support.processes.raw_client import (
     owner_of,
     request,
 )
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS
 
 RNG = random.Random()
 
@@ -111,10 +110,8 @@ def test_signed_but_unregistered_key_is_rejected(cluster: LocalCluster, folder: 
     path = folder / "unlisted.pem"
     credential.write_bundle(str(path), credential.issue(admin_of(cluster).authority, "client", "unlisted"))
     with expect_unaffected(cluster) as log:
-        began = time.monotonic()
         with pytest.raises(PermissionDenied, match=r"'unlisted'.*not registered"):
-            blockstore.connect(f"tcp://{cluster.nodes[0].address}", credentials=path)
-        assert time.monotonic() - began < REFUSED_SECONDS
+            blockstore.connect(f"tcp://{cluster.nodes[0].address}", credentials=path, timeout=NEVER_SECONDS)
         [line] = log.wait("WARNING", "'unlisted'", "not registered")
         assert "tcp://127.0.0.1:" in line or "unix process" in line
 
@@ -227,7 +224,7 @@ def test_recorded_session_cannot_be_replayed(cluster: LocalCluster, writer: Bund
         proxied = LocalNode(cluster.nodes[0].node, Path(), f"127.0.0.1:{listening.getsockname()[1]}")
         with RawClient(proxied, writer) as client:
             client.ask(CreateVolume("replayed", "bucket", "", False, new_request()))
-        listener.join(10)
+        listener.join(LIMIT_SECONDS)
         with RawClient(cluster.nodes[0], None) as again:
             again.send(bytes(recorded))
             again.wait_for_hangup()

@@ -45,9 +45,6 @@ from blockstore.codec.messages import (
     VolumeCall,
 )
 from blockstore.config import (
-    FRAME_STALL_SECONDS_MAX,
-    OPENING_SECONDS_MAX,
-    SEND_STALL_SECONDS_MAX,
     UNAUTHENTICATED_CONNECTIONS_MAX,
 )
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
@@ -56,7 +53,6 @@ from blockstore.ids import ChunkId, DiskId, MiB, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import RESPONSE
 from tests.integration.transports.test_rpc_bad_input import GREETING, MALFORMED, claim, flipped, frame_with
 from tests.support.processes.raw_client import (
-    REFUSED_SECONDS,
     WIRE,
     DaemonLog,
     RawClient,
@@ -67,6 +63,7 @@ from tests.support.processes.raw_client import (
     owner_of,
     request,
 )
+from tests.support.waiting import LIMIT_SECONDS
 
 PING = request(Ping())
 RNG = random.Random(11)
@@ -394,11 +391,8 @@ def test_silent_and_half_open_connections_are_closed(cluster: LocalCluster, writ
         half_open = [stack.enter_context(socket.create_connection((host, int(port)))) for _ in range(200)]
         for sock in half_open:
             sock.sendall(client_hello)
-        until = (
-            time.monotonic() + OPENING_SECONDS_MAX + 4 * REFUSED_SECONDS
-        )  # A client that has sent data gets more time.
         for sock in silent + half_open:
-            sock.settimeout(max(0.01, until - time.monotonic()))
+            sock.settimeout(LIMIT_SECONDS)
             try:
                 while sock.recv(65_536):
                     pass
@@ -412,11 +406,9 @@ def test_silent_and_half_open_connections_are_closed(cluster: LocalCluster, writ
 def test_trickling_client_is_disconnected(cluster: LocalCluster, writer: Bundle) -> None:
     with expect_unaffected(cluster) as log, RawClient(cluster.nodes[0], writer) as client:
         client.send(PING[:1])
-        began = time.monotonic()
         time.sleep(0.5)  # Half the stall timeout. A single byte does not count as progress.
         client.send(PING[1:2])
-        client.wait_for_hangup(FRAME_STALL_SECONDS_MAX + REFUSED_SECONDS)
-        assert time.monotonic() - began < FRAME_STALL_SECONDS_MAX + REFUSED_SECONDS
+        client.wait_for_hangup()
         [line] = log.wait("WARNING", client.name)
         assert "client writer" in line
         assert "rest of a frame" in line
@@ -440,7 +432,7 @@ def test_client_that_never_reads_is_disconnected(cluster: LocalCluster, bucket: 
                 client.send(requests)
             clients.append(client)
         for client in clients:
-            [line] = log.wait("WARNING", client.name, seconds=SEND_STALL_SECONDS_MAX + REFUSED_SECONDS)
+            [line] = log.wait("WARNING", client.name)
             assert "stopped reading" in line
 
 

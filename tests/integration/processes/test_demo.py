@@ -24,5 +24,6 @@ def test_demo_loses_no_data() -> None:
     # Current data and a snapshot of two buckets, with the daemon down and after its restart.
     assert len(verified) == 8
     assert report["acknowledged_while_killed"] > 0
+    # A bound on real time: a longer outage would fail calls that use the default timeout.
     assert report["longest_gap_seconds"] < GAP_SECONDS_MAX
     assert "fully redundant" in report["sentence"]

@@ -8,7 +8,6 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
@@ -22,8 +21,7 @@ from blockstore.volume.memory.shares import split_budget
 from blockstore_cli import main
 from tests.support.command_line import mentions
 from tests.support.pidfd import pidfd_open
-
-SECONDS = 30.0
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @contextmanager
@@ -37,7 +35,7 @@ def dev(*arguments: str) -> Generator[tuple[subprocess.Popen[str], dict[str, Any
             yield process, json.loads(line)
         finally:
             process.send_signal(signal.SIGINT)
-            process.wait(SECONDS)
+            process.wait(LIMIT_SECONDS)
 
 
 def wait_until_gone(pids: list[int]) -> None:
@@ -47,7 +45,7 @@ def wait_until_gone(pids: list[int]) -> None:
         except ProcessLookupError:
             continue
         with os.fdopen(descriptor):
-            gone, _, _ = select.select([descriptor], [], [], SECONDS)
+            gone, _, _ = select.select([descriptor], [], [], LIMIT_SECONDS)
             assert gone, f"process {pid} is still there"
 
 
@@ -69,11 +67,9 @@ def test_termination_during_startup_leaves_no_files(tmp_path: Path, number: int)
     command += ["--port", str(find_free_ports(1))]
     environment = {**os.environ, "TMPDIR": str(tmp_path)}
     with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment) as process:
-        end = time.monotonic() + SECONDS
-        while not list(tmp_path.glob("blockstore-dev-*")) and time.monotonic() < end:
-            time.sleep(0.01)
+        wait_until(lambda: list(tmp_path.glob("blockstore-dev-*")), poll_seconds=0.01)
         process.send_signal(number)
-        output, _ = process.communicate(timeout=SECONDS)
+        output, _ = process.communicate(timeout=LIMIT_SECONDS)
     assert output == b"", "it was ready already"
     assert not list(tmp_path.iterdir())
 

@@ -14,7 +14,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore_cli.dev import wait_until_settled
 from tests.support.command_line import mentions
-from tests.support.waiting import wait_for
+from tests.support.waiting import NEVER_SECONDS, wait_for
 
 TIMEOUT = 2.0
 
@@ -64,11 +64,10 @@ def test_client_times_out_and_closes(tmp_path: Path, fault: str) -> None:
                 error, seconds = call.result()
                 assert isinstance(error, Unavailable)
                 assert "tried" in str(error)
+                # Only the duration shows which timeout applied, and the default cannot be changed.
                 assert seconds < OPERATION_SECONDS, "the call used the default timeout"
-            began = time.monotonic()
-            in_flight = pool.submit(bucket.get, "x", timeout=20 * TIMEOUT)
-            store.close()
-            assert time.monotonic() - began < 10 * TIMEOUT, "closing waited for the call"
+            in_flight = pool.submit(bucket.get, "x", timeout=NEVER_SECONDS)
+            store.close()  # This hangs if it waits for the call.
             with pytest.raises(BlockStoreError):
                 in_flight.result()
         with pytest.raises(BlockStoreError, match=r"closed|not open"):

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
 from blockstore_cli.dev import wait_until_settled
-from tests.support.waiting import wait_until
+from tests.support.waiting import wait_for, wait_until
 
 SECONDS_MAX = 120.0
 
@@ -36,10 +35,7 @@ def test_wiped_disk_gets_new_id_and_is_rebuilt(tmp_path: Path) -> None:
             shutil.rmtree(second.directory / "disk-1")
             second.start()
             wait_until(lambda: [place.disk for place in NodeDirectory(second.directory).read().disks] == [4])
-            until = time.monotonic() + SECONDS_MAX
-            while store.status().facts:
-                assert time.monotonic() < until, store.status().facts
-                time.sleep(0.1)
+            wait_for(lambda: store.status().facts, lambda facts: not facts)
             cluster.nodes[0].kill()
             assert {name: bucket.get(name) for name in values} == values
 

@@ -6,8 +6,8 @@ The tests use real files and a patched disk capacity.
 from __future__ import annotations
 
 import os
-import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -19,6 +19,7 @@ from blockstore.ids import MiB
 from blockstore.runtime.disk.real_disk import RealDisk
 from blockstore.volume.chunks.table import ChunkTable
 from blockstore.volume.maintenance import repair_driver, tasks
+from tests.support.waiting import wait_until
 
 VALUE = os.urandom(1 * MiB // 10)
 TIMEOUT = 20.0
@@ -65,14 +66,14 @@ def fill(bucket: blockstore.Bucket, prefix: str = "") -> list[str]:
 
 def put_when_there_is_space(bucket: blockstore.Bucket) -> None:
     """Retry a put until background work has allocated or reclaimed space."""
-    for _ in range(10_000):
-        try:
+
+    def try_put() -> bool:
+        with suppress(NoSpace):
             bucket.put("again", VALUE, timeout=TIMEOUT)
-        except NoSpace:
-            time.sleep(0.005)
-            continue
-        return
-    pytest.fail("no space came back")
+            return True
+        return False
+
+    wait_until(try_put, "free space", poll_seconds=0.005)
 
 
 def test_a_full_store_deletes_and_is_writable_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,10 +83,14 @@ def test_a_full_store_deletes_and_is_writable_again(tmp_path: Path, monkeypatch:
         put_when_there_is_space(bucket)
         names = ["again", *fill(bucket)]
         assert len(names) > 100
-        until = time.monotonic() + 60
-        while "disk-full" not in {fact.code for fact in store.status().facts}:
-            assert time.monotonic() < until
-            names += fill(bucket, f"{len(names)} ")  # Use up the space that packing has reclaimed.
+
+        def fill_unless_reported() -> bool:
+            if "disk-full" in {fact.code for fact in store.status().facts}:
+                return True
+            names.extend(fill(bucket, f"{len(names)} "))  # Use up the space that packing has reclaimed.
+            return False
+
+        wait_until(fill_unless_reported, poll_seconds=0)
     # After reopening, the journal needs a new chunk, which must come from the reserve.
     with blockstore.open(tmp_path / "store") as store:
         bucket = store.bucket("b")
@@ -123,14 +128,16 @@ def test_mostly_dead_chunks_are_reclaimed_on_full_store(
 
 def put_soon(path: Path, name: str, value: bytes) -> None:
     """Reopen the store until the put succeeds. Each close reclaims space for up to two seconds."""
-    until = time.monotonic() + 90  # On a busy machine each attempt reclaims little.
-    while True:
+
+    def try_put() -> bool:
         try:
             with blockstore.open(path) as store:
                 store.bucket("b").put(name, value, timeout=TIMEOUT)
-            return
         except NoSpace:
-            assert time.monotonic() < until, "no space came back"
+            return False
+        return True
+
+    wait_until(try_put, "free space")
 
 
 def test_put_that_fails_with_no_space_leaks_no_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,6 +12,7 @@ import blockstore
 from blockstore import aio, config
 from blockstore.daemon.local_cluster import STOP_SECONDS_MAX, LocalCluster
 from blockstore_cli.dev import wait_until_settled
+from tests.support.waiting import async_wait_for
 
 
 async def test_stopped_node_hands_over_volumes_and_leadership(cluster: LocalCluster) -> None:
@@ -26,12 +27,10 @@ async def test_stopped_node_hands_over_volumes_and_leadership(cluster: LocalClus
                 assert "is_leader=False" in stopped.log.read_text(), (
                     "the leader must resign rather than time out"
                 )
-            with trio.fail_after(60):
-                # The responding node may learn of the new leader late, because its bus has just connected.
-                status = await store.status()
-                while status.leader in (0, stopped.node):
-                    await trio.sleep(0.02)
-                    status = await store.status()
+            # The responding node may learn of the new leader late, because its bus has just connected.
+            status = await async_wait_for(
+                store.status, lambda status, old=stopped.node: status.leader not in (0, old)
+            )
             assert stopped.node not in {volume.owner for volume in status.volumes}
             for bucket in buckets:
                 assert await bucket.get("k") == b"%d" % stopped.node

@@ -21,6 +21,7 @@ from blockstore.ids import KiB, MiB
 from tests.integration.processes.test_full_store import limit
 from tests.support.nbd.harness import ENOSPC, TRIM, ZERO, NbdRejected, nbd_gateway
 from tests.support.paths import ROOT
+from tests.support.waiting import LIMIT_SECONDS
 
 SECONDS_MAX = 150.0
 
@@ -32,7 +33,7 @@ async def test_discarding_works_on_a_full_store(tmp_path: Path, monkeypatch: pyt
     limit(monkeypatch, tmp_path, 0)
     async with aio.open(tmp_path / "store") as store, nbd_gateway(store, tmp_path / "door") as connect:
         other = await store.block_device("vm", writable=True)
-        with trio.fail_after(SECONDS_MAX), suppress(NoSpace):  # Write until the store is full.
+        with trio.fail_after(LIMIT_SECONDS), suppress(NoSpace):  # Write until the store is full.
             while True:
                 await other.write(0, bytes(model[: 4 * KiB]))
         client = await connect("vm")

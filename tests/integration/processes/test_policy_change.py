@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import random
 import shutil
-import time
 from pathlib import Path
 
 import pytest
 
 import blockstore
+from tests.support.waiting import wait_for
 
 
 def convert(store: blockstore.Store, bucket: blockstore.Bucket, policy: str) -> None:
     store.change_policy("b", policy)
-    until = time.monotonic() + 60
-    while (
-        bucket.facts()["policy"] != f"{policy[:-1]},domain=disk)" or bucket.facts()["bytes_of_former_policy"]
-    ):
-        assert time.monotonic() < until
-        time.sleep(0.1)
+    expected = f"{policy[:-1]},domain=disk)"
+    wait_for(bucket.facts, lambda facts: facts["policy"] == expected and not facts["bytes_of_former_policy"])
 
 
 def test_conversion_to_erasure_coding_and_back(tmp_path: Path) -> None:

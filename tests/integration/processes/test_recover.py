@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 import threading
-import time
 from pathlib import Path
 from typing import Any
 
@@ -145,10 +144,7 @@ def test_node_restarts_without_metadata_and_wiped_node_rejoins(tmp_path: Path) -
         first, second = cluster.nodes
         with blockstore.connect(cluster.location) as store:
             store.create_bucket("photos", policy="replicated(1)").put("name", b"value")
-            until = time.monotonic() + 120
-            while not (second.directory / "disk-1" / "control-copy").exists():
-                assert time.monotonic() < until
-                time.sleep(0.05)  # The copy is written a second after the first start.
+            wait_until((second.directory / "disk-1" / "control-copy").exists)
             second.kill()
             shutil.rmtree(second.directory / "control")
             second.start()
@@ -169,6 +165,4 @@ def test_node_restarts_without_metadata_and_wiped_node_rejoins(tmp_path: Path) -
             cluster.nodes[1] = LocalNode(number, second.directory, address)
             cluster.nodes[1].start()
             wait_until_settled(cluster)
-            until = time.monotonic() + 60
-            while [node.node for node in store.status().nodes if node.live] != [1, 3]:
-                assert time.monotonic() < until  # Node 2 is detected as down within a second.
+            wait_until(lambda: [node.node for node in store.status().nodes if node.live] == [1, 3])

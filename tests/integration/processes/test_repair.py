@@ -14,6 +14,7 @@ from blockstore_cli.dev import wait_until_settled
 from chaos.run import run
 from chaos.schedule import plan
 from chaos.workload import LoadSettings
+from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.mark.timeout(400)
@@ -51,12 +52,12 @@ async def test_a_node_is_removed_while_a_client_writes(four_nodes: LocalCluster)
                 await bucket.put(name, name.encode() * 20_000)
                 written[name] = name.encode() * 20_000
 
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             while any(node.node == leaving for node in (await store.status()).nodes):
                 await write(5)
         await trio.to_thread.run_sync(four_nodes.nodes[leaving - 1].kill)
         await write(20)
-        with trio.fail_after(60):  # Another node replaces it as a voter.
+        with trio.fail_after(LIMIT_SECONDS):  # Another node replaces it as a voter.
             while (await store.status()).severity:
                 await write(1)
         for name, value in written.items():

@@ -41,7 +41,7 @@ def test_quota_not_shown_in_free_space_is_handled(tmp_path: Path, monkeypatch: p
         names = ["first"]
         while len(names) < 200:
             try:
-                bucket.put(f"{len(names)}", VALUE, timeout=20)
+                bucket.put(f"{len(names)}", VALUE)
             except NoSpace:
                 break
             names.append(f"{len(names)}")
@@ -56,7 +56,7 @@ def test_quota_not_shown_in_free_space_is_handled(tmp_path: Path, monkeypatch: p
         monkeypatch.setattr(limits.NoSpaceTracker, "is_recent", False)  # Skip the waiting period.
         for _ in range(100_000):
             try:
-                bucket.put("again", VALUE, timeout=20)
+                bucket.put("again", VALUE)
                 break
             except NoSpace:  # Puts fail until the next free space check.
                 continue

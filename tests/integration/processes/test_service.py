@@ -6,7 +6,6 @@ import os
 import socket
 import subprocess
 import sys
-import time
 from dataclasses import replace
 from http.client import HTTPConnection
 
@@ -22,15 +21,9 @@ from blockstore.node.disk.formatting import format_disk
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
+from tests.support.waiting import wait_until
 
 SECONDS_MAX = 180.0
-
-
-def wait_until(holds):
-    until = time.monotonic() + SECONDS_MAX
-    while not holds():
-        assert time.monotonic() < until, "it did not happen in time"
-        time.sleep(0.05)
 
 
 def test_systemd_notifications_and_journal_priorities(tmp_path):

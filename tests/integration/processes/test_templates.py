@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import time
 from pathlib import Path
 
 import pytest
@@ -11,6 +10,7 @@ import pytest
 import blockstore
 from blockstore.ids import MiB
 from tests.integration.processes.test_full_store import limit, used_bytes
+from tests.support.waiting import wait_for
 
 IMAGE = os.urandom(30 * MiB)
 N_CLONES = 6
@@ -66,15 +66,22 @@ def test_clones_stay_writable_on_nearly_full_store(tmp_path: Path, monkeypatch: 
         for clone in clones:
             clone.flatten()
         offset = 0
-        while {clone.facts()["flatten_waits_for"] for clone in clones} != {"room"}:
+
+        def write_and_fetch_reasons() -> set[object]:
+            nonlocal offset
             offset = (offset + MiB) % (10 * MiB)
             write_all(clones, offset)  # This must not raise NoSpace.
-            time.sleep(0.01)
+            return {clone.facts()["flatten_waits_for"] for clone in clones}
+
+        wait_for(write_and_fetch_reasons, lambda reasons: reasons == {"room"}, poll_seconds=0.01)
         assert all(clone.facts()["flattened_bytes"] == 0 for clone in clones)
         for clone in clones[1:]:
             store.delete_block_device(clone.name)
         limit(monkeypatch, tmp_path, 1 << 50)
-        while len(store.status().volumes) > 1:  # Wait until the clone is flattened and the template is gone.
+
+        def write_and_count_volumes() -> int:
             clones[0].write(2 * MiB, b"meanwhile")
-            time.sleep(0.01)
+            return len(store.status().volumes)
+
+        wait_for(write_and_count_volumes, lambda n: n == 1, "the removal of the template", poll_seconds=0.01)
         assert clones[0].read(len(IMAGE) - MiB, MiB) == IMAGE[-MiB:]

@@ -12,6 +12,7 @@ from blockstore.ids import KiB
 from blockstore.node import repair
 from tests.integration.simulation.test_rebalancing import limit_disk
 from tests.support.simulation.scenario import SETTLED_SECONDS, VALUES, SimScenario, run
+from tests.support.waiting import async_wait_for
 
 PLAIN, HDD = {1, 2, 3, 4}, {5, 6, 7, 8}
 SMALL = {f"small-{number}": bytes([number]) * 100 for number in range(5)}
@@ -31,12 +32,12 @@ def run_with_classes(script: Callable[[SimScenario], Awaitable[None]]) -> None:
 
 
 async def wait_until_converted(case: SimScenario, epoch: int = 0) -> None:
-    with trio.fail_after(SETTLED_SECONDS):
-        while True:
-            facts = await case.bucket.facts(timeout=20.0)
-            if int(facts["epoch"]) >= epoch and not facts["bytes_of_former_policy"]:
-                return
-            await trio.sleep(0.1)
+    await async_wait_for(
+        lambda: case.bucket.facts(timeout=20.0),
+        lambda facts: int(facts["epoch"]) >= epoch and not facts["bytes_of_former_policy"],
+        poll_seconds=0.1,
+        simulated_seconds=SETTLED_SECONDS,
+    )
 
 
 async def convert(case: SimScenario, policy: str) -> None:
@@ -83,9 +84,12 @@ def test_repair_waits_instead_of_using_another_class() -> None:
         assert await disks_of_values(case, VALUES) == HDD
         assert (await case.bucket.facts(timeout=20.0))["fragments_to_repair"]
         await case.store.set_disk_class(4, "hdd")
-        with trio.fail_after(SETTLED_SECONDS):
-            while await disks_of_values(case, VALUES) != {4, 5, 6, 7}:  # noqa: ASYNC110
-                await trio.sleep(0.5)
+        await async_wait_for(
+            lambda: disks_of_values(case, VALUES),
+            lambda disks: disks == {4, 5, 6, 7},
+            poll_seconds=0.5,
+            simulated_seconds=SETTLED_SECONDS,
+        )
         assert await case.has_all_values()
 
     run_with_classes(script)

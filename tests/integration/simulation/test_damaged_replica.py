@@ -14,6 +14,7 @@ from blockstore.volume.chunks.table import OPEN
 from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.fragment_files import FragmentFile, read_fragment_files
 from tests.support.simulation.scenario import SimScenario, run
+from tests.support.waiting import async_wait_until
 
 SETTINGS: dict[str, int | float] = {
     "CHUNK_BYTES_MAX": 1 * MiB,  # All puts fit into one journal chunk.
@@ -124,9 +125,7 @@ def test_older_copy_does_not_undo_an_overwrite_whose_old_chunk_is_deleted(member
             return any(old_chunks & disk.inventory.by_chunk.keys() for disk in disks)
 
         assert is_old_value_stored()
-        with trio.fail_after(300):
-            while is_old_value_stored():  # noqa: ASYNC110 - polled in simulated time
-                await trio.sleep(0.1)
+        await async_wait_until(lambda: not is_old_value_stored(), poll_seconds=0.1, simulated_seconds=300)
         replica.disk.restore_file(replica.crash_cluster().name, backup)
         await boot(scenario)
         await check_values(scenario, {"large": new})

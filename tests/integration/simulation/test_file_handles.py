@@ -23,6 +23,7 @@ from blockstore.models.tree import ROOT, entry_key
 from blockstore.volume.serving import watch
 from tests.support.simulation.mounts import SimKernel
 from tests.support.simulation.scenario import SimScenario, run
+from tests.support.waiting import async_wait_until
 
 N_FILES = 20
 
@@ -159,8 +160,9 @@ def test_a_paused_scan_sees_later_changes(tmp_path: Path) -> None:
 def test_a_cancelled_search_leaves_the_scan_usable(tmp_path: Path) -> None:
     async def work(mount, tree, numbers) -> None:
         async with running(lambda: mount.find_name(12_345)):
-            while mount.nodes.ledger.read_home(numbers["f00"]) is None:  # noqa: ASYNC110 - simulated time
-                await trio.sleep(1e-5)
+            await async_wait_until(
+                lambda: mount.nodes.ledger.read_home(numbers["f00"]) is not None, poll_seconds=1e-05
+            )
         await trio.sleep(1.0)
         assert mount.nodes.ledger.read_home(numbers["f19"]) is None
         assert await mount.find_name(numbers["f19"]) == "f19"

@@ -22,6 +22,7 @@ from blockstore.volume.serving.service import VolumeService
 from tests.support.simulation import idle_phases, scenario
 from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.scenario import VALUES, SimScenario
+from tests.support.waiting import async_wait_until
 
 SHORT_IDLE: dict[str, int | float] = {
     "HIBERNATE_AFTER_SECONDS": 2.0,
@@ -42,9 +43,7 @@ def run(script: Callable[[SimScenario], Awaitable[None]], n_nodes: int = 3, **se
 
 
 async def until(holds: Callable[[], object], seconds: float = 40.0) -> None:
-    with trio.fail_after(seconds):
-        while not holds():  # noqa: ASYNC110 - simulated time
-            await trio.sleep(0.1)
+    await async_wait_until(holds, poll_seconds=0.1, simulated_seconds=seconds)
 
 
 async def all_hibernate(case: SimScenario) -> None:

@@ -35,6 +35,7 @@ from tests.integration.simulation.test_uploads import (
     with_crc,
 )
 from tests.support.simulation.scenario import VALUES, SimScenario, run
+from tests.support.waiting import async_wait_for
 
 EXTENT_BYTES = 8 * KiB
 SMALL_LIMITS: dict[str, int | float] = {
@@ -68,12 +69,10 @@ async def has_segments(case: SimScenario, name: str, bucket: str = "x") -> bool:
 
 
 async def wait_until_reclaimed(case: SimScenario, live_bytes: int = BASE_BYTES, bucket: str = "x") -> None:
-    for _ in range(60):
-        found = await hidden_keys(case, bucket), await fetch_stat(case, "live_bytes", bucket)
-        if found == ([], live_bytes):
-            return
-        await trio.sleep(1)
-    assert found == ([], live_bytes)
+    async def fetch() -> tuple[object, object]:
+        return await hidden_keys(case, bucket), await fetch_stat(case, "live_bytes", bucket)
+
+    await async_wait_for(fetch, lambda usage: usage == ([], live_bytes), poll_seconds=1, simulated_seconds=60)
 
 
 class Pipe:

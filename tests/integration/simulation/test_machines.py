@@ -10,6 +10,7 @@ import trio
 from blockstore import aio
 from blockstore.ids import KiB
 from tests.support.simulation.scenario import SETTLED_SECONDS, VALUES, SimScenario, run
+from tests.support.waiting import async_wait_until
 
 NEVER_LOST: dict[str, int | float] = {"LOST_AFTER_SECONDS": 1e6, "LOST_AFTER_SECONDS_URGENT": 1e6}
 MORE = {f"more-{number}": bytes([number]) * (20 * KiB if number % 2 else 10) for number in range(6)}
@@ -27,9 +28,7 @@ def shapes(case: SimScenario) -> set[tuple[int, ...]]:
 
 
 async def until(is_reached: Callable[[], bool]) -> None:
-    with trio.fail_after(SETTLED_SECONDS):
-        while not is_reached():  # noqa: ASYNC110 - looked at from outside
-            await trio.sleep(0.2)
+    await async_wait_until(is_reached, poll_seconds=0.2, simulated_seconds=SETTLED_SECONDS)
 
 
 async def put_more(bucket: aio.Bucket) -> None:

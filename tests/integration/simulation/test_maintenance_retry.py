@@ -8,6 +8,7 @@ import trio
 from blockstore.codec.messages import DiskScrub
 from tests.support.simulation.control_loss import empty_disk
 from tests.support.simulation.scenario import SimScenario, run
+from tests.support.waiting import async_wait_for
 
 
 def test_scrub_resumes_after_node_restart() -> None:
@@ -21,8 +22,9 @@ def test_scrub_resumes_after_node_restart() -> None:
             return next(disk for disk in progress if disk.disk == one.node_file.disks[0].disk)
 
         await case.settled()
-        while 2 * (progress := await look()).read_bytes < progress.total_bytes:  # noqa: ASYNC110
-            await trio.sleep(0.5)
+        progress = await async_wait_for(
+            look, lambda progress: 2 * progress.read_bytes >= progress.total_bytes, poll_seconds=0.5
+        )
         await trio.sleep(0.1)  # Let the progress reach the disk.
         case.cluster.kill(one, power=False)
         case.cluster.start(one)

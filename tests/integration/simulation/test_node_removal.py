@@ -9,15 +9,17 @@ from blockstore import aio
 from blockstore.codec.control_messages import NodeStatus
 from blockstore.errors import LastCopy
 from tests.support.simulation.scenario import SETTLED_SECONDS, SimScenario, run
+from tests.support.waiting import async_wait_until
 
 
 async def wait_for_one_with_last_copies(store: aio.Store) -> NodeStatus:
-    while True:
-        for node in (await store.status(timeout=20.0)).nodes:
-            if node.live and node.last_copies and not node.may_stop:
-                return node
-        assert trio.current_time() < SETTLED_SECONDS
-        await trio.sleep(0.1)
+    async def fetch_node() -> NodeStatus | None:
+        nodes = (await store.status(timeout=20.0)).nodes
+        return next((node for node in nodes if node.live and node.last_copies and not node.may_stop), None)
+
+    return await async_wait_until(
+        fetch_node, poll_seconds=0.1, simulated_seconds=SETTLED_SECONDS - trio.current_time()
+    )
 
 
 def test_dead_node_with_last_copy_of_clone_data_is_not_removed() -> None:

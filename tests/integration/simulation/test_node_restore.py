@@ -17,6 +17,7 @@ from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.control_loss import empty_disk, recover_control
 from tests.support.simulation.node_restore import back_up, restore_machine, turned_on
 from tests.support.simulation.scenario import VALUES, SimScenario, run
+from tests.support.waiting import async_wait_until
 
 LOOK_SECONDS = 0.02
 
@@ -120,8 +121,7 @@ def test_backup_from_before_disk_replacement_cannot_rejoin() -> None:
         restore_machine(sim_node, copy)
         n_ends = cluster.n_exits
         cluster.start(sim_node)
-        while cluster.n_exits < n_ends + 2:  # noqa: ASYNC110
-            await trio.sleep(0.5)
+        await async_wait_until(lambda: cluster.n_exits >= n_ends + 2, poll_seconds=0.5)
         status = await case.store.status(timeout=20.0)
         assert [node.node for node in status.nodes if not node.live] == [3]
 
@@ -235,16 +235,14 @@ async def cut_at_each_step(
 
         sim_node.machine.disk(directory).cut_after(n_steps, cut)
         cluster.start(sim_node)
-        while not is_off.is_set() and not has_started(sim_node):  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        await async_wait_until(lambda is_off=is_off: is_off.is_set() or has_started(sim_node))
         if not is_off.is_set():
             assert n_steps > 5
             return
         if not has_spoken[0]:
             check_off(sim_node, f"after {n_steps} steps")
         cluster.start(sim_node)
-        while not has_started(sim_node):  # noqa: ASYNC110
-            await trio.sleep(0.05)
+        await async_wait_until(lambda: has_started(sim_node), poll_seconds=0.05)
         assert sim_node.node is not None
         check(sim_node.node, f"after {n_steps} steps")
 
@@ -325,8 +323,7 @@ def test_restore_from_before_generation_files_is_detected() -> None:
             disk.power_on()
             disk.remove("age")
         cluster.start(sim_node)
-        while sim_node.node is None or not sim_node.node.control.has_started:  # noqa: ASYNC110
-            await trio.sleep(0.01)
+        await async_wait_until(lambda: sim_node.node is not None and sim_node.node.control.has_started)
         assert all(shell.inventory.is_copy for shell in sim_node.node.disks.values())
         await case.settled()
         assert sim_node.node is not None

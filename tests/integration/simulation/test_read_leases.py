@@ -12,6 +12,7 @@ from blockstore.models.bucket import sequence_of_etag
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.serving.lookups import LookupHandler
 from tests.support.simulation.scenario import SETTLED_SECONDS, VALUES, SimScenario, run
+from tests.support.waiting import async_wait_for
 
 PROMISE_SECONDS = 0.3
 STILL_SECONDS = 0.05
@@ -134,9 +135,12 @@ def test_moved_value_is_looked_up_once_and_cached_again(monkeypatch: pytest.Monk
         await trio.sleep(2 * STILL_SECONDS)
         await look_ups()
         assert await look_ups() == 0
-        while not (await bucket.facts(timeout=20.0))["packed_bytes"]:  # Their chunks are mostly garbage.
-            assert trio.current_time() < SETTLED_SECONDS
-            await trio.sleep(0.5)
+        await async_wait_for(  # Their chunks are mostly garbage.
+            lambda: bucket.facts(timeout=20.0),
+            lambda facts: facts["packed_bytes"],
+            poll_seconds=0.5,
+            simulated_seconds=SETTLED_SECONDS - trio.current_time(),
+        )
         await case.settled()
         await trio.sleep(5.0)  # until these chunks are deleted
         assert await look_ups() == len(retained), "the cached locations are stale"

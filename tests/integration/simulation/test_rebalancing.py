@@ -18,6 +18,7 @@ from blockstore.node.disk.formatting import format_disk
 from tests.support.simulation.bootstrap import CLUSTER_ID, DISK
 from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.scenario import SimScenario, run
+from tests.support.waiting import async_wait_until
 
 DISK_BYTES = 16 * MiB
 VALUE = bytes(range(256)) * 240
@@ -36,11 +37,11 @@ SMALL_DISKS: dict[str, int | float] = {
 
 
 async def until(holds: Callable[[], Awaitable[bool]], case: SimScenario) -> None:
-    with trio.move_on_after(120):
-        while not await holds():  # noqa: ASYNC110 - observed from outside
-            await trio.sleep(1)
-        return
-    raise AssertionError(await utilizations(case))
+    try:
+        await async_wait_until(holds, poll_seconds=1, simulated_seconds=120)
+    except AssertionError as error:
+        error.add_note(str(await utilizations(case)))
+        raise
 
 
 def limit_disk(sim_node: SimNode, name: str, n_bytes: int) -> None:

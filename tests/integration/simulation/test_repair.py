@@ -12,6 +12,7 @@ from blockstore.volume.chunks.allocator import AVOID_SECONDS
 from blockstore.volume.maintenance.repair_driver import RepairDriver
 from tests.support.simulation.control_loss import empty_disk
 from tests.support.simulation.scenario import QUICK, SETTLED_SECONDS, SimScenario, run
+from tests.support.waiting import async_wait_for
 
 
 def test_redundancy_is_restored_after_removing_two_dead_nodes() -> None:
@@ -33,9 +34,12 @@ def test_redundancy_is_restored_after_removing_two_dead_nodes() -> None:
 def test_draining_node_is_removed_once_empty() -> None:
     async def script(case: SimScenario) -> None:
         await case.store.remove_node(2, timeout=20.0)
-        while any(member.node == 2 for member in (await case.store.status(timeout=20.0)).nodes):
-            assert trio.current_time() < SETTLED_SECONDS
-            await trio.sleep(0.5)
+        await async_wait_for(
+            lambda: case.store.status(timeout=20.0),
+            lambda status: all(member.node != 2 for member in status.nodes),
+            poll_seconds=0.5,
+            simulated_seconds=SETTLED_SECONDS - trio.current_time(),
+        )
         assert case.n_fragments(2) == 0
         case.cluster.scrap(case.cluster.node(2))
         await case.settled()

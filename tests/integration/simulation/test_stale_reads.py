@@ -23,6 +23,7 @@ from blockstore.volume.serving.activity_driver import Phase
 from tests.support.simulation import scenario
 from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.scenario import SimScenario
+from tests.support.waiting import async_wait_until
 
 OLD, NEW = b"o" * 100, b"n" * 100
 LARGE_OLD, LARGE_NEW = b"o" * 20 * KiB, b"n" * 20 * KiB
@@ -161,9 +162,7 @@ async def conditional_put(writer: Store, reader: Store) -> ReadPath:
 
 
 async def until(holds: Callable[[], object]) -> None:
-    with trio.fail_after(SECONDS):
-        while not holds():  # noqa: ASYNC110 - simulated time
-            await trio.sleep(0.005)
+    await async_wait_until(holds, poll_seconds=0.005, simulated_seconds=SECONDS)
 
 
 class DelayedReassignment:

@@ -20,6 +20,7 @@ from tests.integration.simulation.test_damaged_replica import (
 )
 from tests.support.simulation.cluster import SimNode
 from tests.support.simulation.scenario import SimScenario, run
+from tests.support.waiting import async_wait_until
 
 
 async def find_fact(scenario: SimScenario, code: str) -> Fact | None:
@@ -27,10 +28,7 @@ async def find_fact(scenario: SimScenario, code: str) -> Fact | None:
 
 
 async def wait_for_fact(scenario: SimScenario, code: str) -> Fact:
-    with trio.fail_after(60):
-        while (fact := await find_fact(scenario, code)) is None:  # noqa: ASYNC110 - polled in simulated time
-            await trio.sleep(0.5)
-    return fact
+    return await async_wait_until(lambda: find_fact(scenario, code), poll_seconds=0.5, simulated_seconds=60)
 
 
 def volume_record(scenario: SimScenario):

@@ -19,6 +19,7 @@ from blockstore.codec.messages import WriteMany
 from blockstore.errors import Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.models.block import BLOCK_BYTES, KIND, WriterRecord
+from tests.support.waiting import LIMIT_SECONDS
 
 N_SPANS, N_ROUNDS = 2, 16
 
@@ -172,7 +173,7 @@ async def test_growing_ignores_an_abandoned_freeze(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(fencing, "HOLD_SECONDS", 0.05)
     async with aio.open(tmp_path / "store") as store:
         device, session, _, _ = await held_device(store, b"12345678")
-        with trio.fail_after(20):
+        with trio.fail_after(LIMIT_SECONDS):
             await grow(session, 2 * MiB, 5)
             await device.write(2 * MiB - 1, b"x")
         assert not (await fetch_mark(session, 5))[1].hold, "the writer has cleared the freeze"

@@ -6,7 +6,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -17,6 +16,7 @@ from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.daemon.setup.pending_node import PendingNode
 from blockstore.errors import Corrupt, NotAStore
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import wait_until
 
 VALUES = {"small": b"1", "large": os.urandom(2_000_000)}
 
@@ -63,11 +63,7 @@ def test_any_directory_can_be_replaced_by_a_new_disk(places: list[Path], number:
 def test_store_keeps_working_when_a_disk_disappears(places: list[Path], number: int) -> None:
     with blockstore.open(places) as store:
         places[number].rename(places[number].with_name("gone"))
-        until = time.monotonic() + 60
-        stats = store.status().facts
-        while not stats:
-            assert time.monotonic() < until
-            stats = store.status().facts
+        stats = wait_until(lambda: store.status().facts)
         store.bucket("b").put("later", VALUES["large"])
         assert {fact.code for fact in stats} <= {"disk-suspect", "under-protected"}
         assert "All data is readable" in store.status().sentence

@@ -24,7 +24,8 @@ from blockstore.runtime.disk.real_disk import RealDisk
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import ControlRecordWriter, JournalList
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
-from tests.support.node_harness import SECONDS_MAX, VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 N_OPENINGS = 3 * CHECKPOINT_JOURNAL_CHUNKS
 LONG_BYTES = 300
@@ -61,7 +62,7 @@ async def journal_length(directory: Path) -> int:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Checkpointer, "write", _never)
         async with killed(directory) as instance:
-            await until(lambda: record_of(instance).journal[-1].length < 0)
+            await async_wait_until(lambda: record_of(instance).journal[-1].length < 0)
             return len(record_of(instance).journal)
 
 
@@ -168,7 +169,7 @@ async def test_new_owner_shortens_a_long_journal(tmp_path: Path) -> None:
         async with killed(tmp_path) as instance:
             bucket = await instance.store.create_bucket("b", exist_ok=True)
             await bucket.put(f"{number}", b"%d" % number)
-            with trio.fail_after(SECONDS_MAX):
+            with trio.fail_after(LIMIT_SECONDS):
                 while len(record_of(instance).journal) > CHECKPOINT_JOURNAL_CHUNKS:
                     await instance.node.control.changed(instance.node.control.revision)
     async with running(tmp_path) as instance:
@@ -183,7 +184,7 @@ async def test_an_owner_whose_journal_changes_chunks_often_shortens_it(tmp_path:
         for number in range(N_OPENINGS):
             await bucket.put(f"{number}", b"%d" % number)
             leave_chunk(instance)
-        await until(lambda: len(record_of(instance).journal) <= CHECKPOINT_JOURNAL_CHUNKS)
+        await async_wait_until(lambda: len(record_of(instance).journal) <= CHECKPOINT_JOURNAL_CHUNKS)
         assert [await bucket.get(f"{i}") for i in range(N_OPENINGS)] == [b"%d" % i for i in range(N_OPENINGS)]
 
 
@@ -200,7 +201,7 @@ async def lengthen(instance: NodeHarness, enough: int) -> int:
         # Far from the limit, a timeout could only mean a slow disk.
         may_be_full = len(encode_record(record_of(instance))) > config.RAFT_COMMAND_BYTES_MAX - 200
         try:
-            await bucket.put(f"{number}", b"%d" % number, timeout=3.0 if may_be_full else SECONDS_MAX)
+            await bucket.put(f"{number}", b"%d" % number, timeout=3.0 if may_be_full else LIMIT_SECONDS)
         except Unavailable:
             assert may_be_full
             return number
@@ -264,7 +265,7 @@ async def test_volume_record_stays_bounded_across_repeated_kills(
                 if kill is not _Kill.AFTER_COMMIT:
                     with pytest.raises(Unavailable):
                         await bucket.put("unheard", b"", timeout=0.1)  # must not appear later either
-                with trio.fail_after(SECONDS_MAX):
+                with trio.fail_after(LIMIT_SECONDS):
                     await reached.wait()
                 lengths.append(len(record_of(instance).journal))
     assert lengths == [lengths[0]] * 3 + [1]

@@ -15,8 +15,9 @@ from blockstore.codec.files.raft_file import BLOCK_BYTES, FIRST_BATCH_OFFSET
 from blockstore.daemon.setup import log_check, metadata_copies
 from blockstore.daemon.setup.recover import recover_control
 from blockstore.errors import ControlLost
-from tests.support.node_harness import VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import async_wait_until
 
 SEGMENT = "control/raft/segment-000000000001"
 
@@ -126,7 +127,7 @@ async def test_change_of_disks_does_not_hide_the_loss(
     async with running(places[0], 3) as embedded:
         index = embedded.node.control._replica.raft.applied_index
         disk = next(iter(embedded.node.disk_set.ios.values()))
-        await until(lambda: getattr(metadata_copies.read_copy(disk), "index", 0) >= index)
+        await async_wait_until(lambda: getattr(metadata_copies.read_copy(disk), "index", 0) >= index)
     put_back(tmp_path / "saved", places[0] / "control")
     if change == "add":
         places.append(tmp_path / "new")
@@ -158,7 +159,7 @@ async def close_journal(embedded: NodeHarness) -> None:
     owner = embedded.node.host._owned[VOLUME].owner
     assert owner is not None
     journal = owner.serving.journal
-    await until(lambda: journal.close() or journal.is_closed)
+    await async_wait_until(lambda: journal.close() or journal.is_closed)
 
 
 @pytest.mark.usefixtures("no_copies")
@@ -192,7 +193,7 @@ async def test_lost_checkpoint_whose_garbage_is_deleted_is_noticed(
         owner = embedded.node.host._owned[VOLUME].owner
         assert owner is not None
         await owner.serving.maintenance.checkpoint()
-        await until(lambda: old_chunk not in embedded.chunks())
+        await async_wait_until(lambda: old_chunk not in embedded.chunks())
     (places[0] / SEGMENT).write_bytes(log)
     await trio.to_thread.run_sync(refuse_and_recover, places)
     assert await trio.to_thread.run_sync(read_names, places) == ["first"]

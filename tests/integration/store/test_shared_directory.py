@@ -21,6 +21,7 @@ from blockstore.errors import InvalidRequest, NotAStore, StoreLocked
 from blockstore.ids import MiB
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS
 
 LARGE = bytes(range(256)) * 4096
 
@@ -109,7 +110,7 @@ async def test_opening_a_locked_directory_times_out(directory, variant):
             pass
     assert time.monotonic() - started_at > 0.25
     lock.release()
-    async with StoreVariant(variant, {"location": directory, "timeout": 5.0}).open() as store:
+    async with StoreVariant(variant, {"location": directory, "timeout": LIMIT_SECONDS}).open() as store:
         assert await (await store.bucket("b")).get("x") == b"1"
 
 
@@ -117,7 +118,7 @@ def test_open_waits_until_the_lock_is_released(directory):
     lock = DirectoryLock.take(directory / "control")
     releasing = threading.Timer(0.2, lock.release)
     releasing.start()
-    with blockstore.open(directory, timeout=20.0) as store:
+    with blockstore.open(directory, timeout=LIMIT_SECONDS) as store:
         assert store.bucket("b").get("x") == b"1"
     releasing.join()
 

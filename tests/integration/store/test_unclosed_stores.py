@@ -7,13 +7,12 @@ import os
 import subprocess
 import sys
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 import blockstore
+from tests.support.waiting import wait_until
 
 
 def own_threads() -> set[threading.Thread]:
@@ -30,13 +29,6 @@ def own_files(path: Path) -> list[str]:
         except FileNotFoundError:
             continue
     return [name for name in paths if name.startswith(str(path))]
-
-
-def wait_until(holds: Callable[[], bool]) -> None:
-    until = time.monotonic() + 60
-    while not holds():
-        assert time.monotonic() < until, own_threads()
-        time.sleep(0.01)
 
 
 def test_dropped_store_releases_threads_and_descriptors(tmp_path: Path) -> None:

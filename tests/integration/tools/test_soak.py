@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tests.search.soak import ROWS, Proof, exit_code, soak, verdict
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def proof(name: str, code: str, *, takes_minutes: bool = True, share: float = 1.0) -> Proof:
@@ -66,7 +67,7 @@ async def test_unfinished_exhaustive_search_is_stopped_and_reported(
     forever = f"{begin}; {pause}"
     results = await soak([[proof("states", forever, takes_minutes=False, share=0.008)]], 10.0, tmp_path, 7)
     started = int((tmp_path / "states.log").read_text())
-    with trio.fail_after(60):
+    with trio.fail_after(LIMIT_SECONDS):
         while _runs(started):  # the orphan is reaped shortly after its parent exits
             await trio.lowlevel.checkpoint()
     assert "Stopped when its time was over: not all was tried." in capsys.readouterr().out

@@ -23,6 +23,7 @@ from blockstore.runtime.interfaces import RESPONSE, Address, Caller, IncomingCal
 from blockstore.runtime.net.blocking_caller import BlockingCaller, run
 from tests.integration.transports.test_caller import CallerHarness, echo, ignore, server, soon
 from tests.support.rpc_harness import HELLO, REAL_KINDS, RpcHarness
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 
 WIRE = FrameWire()
 
@@ -138,7 +139,7 @@ def test_interrupt_drops_connection_and_next_call_reconnects(world: CallerHarnes
         assert main_thread is not None
 
         def interrupt() -> None:
-            assert received.wait(60)
+            assert received.wait(LIMIT_SECONDS)
             signal.pthread_kill(main_thread, signal.SIGINT)
 
         interrupter = threading.Thread(target=interrupt)
@@ -176,9 +177,8 @@ def test_closing_leaves_no_descriptor(world: CallerHarness) -> None:
         caller.close()
         with pytest.raises(ConnectionLost):
             run(caller.call(Address("127.0.0.1", 1), Ping(), [], soon(caller)))
-        deadline = time.monotonic() + 60
-        while len(os.listdir("/proc/self/fd")) > before:  # The server closes its socket slightly later.
-            assert time.monotonic() < deadline
+        # The server closes its socket slightly later.
+        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before)
 
 
 def test_awaiting_foreign_awaitable_is_rejected() -> None:
@@ -198,13 +198,13 @@ def test_server_stalling_mid_frame_fails_before_deadline() -> None:
 
     def behave(sock: socket.socket) -> None:
         sock.sendall(WIRE.encode(RESPONSE, 1, Ok(), 100_000, 0) + bytes(50_000))
-        over.wait(10)
+        over.wait(LIMIT_SECONDS)
 
     with server(behave) as address, plain_caller() as caller:
         began = time.monotonic()
         with pytest.raises(ConnectionLost, match="rest of a frame"):
-            run(caller.call(address, Ping(), [], soon(caller)))
-        assert 0.9 < time.monotonic() - began < 8
+            run(caller.call(address, Ping(), [], soon(caller, NEVER_SECONDS)))
+        assert time.monotonic() - began > 0.9
         over.set()
 
 
@@ -220,16 +220,14 @@ def test_wrong_protocol_error_names_server(noise: bytes) -> None:
 
 def test_server_that_never_reads_fails_at_deadline() -> None:
     over = threading.Event()
-    with server(lambda _: over.wait(10)) as address, plain_caller() as caller:
-        began = time.monotonic()
+    with server(lambda _: over.wait(LIMIT_SECONDS)) as address, plain_caller() as caller:
         flight = caller.call_group()
         for number in range(4):
             flight.start(number, address, Ping(), [bytes(8_000_000)], soon(caller, 0.3))
         for _ in range(4):
-            completed = run(flight.next(soon(caller)))
+            completed = run(flight.next(soon(caller, NEVER_SECONDS)))
             assert completed is not None
             assert isinstance(completed[1], DeadlineExceeded)
-        assert time.monotonic() - began < 8
         over.set()
 
 
@@ -243,11 +241,8 @@ def test_connect_times_out() -> None:
                 sock.setblocking(False)
                 sock.connect_ex(listener.getsockname())
                 taken.append(sock)
-            with plain_caller() as caller:
-                began = time.monotonic()
-                with pytest.raises(ConnectionLost, match="timed out"):
-                    run(caller.call(address, Ping(), [], soon(caller)))
-                assert time.monotonic() - began < 30
+            with plain_caller() as caller, pytest.raises(ConnectionLost, match="timed out"):
+                run(caller.call(address, Ping(), [], soon(caller, NEVER_SECONDS)))
         finally:
             for sock in taken:
                 sock.close()

@@ -18,9 +18,9 @@ from blockstore.runtime.net.bus_pack import MESSAGE_BYTES_MAX
 from blockstore.runtime.net.memory_bus import MemoryBus, MemoryBusTransport
 from blockstore.runtime.net.real_bus import BusKeys, RealBus
 from tests.support.simulator.bus import SimBusCarrier
+from tests.support.waiting import LIMIT_SECONDS
 
 A, B, C = NodeId(1), NodeId(2), NodeId(3)
-TIMEOUT_SECONDS = 10.0
 RESEND_SECONDS = 0.02
 
 
@@ -41,7 +41,7 @@ class BusInbox:
 
     async def until(self, holds: Callable[[], bool], again: Callable[[], None] = lambda: None) -> None:
         """Wait until `holds` returns True, calling `again` periodically because the bus may drop messages."""
-        with trio.fail_after(TIMEOUT_SECONDS):
+        with trio.fail_after(LIMIT_SECONDS):
             while not holds():
                 again()
                 with trio.move_on_after(RESEND_SECONDS):

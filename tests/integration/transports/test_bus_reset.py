@@ -13,6 +13,7 @@ from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.real_bus import RealBus
+from tests.support.waiting import LIMIT_SECONDS, async_wait_for
 
 A, B = NodeId(1), NodeId(2)
 BLOCKED_SECONDS = 3.0
@@ -23,18 +24,19 @@ from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer
 from blockstore.runtime.net.real_bus import RealBus
 from blockstore.runtime.loop.real_clock import RealClock
-heard = []
+heard, ended = [], trio.Event()
 def on_message(sender, message):
     if not heard:
         time.sleep({BLOCKED_SECONDS})  # a loop that is busy with something else
     heard.append(bytes(message))
+    if heard[-1] == b"end":
+        ended.set()
 async def main():
     async with RealBus(NodeId(1), on_message, None, lambda key: None, RealClock()) as bus:
         bus.set_peers({{NodeId(2): BusPeer("127.0.0.1", 9)}})
         print(bus.port, flush=True)
-        with trio.fail_after(20):
-            while b"end" not in heard:
-                await trio.sleep(0.01)
+        with trio.fail_after({LIMIT_SECONDS}):
+            await ended.wait()
 trio.run(main)
 """
 
@@ -62,10 +64,12 @@ async def test_reset_after_flood_does_not_abort_process() -> None:
                     await relay_held_up(arriving, leaving)
                 nursery.cancel_scope.cancel()
             bus.set_peers({A: BusPeer("127.0.0.1", port)})
-            with trio.move_on_after(15):
-                while listener.poll() is None:
-                    bus.send(A, b"end")
-                    await trio.sleep(0.02)
+
+            def request_exit() -> int | None:
+                bus.send(A, b"end")
+                return listener.poll()
+
+            await async_wait_for(request_exit, lambda code: code is not None)
         assert listener.poll() == 0
 
 

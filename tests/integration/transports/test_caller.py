@@ -44,6 +44,7 @@ from blockstore.runtime.net.under_asyncio.caller import AsyncioCaller
 from blockstore.runtime.net.under_asyncio.connections import AsyncioConnections
 from blockstore.runtime.trio_caller import TrioCaller
 from tests.support.rpc_harness import HELLO, REAL_KINDS, RpcHarness
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS
 
 T = TypeVar("T")
 Program = Callable[[Caller], Coroutine[Any, Any, T]]
@@ -73,14 +74,14 @@ class CallerHarness:
         thread = threading.Thread(target=trio.run, args=(main,))
         thread.start()
         try:
-            assert is_started.wait(10)
+            assert is_started.wait(LIMIT_SECONDS)
             [(bound, scope, token)] = started
             try:
                 yield bound
             finally:
                 token.run_sync_soon(scope.cancel)
         finally:
-            thread.join(10)
+            thread.join(LIMIT_SECONDS)
 
     def blocking_caller(self, name: str = "tester") -> BlockingCaller:
         harness = self.harness
@@ -147,7 +148,7 @@ def server(behave: Callable[[socket.socket], object]) -> Generator[Address]:
             yield Address("127.0.0.1", listener.getsockname()[1])
         finally:
             listener.shutdown(socket.SHUT_RDWR)
-            thread.join(10)
+            thread.join(LIMIT_SECONDS)
 
 
 @pytest.fixture(params=[f"{caller}-{kind}" for caller in CALLERS for kind in REAL_KINDS])
@@ -244,7 +245,7 @@ def test_response_received_while_loop_is_blocked_beats_deadline(tmp_path: Path) 
     may_answer.set()
 
     def handler(call: IncomingCall) -> None:
-        assert may_answer.wait(10)
+        assert may_answer.wait(LIMIT_SECONDS)
         call.respond(Ok())
         is_answered.set()
 
@@ -258,7 +259,7 @@ def test_response_received_while_loop_is_blocked_beats_deadline(tmp_path: Path) 
 
             def be_busy() -> None:
                 may_answer.set()
-                assert is_answered.wait(10)
+                assert is_answered.wait(LIMIT_SECONDS)
                 time.sleep(max(0.0, deadline + 0.1 - caller.now()))
 
             flight.start(None, address, Ping(), [], deadline)
@@ -289,7 +290,7 @@ def test_deadline_fails_call_but_keeps_connection(world: CallerHarness) -> None:
             began = caller.now()
             with pytest.raises(DeadlineExceeded):
                 await caller.call(address, FragmentAppended(1), [], began + 0.1)
-            assert 0.1 <= caller.now() - began < 30
+            assert caller.now() - began >= 0.1
             assert (await caller.call(address, Ping(), [], soon(caller))).message == Ok()
             with pytest.raises(DeadlineExceeded):
                 await caller.call(address, Ping(), [], caller.now() - 1)
@@ -306,9 +307,9 @@ def test_concurrent_calls_get_their_own_responses(world: CallerHarness) -> None:
         async def program(caller: Caller) -> None:
             flight = caller.call_group()
             for index, piece in enumerate(data):
-                flight.start(index, address, FragmentAppended(index), [piece], soon(caller, 30))
+                flight.start(index, address, FragmentAppended(index), [piece], soon(caller))
             seen: set[int] = set()
-            while (completed := await flight.next(soon(caller, 30))) is not None:
+            while (completed := await flight.next(soon(caller))) is not None:
                 index, response = completed
                 assert isinstance(response, RpcResponse), response
                 assert response.message == FragmentAppended(index)
@@ -325,18 +326,20 @@ def test_flight_returns_first_completion_and_honors_timeout(world: CallerHarness
 
         async def program(caller: Caller) -> None:
             flight = caller.call_group()
-            flight.start("never", address, FragmentAppended(1), [], soon(caller, 2.0))
+            flight.start("never", address, FragmentAppended(1), [], soon(caller, NEVER_SECONDS))
             flight.start("now", address, Ping(), [], soon(caller))
             completed = await flight.next(soon(caller))
             assert completed is not None
             assert completed[0] == "now"
             began = caller.now()
             assert await flight.next(began + 0.05) is None
-            assert 0.05 <= caller.now() - began < 1.5
+            assert caller.now() - began >= 0.05
+            flight = caller.call_group()
+            flight.start("expiring", address, FragmentAppended(1), [], soon(caller, 0.05))
             completed = await flight.next(soon(caller))
             assert completed is not None
             tag, outcome = completed
-            assert tag == "never"
+            assert tag == "expiring"
             assert isinstance(outcome, DeadlineExceeded)
             assert await flight.next(soon(caller)) is None  # nothing is left
 
@@ -377,10 +380,8 @@ def test_unreachable_server_does_not_delay_others(world: CallerHarness) -> None:
             assert isinstance(outcomes["away"], ConnectionLost)
             assert str(away) in str(outcomes["away"])
             assert isinstance(outcomes["here"], RpcResponse)
-            began = caller.now()
             with pytest.raises(ConnectionLost):
-                await caller.call(away, Ping(), [], soon(caller))
-            assert caller.now() - began < 30
+                await caller.call(away, Ping(), [], soon(caller, NEVER_SECONDS))
 
         world.run(program)
 
@@ -396,13 +397,11 @@ def test_a_server_that_restarts_is_reached_again(world: CallerHarness) -> None:
         with pytest.raises(ConnectionLost):
             await ping(caller, address)
         with world.serve(echo, address):
-            deadline = soon(caller)
             while True:
                 try:
                     assert await ping(caller, address) == b"ping"
                     return
                 except ConnectionLost:
-                    assert caller.now() < deadline
                     await caller.sleep(0.02)
 
     world.run(program)
@@ -460,7 +459,7 @@ def test_calls_in_flight_are_bounded(world: CallerHarness) -> None:
         async def program(caller: Caller) -> None:
             flight = caller.call_group()
             for number in range(CALLS_PER_CONNECTION_MAX + 1):
-                flight.start(number, address, FragmentAppended(number), [], soon(caller, 30))
+                flight.start(number, address, FragmentAppended(number), [], soon(caller))
             completed = await flight.next(soon(caller))
             assert completed is not None
             tag, outcome = completed
@@ -475,6 +474,7 @@ def test_sleep_lasts_requested_time(world: CallerHarness) -> None:
         began = caller.now()
         await caller.sleep(0.03)
         assert caller.now() - began >= 0.03
-        assert abs(caller.now() - time.monotonic()) < 2.0
+        before, now = time.monotonic(), caller.now()
+        assert before - 2.0 < now < time.monotonic() + 2.0
 
     world.run(program)

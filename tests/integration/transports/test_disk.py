@@ -21,6 +21,7 @@ from blockstore.runtime.disk.real_disk import RealFile, open_real_disk
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 from blockstore.runtime.loop.real_clock import RealClock
 from tests.support.simulator.disk import PowerLost, SimDisk, SimFile
+from tests.support.waiting import LIMIT_SECONDS
 
 Outcome = BlockStoreError | None
 BEYOND_FREE_BYTES = 1 << 38
@@ -39,7 +40,7 @@ class OutcomeCollector:
         self._changed.set()
 
     async def wait(self, n: int) -> list[object]:
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             while len(self.outcomes) < n:
                 self._changed = trio.Event()
                 await self._changed.wait()
@@ -172,7 +173,7 @@ async def test_completions_are_ordered_and_not_repeated(disk: DiskIo) -> None:
 
     for number in range(10):
         file.submit((FileWrite(number, (b"x",)),), completed(number))
-    with trio.fail_after(20):
+    with trio.fail_after(LIMIT_SECONDS):
         await completion.wait()
     assert order == sorted(order)
     file.close()

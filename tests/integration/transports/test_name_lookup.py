@@ -5,22 +5,24 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any, Literal
 
 import pytest
 import trio
+import trio.testing
 
 import blockstore
 from blockstore import aio
+from blockstore.client.cluster import ClusterSession
 from blockstore.codec.messages import Ok, Ping
 from blockstore.errors import ConnectionLost, DeadlineExceeded, Unavailable
 from blockstore.runtime.interfaces import Address, Caller
 from blockstore.runtime.net.name_lookup import resolve_host
 from tests.integration.transports.test_caller import CALLERS, CallerHarness, ping_only, soon
 from tests.support.rpc_harness import RpcHarness
+from tests.support.waiting import LIMIT_SECONDS
 
 HANGS, KNOWN, UNKNOWN = "hangs.test", "known.test", "unknown.test"
 
@@ -73,24 +75,38 @@ def test_unknown_host_raises_connection_lost(world: CallerHarness, host: str) ->
     world.run(program)
 
 
-def test_connecting_ends_within_its_timeout() -> None:
-    began = time.monotonic()
+@pytest.fixture
+def budgets(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The seconds that each retry loop had left when it started."""
+    recorded, retry = list[float](), ClusterSession.retry
+
+    def record(cluster: ClusterSession, attempt: Any, deadline: float, *args: Any, **kwargs: Any) -> Any:
+        recorded.append(deadline - cluster.caller.now())
+        return retry(cluster, attempt, deadline, *args, **kwargs)
+
+    monkeypatch.setattr(ClusterSession, "retry", record)
+    return recorded
+
+
+def test_connecting_ends_within_its_timeout(budgets: list[float]) -> None:
     with pytest.raises(Unavailable):
         blockstore.connect(f"tcp://{HANGS}:7000", timeout=0.3).close()
-    assert time.monotonic() - began < 5
+    assert max(budgets) <= 0.3
 
 
-async def test_connecting_under_trio_ends_within_its_timeout() -> None:
-    with trio.fail_after(20), pytest.raises(Unavailable):
+async def test_connecting_under_trio_ends_within_its_timeout(budgets: list[float]) -> None:
+    with trio.fail_after(LIMIT_SECONDS), pytest.raises(Unavailable):
         async with aio.connect(f"tcp://{HANGS}:7000", timeout=0.3):
             pass
+    assert max(budgets) <= 0.3
 
 
 async def test_hanging_lookups_do_not_exhaust_thread_pool() -> None:
     n_threads = trio.to_thread.current_default_thread_limiter().total_tokens
-    with trio.move_on_after(0.1):
-        async with trio.open_nursery() as nursery:
-            for _ in range(int(n_threads)):
-                nursery.start_soon(resolve_host, HANGS, 1)
-    with trio.fail_after(20):
+    async with trio.open_nursery() as nursery:
+        for _ in range(int(n_threads)):
+            nursery.start_soon(resolve_host, HANGS, 1)
+        await trio.testing.wait_all_tasks_blocked()
+        nursery.cancel_scope.cancel()
+    with trio.fail_after(LIMIT_SECONDS):
         assert await trio.to_thread.run_sync(os.getpid) == os.getpid()

@@ -26,6 +26,7 @@ from blockstore.ids import DiskId, NodeId
 from blockstore.runtime.interfaces import Address, IncomingCall, RpcChannel, RpcResponse
 from blockstore.runtime.trio_caller import TrioCaller
 from tests.support.rpc_harness import KINDS, RpcHarness
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 Outcome = RpcResponse | BlockStoreError
 
@@ -60,7 +61,7 @@ class Outcomes:
         return record
 
     async def all(self) -> list[tuple[int, Outcome]]:
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             await self._complete.wait()
         return self.found
 
@@ -97,9 +98,9 @@ async def test_mixed_sizes_in_flight_are_not_confused(lanes: RpcHarness) -> None
     async with lanes.network() as network, lanes.serve(echo) as listener:
         flight = TrioCaller(network, lanes.clock).call_group()
         for index, piece in enumerate(data):
-            flight.start(index, listener.address, FragmentAppended(index), [piece], lanes.soon(30))
+            flight.start(index, listener.address, FragmentAppended(index), [piece], lanes.soon())
         seen: set[int] = set()
-        while (completed := await flight.next(lanes.soon(30))) is not None:
+        while (completed := await flight.next(lanes.soon())) is not None:
             index, response = completed
             assert isinstance(response, RpcResponse), response
             assert response.message == FragmentAppended(index)
@@ -184,9 +185,7 @@ async def test_on_sent_is_called_once(lanes: RpcHarness) -> None:
         response = await network.channel(listener.address).call(Ping(), [], lanes.soon())
         response.payload.release()
         response.payload.release()
-        with trio.fail_after(20):
-            while not sent:
-                await trio.lowlevel.checkpoint()
+        await async_wait_until(lambda: sent, poll_seconds=0)
         assert sent == [1]
 
 
@@ -257,7 +256,7 @@ async def test_call_without_response_fails_at_deadline(lanes: RpcHarness) -> Non
         began = lanes.clock.now()
         with pytest.raises(DeadlineExceeded, match=str(listener.address)):
             await lane.call(Ping(), [], began + 0.1)
-        assert 0.1 <= lanes.clock.now() - began < 30
+        assert lanes.clock.now() - began >= 0.1
         # The late response is dropped and the connection stays usable.
         calls[0].respond(Ok(), [b"x" * 100_000])
         assert (await lane.call(FragmentAppended(1), [], lanes.soon())).message == Ok()
@@ -280,9 +279,7 @@ async def test_peer_death_fails_each_call_in_flight_once(lanes: RpcHarness) -> N
                 network.channel(listener.address).post(
                     Ping(), [b"x" * 1000], lanes.soon(), outcomes.on_answer(number)
                 )
-            with trio.fail_after(20):
-                while len(arrived) < 20:
-                    await trio.lowlevel.checkpoint()
+            await async_wait_until(lambda: len(arrived) >= 20, poll_seconds=0)
         results = await outcomes.all()
         assert sorted(tag for tag, _ in results) == list(range(20))
         for _, outcome in results:
@@ -298,9 +295,7 @@ async def test_on_sent_is_called_after_disconnect(lanes: RpcHarness) -> None:
     async with lanes.network() as network:
         async with lanes.serve(arrived.append) as listener:
             network.channel(listener.address).post(Ping(), [], lanes.soon(), Outcomes(1).on_answer(0))
-            with trio.fail_after(20):
-                while not arrived:
-                    await trio.lowlevel.checkpoint()
+            await async_wait_until(lambda: arrived, poll_seconds=0)
         arrived[0].respond(Ok(), [b"x"], on_sent=lambda: sent.append(1))
         assert sent == [1]
 
@@ -317,7 +312,7 @@ async def test_reconnects_after_peer_restarts(lanes: RpcHarness) -> None:
 
 
 async def call_until_it_works(lane: RpcChannel, lanes: RpcHarness) -> RpcResponse:
-    with trio.fail_after(20):
+    with trio.fail_after(LIMIT_SECONDS):
         while True:
             try:
                 return await lane.call(Ping(), [], lanes.soon())
@@ -389,9 +384,7 @@ async def test_revoked_client_receives_reason(lanes: RpcHarness) -> None:
     async with lanes.network() as network, lanes.serve(calls.append) as listener:
         outcomes = Outcomes(1)
         network.channel(listener.address).post(Ping(), [], lanes.soon(), outcomes.on_answer(0))
-        with trio.fail_after(20):
-            while not calls:
-                await trio.lowlevel.checkpoint()
+        await async_wait_until(lambda: calls, poll_seconds=0)
         listener.drop("of somebody else", PermissionDenied("not this one"))
         listener.drop(calls[0].peer.fingerprint, PermissionDenied("client tester was revoked"))
         [(_, outcome)] = await outcomes.all()

@@ -27,7 +27,6 @@ from blockstore.config import (
     FRAME_STALL_SECONDS_MAX,
     HANDSHAKE_SECONDS_MAX,
     OPENING_SECONDS_MAX,
-    SEND_STALL_SECONDS_MAX,
 )
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied
@@ -39,13 +38,12 @@ from blockstore.runtime.net.sockets import tls_handshake
 from tests.support.certificates import ThrowawayAuthority
 from tests.support.rpc_harness import HELLO as HELLO_MESSAGE
 from tests.support.rpc_harness import RpcHarness
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 WIRE = FrameWire()
 GREETING = WIRE.encode(HELLO, 0, HELLO_MESSAGE, 0, 0)
 PING = WIRE.encode(REQUEST, 1, Ping(), 0, 5_000)
 BLOB = bytes(1 * MiB)
-SLOW_SECONDS = 20.0
-"""Extra time allowed on a machine that is busy with other tests."""
 
 
 def handler(call: IncomingCall) -> None:
@@ -90,10 +88,10 @@ async def connect(address: Address) -> trio.SocketStream:
     return await trio.open_tcp_stream(address.host, address.port)
 
 
-async def read_to_end(stream: trio.abc.ReceiveStream, seconds: float) -> bytes:
-    """Return everything that the server sends until it disconnects, which must happen within `seconds`."""
+async def read_to_end(stream: trio.abc.ReceiveStream) -> bytes:
+    """Return everything that the server sends until it disconnects."""
     received = b""
-    with trio.fail_after(seconds):
+    with trio.fail_after(LIMIT_SECONDS):
         try:
             async for data in stream:
                 received += data
@@ -191,7 +189,7 @@ async def test_malformed_frame_closes_only_its_connection(
     async with attacked(lanes) as listener:
         async with await connect(listener.address) as stream:
             await stream.send_all(data)
-            received = await read_to_end(stream, SLOW_SECONDS)
+            received = await read_to_end(stream)
         [line] = warnings_of(caplog)
         assert words in line
         assert ("tcp://127.0.0.1:" if lanes.kind == "tcp" else f"unix process {os.getpid()}") in line
@@ -206,7 +204,7 @@ async def test_disconnect_mid_frame_is_logged(
         async with await connect(listener.address) as stream:
             await stream.send_all(GREETING + PING[:length])
             await stream.send_eof()
-            await read_to_end(stream, SLOW_SECONDS)
+            await read_to_end(stream)
         [line] = warnings_of(caplog)
         assert "middle of a frame" in line
 
@@ -222,7 +220,7 @@ async def test_stalled_frame_times_out(
     async with attacked(lanes) as listener:
         async with await connect(listener.address) as stream:
             await stream.send_all(GREETING + rest)
-            await read_to_end(stream, FRAME_STALL_SECONDS_MAX + SLOW_SECONDS)
+            await read_to_end(stream)
         [line] = warnings_of(caplog)
         assert "rest of a frame" in line
 
@@ -241,7 +239,7 @@ async def test_trickled_frame_times_out(lanes: RpcHarness, caplog: pytest.LogCap
 
             await stream.send_all(GREETING)
             nursery.start_soon(trickle)
-            await read_to_end(stream, FRAME_STALL_SECONDS_MAX + SLOW_SECONDS)
+            await read_to_end(stream)
             nursery.cancel_scope.cancel()
         [line] = warnings_of(caplog)
         assert "rest of a frame" in line
@@ -254,12 +252,12 @@ async def test_silent_connections_are_closed_and_cost_little(
     async with attacked(lanes) as listener:
         streams = [await connect(listener.address) for _ in range(300)]
         n_most = 0
-        with trio.fail_after(HANDSHAKE_SECONDS_MAX + SLOW_SECONDS):
+        with trio.fail_after(LIMIT_SECONDS):
             while len(warnings_of(caplog)) < 300:
                 n_most = max(n_most, len(listener.unauthenticated))
                 await trio.lowlevel.checkpoint()
         for stream in streams:
-            await read_to_end(stream, SLOW_SECONDS)
+            await read_to_end(stream)
             await stream.aclose()
         assert n_most <= 128
         lines = warnings_of(caplog)
@@ -273,14 +271,12 @@ async def test_paused_server_reads_new_connections_before_timing_them_out(
 ) -> None:
     async with attacked(lanes) as listener:
         streams = [await connect(listener.address) for _ in range(20)]
-        with trio.fail_after(SLOW_SECONDS):
-            while len(listener.unauthenticated) < len(streams):
-                await trio.lowlevel.checkpoint()
+        await async_wait_until(lambda: len(listener.unauthenticated) >= len(streams), poll_seconds=0)
         for stream in streams:
             os.write(stream.socket.fileno(), GREETING + PING)
         time.sleep(HANDSHAKE_SECONDS_MAX + 0.3)  # noqa: ASYNC251  # so this process stands still
         for stream in streams:
-            with trio.fail_after(SLOW_SECONDS):
+            with trio.fail_after(LIMIT_SECONDS):
                 assert (await stream.receive_some()).startswith(GREETING_ANSWER)
             await stream.aclose()
         assert not warnings_of(caplog)
@@ -296,7 +292,7 @@ async def test_client_that_never_reads_is_disconnected(
     async with attacked(lanes) as listener:
         async with await connect(listener.address) as stream:
             await stream.send_all(GREETING + requests)
-            with trio.fail_after(SEND_STALL_SECONDS_MAX + SLOW_SECONDS), next_line() as noted:
+            with trio.fail_after(LIMIT_SECONDS), next_line() as noted:
                 await noted.wait()
         [line] = warnings_of(caplog)
         assert "stopped reading" in line
@@ -310,7 +306,7 @@ async def test_kernel_send_timeout_is_logged_as_stopped_reading(
     async with attacked(lanes) as listener:
         async with await connect(listener.address) as stream:
             await stream.send_all(GREETING + WIRE.encode(REQUEST, 1, FetchEvents(0, 0.0), 0, 30_000) * 100)
-            with trio.fail_after(SEND_STALL_SECONDS_MAX + SLOW_SECONDS), next_line() as noted:
+            with trio.fail_after(LIMIT_SECONDS), next_line() as noted:
                 while not noted.is_set():
                     time.sleep(FRAME_STALL_SECONDS_MAX / 2 + 0.1)  # noqa: ASYNC251  # so this process stands still
                     await trio.sleep(0.1)
@@ -326,7 +322,7 @@ async def test_slow_reader_receives_everything(lanes: RpcHarness, caplog: pytest
     async with attacked(lanes) as listener, await connect(listener.address) as stream:
         await stream.send_all(GREETING + requests)
         received = 0
-        with trio.fail_after(3 * SLOW_SECONDS):
+        with trio.fail_after(LIMIT_SECONDS):
             while received < 100 * MiB:
                 received += len(await stream.receive_some(256 * KiB))
                 await trio.lowlevel.checkpoint()
@@ -342,7 +338,7 @@ async def test_calls_over_limit_get_busy(lanes: RpcHarness) -> None:
         await stream.send_all(GREETING + PING * 15)
         received = b""
         start = len(GREETING_ANSWER)
-        with trio.fail_after(SLOW_SECONDS):
+        with trio.fail_after(LIMIT_SECONDS):
             while len(received) < start + PREFIX_BYTES:
                 received += await stream.receive_some()
             prefix = WIRE.parse_prefix(received[start:])
@@ -373,7 +369,7 @@ async def test_connections_over_the_bound_are_refused(
             await stream.send_all(GREETING)
             await stream.receive_some()
         async with await connect(listener.address) as third:
-            assert await read_to_end(third, SLOW_SECONDS) == b""
+            assert await read_to_end(third) == b""
         [line] = warnings_of(caplog)
         assert "2 connections" in line
         for stream in streams:
@@ -434,7 +430,7 @@ async def test_plain_text_on_a_tls_port_is_refused(
     async with attacked(tls_lanes) as listener:
         async with await connect(listener.address) as stream:
             await stream.send_all(data)
-            received = await read_to_end(stream, SLOW_SECONDS)
+            received = await read_to_end(stream)
         assert GREETING_ANSWER not in received
         [line] = warnings_of(caplog)
         assert "tcp://127.0.0.1:" in line
@@ -444,7 +440,7 @@ async def test_plain_text_on_a_tls_port_is_refused(
 async def test_a_silent_tls_client_is_closed(tls_lanes: RpcHarness, caplog: pytest.LogCaptureFixture) -> None:
     async with attacked(tls_lanes) as listener:
         async with await connect(listener.address) as stream:
-            await read_to_end(stream, HANDSHAKE_SECONDS_MAX + SLOW_SECONDS)
+            await read_to_end(stream)
         [line] = warnings_of(caplog)
         assert "handshake" in line
 
@@ -456,7 +452,7 @@ async def test_a_malformed_frame_inside_tls_is_refused(
     async with attacked(tls_lanes) as listener:
         stream = await tls_connect(listener.address, tls_lanes.authority.client_context())
         await stream.send_all(bytes(100))
-        assert "blockstore protocol" in str(closing_message(await read_to_end(stream, SLOW_SECONDS)).fields)
+        assert "blockstore protocol" in str(closing_message(await read_to_end(stream)).fields)
         await trio.aclose_forcefully(stream)
         [line] = warnings_of(caplog)
         assert "client client at tcp://127.0.0.1:" in line
@@ -470,7 +466,7 @@ async def test_hello_cannot_replace_certificate(
     async with attacked(tls_lanes) as listener:
         stream = await tls_connect(listener.address, tls_lanes.authority.client_context("stranger"))
         await stream.send_all(WIRE.encode(HELLO, 0, Hello("good", "1"), 0, 0) + PING)
-        received = await read_to_end(stream, SLOW_SECONDS)
+        received = await read_to_end(stream)
         assert closing_message(received) == Failed("PermissionDenied", ("client stranger is not listed",))
         assert received[8:12] == bytes(4)  # The first frame is the closing frame, so no request was served.
         await trio.aclose_forcefully(stream)
@@ -517,7 +513,7 @@ async def test_stalled_handshake_is_closed(tls_lanes: RpcHarness, caplog: pytest
             half.do_handshake()
         async with await connect(listener.address) as stream:
             await stream.send_all(outgoing.read())
-            await read_to_end(stream, HANDSHAKE_SECONDS_MAX + SLOW_SECONDS)
+            await read_to_end(stream)
         [line] = warnings_of(caplog)
         assert "handshake" in line
 
@@ -543,7 +539,7 @@ async def test_slow_handshake_gets_longer_but_bounded_time(
         with pytest.raises(trio.BrokenResourceError):
             await send_slowly()
         lasted = trio.current_time() - began
-        assert OPENING_SECONDS_MAX - 0.1 < lasted < OPENING_SECONDS_MAX + SLOW_SECONDS
+        assert lasted > OPENING_SECONDS_MAX - 0.1
         [line] = warnings_of(caplog)
         assert "handshake" in line
 

@@ -6,7 +6,6 @@ import os
 import random
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
@@ -22,6 +21,7 @@ from tests.integration.simulation.test_segment_races import run_concurrent_write
 from tests.integration.store.test_terabyte_object import WRITERS, check_bounds
 from tests.support.backup.fixtures import BackupHarness, bench  # noqa: F401
 from tests.support.processes.release import released
+from tests.support.waiting import wait_until
 
 
 @pytest.mark.parametrize("kind", WRITERS)
@@ -88,7 +88,4 @@ def test_older_client_gets_an_error_and_can_replace_or_delete(
             assert (bucket.get("one"), bucket.at("s").get("two")) == (b"small", data)
             for snapshot in bucket.snapshots():
                 bucket.delete_snapshot(snapshot.name)
-            deadline = time.monotonic() + 120
-            while bucket.facts()["live_bytes"] != len(b"small"):
-                assert time.monotonic() < deadline
-                time.sleep(0.2)
+            wait_until(lambda: bucket.facts()["live_bytes"] == len(b"small"))

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 import tempfile
 from contextlib import AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,7 @@ from blockstore.runtime.interfaces import HELLO
 from blockstore.version import RELEASE
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.raw_client import WIRE, RawClient, request
+from tests.support.waiting import LIMIT_SECONDS, async_wait_for
 
 N_PAUSES = 300
 N_READERS = 40
@@ -64,12 +66,15 @@ async def read_all(readers: list[aio.Bucket], values: list[bytes]) -> None:
 
 async def overwrite_through_successor(location: str, paused: int, value: bytes) -> None:
     """Wait for the failover first, because a write would show the paused owner that it is fenced."""
-    with trio.fail_after(60):
+    with trio.fail_after(LIMIT_SECONDS):
         while True:
             try:
                 async with aio.connect(location) as store:
-                    while (await store.buckets(timeout=0.3))[0].owner == paused:  # noqa: ASYNC110
-                        await trio.sleep(0.03)
+                    await async_wait_for(
+                        partial(store.buckets, timeout=0.3),
+                        lambda buckets: buckets[0].owner != paused,
+                        poll_seconds=0.03,
+                    )
                     await (await store.bucket(BUCKET)).put(KEY, value)
                     return
             except BlockStoreError as error:

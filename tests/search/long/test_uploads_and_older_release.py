@@ -23,6 +23,7 @@ from blockstore.models.bucket import encode_meta
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE, RUN_COMMANDS
+from tests.support.waiting import async_wait_until
 
 LARGE = bytes(range(256)) * 4_096
 assert len(LARGE) == MiB
@@ -76,9 +77,7 @@ async def during_an_upload(cluster: LocalCluster, local_path: Path) -> None:
     async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         bucket = await store.bucket("b")
         session = store.session("b")
-        with trio.fail_after(120):
-            while not await session.cluster.supports_level(4, None):  # noqa: ASYNC110 - no event to wait for
-                await trio.sleep(0.05)
+        await async_wait_until(lambda: session.cluster.supports_level(4, None), poll_seconds=0.05)
         uploads = MultipartUploads(session, time.time)
         upload = await uploads.begin("new", {})
         parts = [

@@ -7,7 +7,6 @@ import os
 import shutil
 import socket
 import subprocess
-import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +18,7 @@ import pytest
 from blockstore.backup.locations import RepositoryLocation, parse_repository_location
 from blockstore.daemon.local_cluster import find_free_ports
 from blockstore.s3_client.connection import S3Connection
+from tests.support.waiting import wait_until
 
 WEED = shutil.which("weed")
 WEED_MISSING = (
@@ -88,14 +88,13 @@ def serving(folder: Path, volume_mb: int = 64) -> Iterator[SeaweedServer]:
         subprocess.Popen([*command, *options], stdout=log, stderr=log) as server,
     ):
         try:
-            deadline = time.monotonic() + 60
-            while not (
-                is_listening(ports["s3"])
-                and try_create_bucket(f"http://127.0.0.1:{ports['filer']}/buckets/backups/")
-            ):
-                assert time.monotonic() < deadline, (folder / "log").read_text()[-2000:]
+
+            def is_ready() -> bool:
                 assert server.poll() is None, (folder / "log").read_text()[-2000:]
-                time.sleep(0.2)
+                bucket_url = f"http://127.0.0.1:{ports['filer']}/buckets/backups/"
+                return is_listening(ports["s3"]) and try_create_bucket(bucket_url)
+
+            wait_until(is_ready, f"the S3 server in {folder}", poll_seconds=0.2)
             yield SeaweedServer(ports["s3"], server.pid)
         finally:
             server.kill()  # a graceful shutdown is slow

@@ -10,9 +10,7 @@ from blockstore.codec.files.fragment_file import DATA_START, piece_crc, piece_se
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import NotFound
 from chaos.file_damage import FragmentFile, read_disk_id, read_fragments
-from tests.support.waiting import wait_until
-
-REPAIR_SECONDS_MAX = 180.0
+from tests.support.waiting import wait_for, wait_until
 
 
 def disk_of(node: LocalNode) -> Path:
@@ -35,10 +33,11 @@ def scrub(cluster: LocalCluster, store: blockstore.Store) -> None:
 
 def wait_for_full_redundancy(cluster: LocalCluster, store: blockstore.Store) -> None:
     """Wait until the status is healthy and every sealed chunk has all its fragments intact on the disks."""
-    deadline = time.monotonic() + REPAIR_SECONDS_MAX
-    while problems := _fetch_status_problems(store) or _read_fragment_problems(cluster, store):
-        assert time.monotonic() < deadline, problems
-        time.sleep(0.5)
+    wait_for(
+        lambda: _fetch_status_problems(store) or _read_fragment_problems(cluster, store),
+        lambda problems: not problems,
+        poll_seconds=0.5,
+    )
 
 
 def _fetch_status_problems(store: blockstore.Store) -> list[object]:

@@ -25,6 +25,7 @@ import blockstore
 from blockstore.api.opening import import_daemon
 from blockstore.ids import MiB
 from blockstore.node.disk.reserved_slots import N_RESERVED, RESERVED_SLOT_BYTES
+from tests.support.waiting import wait_until
 
 MORE_BYTES_MAX = 16 * MiB
 """Maximum growth of the store for any number of processes. The objects total only a few KiB."""
@@ -79,8 +80,9 @@ def run(directory: Path, n: int | None, until: float) -> ReopenResult:
     with blockstore.open(directory) as store:
         store.create_bucket("b").put("first", b"")
         # wait for the new disk's preallocation
-        while taken_bytes(directory / "disk-1") < N_RESERVED * RESERVED_SLOT_BYTES:
-            time.sleep(0.01)
+        wait_until(
+            lambda: taken_bytes(directory / "disk-1") >= N_RESERVED * RESERVED_SLOT_BYTES, poll_seconds=0.01
+        )
     before, seconds = taken_bytes(directory), list[float]()
     for number in count():
         if number == n or time.monotonic() >= until:

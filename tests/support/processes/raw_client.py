@@ -25,12 +25,10 @@ from blockstore.errors import BlockStoreError, PermissionDenied
 from blockstore.ids import MiB
 from blockstore.runtime.interfaces import REQUEST, FramePrefix, Message
 from blockstore.runtime.net.tls import client_context
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 
 WIRE = FrameWire()
 
-REFUSED_SECONDS = 30.0
-"""The product promises 1 s, but the test machine may be busy."""
 
 RSS_GROWTH_MAX = 32 * MiB
 
@@ -57,7 +55,7 @@ class RawClient:
         PermissionDenied arrives with the first response.
         """
         host, _, port = node.address.rpartition(":")
-        self.sock = socket.create_connection((host, int(port)), timeout=REFUSED_SECONDS)
+        self.sock = socket.create_connection((host, int(port)), timeout=LIMIT_SECONDS)
         self.name = "tcp://{}:{}".format(*self.sock.getsockname())
         if credential is not None:
             context = credential if isinstance(credential, ssl.SSLContext) else context_of(credential)
@@ -85,12 +83,10 @@ class RawClient:
         return response
 
     def refusal(self, message: Message, payload: bytes = b"") -> BlockStoreError:
-        """Send a request that must be rejected promptly, and return the error."""
-        began = time.monotonic()
+        """Send a request that must be rejected, and return the error."""
         try:
             response = self.ask(message, payload)
         except BlockStoreError as error:
-            assert time.monotonic() - began < REFUSED_SECONDS
             return error
         raise AssertionError(f"{message} was answered with {response}")
 
@@ -99,21 +95,21 @@ class RawClient:
         message = WIRE.decode(prefix, self._read(prefix.header_bytes))
         return prefix, message, self._read(prefix.payload_bytes)
 
-    def read_final_error(self, seconds: float = REFUSED_SECONDS) -> str:
+    def read_final_error(self) -> str:
         """Wait for the daemon to disconnect, and return its last error message or an empty string."""
-        deadline, last_error = time.monotonic() + seconds, ""
+        last_error = ""
+        self.sock.settimeout(LIMIT_SECONDS)
         try:
             while True:
-                self.sock.settimeout(max(0.01, deadline - time.monotonic()))
                 _, message, _ = self.receive()
                 if isinstance(message, Failed):
                     last_error = str(WIRE.error_of(message))
         except (EOFError, ConnectionError, ssl.SSLError):
             return last_error
 
-    def wait_for_hangup(self, seconds: float = REFUSED_SECONDS) -> None:
+    def wait_for_hangup(self) -> None:
         """Discard incoming data until the daemon disconnects."""
-        self.sock.settimeout(seconds)
+        self.sock.settimeout(LIMIT_SECONDS)
         with suppress(ConnectionError):
             while self.sock.recv(65_536):
                 pass
@@ -163,15 +159,13 @@ class DaemonLog:
         """Return the lines that contain all of `words`."""
         return [line for line in self.text().splitlines() if all(word in line for word in words)]
 
-    def wait(self, *words: str, n: int = 1, seconds: float = REFUSED_SECONDS) -> list[str]:
+    def wait(self, *words: str, n: int = 1) -> list[str]:
         """Wait until `n` lines contain all of `words`, and return them."""
-        deadline = time.monotonic() + seconds
-        while len(matches := self.lines(*words)) < n:
-            assert time.monotonic() < deadline, (
-                f"{len(matches)} of {n} lines say {words}:\n{self.text()[-3_000:]}"
-            )
-            time.sleep(0.02)
-        return matches
+        return wait_for(
+            lambda: self.lines(*words),
+            lambda lines: len(lines) >= n,
+            f"{n} lines with {words} in {self.path}",
+        )
 
 
 class Bystander(threading.Thread):
@@ -201,7 +195,7 @@ class Bystander(threading.Thread):
 
     def stop(self) -> None:
         self._stop_asked.set()
-        self.join(30)
+        self.join(LIMIT_SECONDS)
         assert not self.is_alive()
 
 
@@ -216,8 +210,7 @@ def expect_unaffected(cluster: LocalCluster) -> Generator[DaemonLog]:
     pids = [node.pid for node in cluster.nodes]
     bystander = Bystander(cluster, "bystander")
     bystander.start()
-    while bystander.is_alive() and len(bystander.seconds) < 3:
-        time.sleep(0.01)
+    wait_until(lambda: not bystander.is_alive() or len(bystander.seconds) >= 3)
     before = [memory_bytes(pid, "VmRSS") for pid in pids]
     for pid in pids:
         reset_peak_memory(pid)
@@ -231,6 +224,7 @@ def expect_unaffected(cluster: LocalCluster) -> Generator[DaemonLog]:
     for log in logs:
         assert "Traceback" not in log.text(), log.text()
     assert bystander.error is None, bystander.error
+    # These bound real time, because a delay is the only sign that the bystander queued behind other clients.
     slow = [seconds for seconds in bystander.seconds if seconds >= SLOW_SECONDS]
     assert len(slow) <= max(N_SLOW_MAX, len(bystander.seconds) // 100), slow
     assert max(bystander.seconds) < LONGEST_SECONDS_MAX

@@ -21,6 +21,7 @@ import yaml
 
 from tests.support.bare_debian import run
 from tests.support.paths import ROOT
+from tests.support.waiting import LIMIT_SECONDS
 from tests.system.containers.engine import Container, ContainerEngine, ContainerSettings, wait_until
 from tests.system.containers.scenarios import run_scenario, summarize
 
@@ -99,7 +100,7 @@ class ImageChecks(ContainerScenario):
         ):
             container = self.engine.start(ContainerSettings("a", environment, {"/data": "a"}, ["/tmp"]))
             container.wait_for_log(named)
-            assert container.process.wait(30) == 64
+            assert container.process.wait(LIMIT_SECONDS) == 64
 
     def check_a_missing_volume_is_named(self):
         self.engine.start(replace(service("node-1"), volumes={})).wait_for_log("Mount a volume")
@@ -110,7 +111,7 @@ class ImageChecks(ContainerScenario):
         container = self.engine.start(
             ContainerSettings("a", {}, {}, [], ["/opt/blockstore/bin/python", "-c", program])
         )
-        assert container.process.wait(60) == 0
+        assert container.process.wait(LIMIT_SECONDS) == 0
         assert int(container.log()) > 50
 
 
@@ -159,7 +160,7 @@ class S3ServerChecks(ContainerScenario):
         ):
             container = self.engine.start(settings)
             container.wait_for_log(named)
-            assert container.process.wait(30) == 64
+            assert container.process.wait(LIMIT_SECONDS) == 64
 
     def check_the_service_of_the_minio_guide_starts(self):
         (text,) = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/guides/minio.md").read_text(), re.DOTALL)

@@ -9,11 +9,11 @@ import http.client
 import json
 import shutil
 import subprocess
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import waiting
 from tests.support.bare_debian import run
 
 WAIT_SECONDS = 120
@@ -21,10 +21,8 @@ SUBNET = "10.43.0"
 
 
 def wait_until(condition: Callable[[], object], description: str) -> None:
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"waited {WAIT_SECONDS} s until {description}"
-        time.sleep(0.2)
+    """Poll slowly, because many conditions start a process in a container."""
+    waiting.wait_until(condition, description, poll_seconds=0.2)
 
 
 @dataclass

@@ -5,10 +5,11 @@ from __future__ import annotations
 import http.client
 import json
 import ssl
-import time
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any, TypeVar
+
+from tests.support import waiting
 
 HOST = "10.88.0.1"
 """The address of the API server, the kubelets and the name server, in the cluster's network namespace."""
@@ -21,13 +22,8 @@ T = TypeVar("T")
 
 
 def wait_until(probe: Callable[[], T], description: str) -> T:
-    """Poll until `probe` returns a true value, and return that value."""
-    deadline = time.monotonic() + WAIT_SECONDS
-    while not (result := probe()):
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"Timed out after {WAIT_SECONDS} s of waiting until {description}.")
-        time.sleep(0.5)
-    return result
+    """Poll slowly, to spare the API server. Return the first true value of `probe`."""
+    return waiting.wait_until(probe, description, poll_seconds=0.5)
 
 
 def request(method: str, path: str, body: object = None) -> tuple[int, bytes]:

@@ -10,7 +10,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from contextlib import contextmanager, suppress
 from itertools import chain
 from pathlib import Path
@@ -21,6 +20,7 @@ import blockstore
 from blockstore.errors import InvalidRequest
 from blockstore.models.samples import Permutation
 from tests.support.paths import ROOT
+from tests.support.waiting import wait_for, wait_until
 
 # The frameworks warn about the number of CPUs, and about deprecations in each other.
 pytestmark = pytest.mark.filterwarnings("ignore")
@@ -85,8 +85,9 @@ def launch(recipe: str, location: str, directory: Path, stop_step: int):
 
 
 def wait_for_success(processes) -> None:
-    while None in (codes := [process.poll() for process in processes]) and not any(codes):
-        time.sleep(0.05)
+    codes = wait_for(
+        lambda: [process.poll() for process in processes], lambda codes: None not in codes or any(codes)
+    )
     assert set(codes) == {0}
 
 
@@ -102,9 +103,14 @@ def test_distributed_checkpoint_restores_every_shard(location, fs, volume, tmp_p
 @pytest.mark.parametrize("recipe", ["lightning", "accelerate", "torchdata"])
 def test_recipe_delivers_every_sample_once_per_epoch_across_a_kill(snapshot, location, tmp_path, recipe):
     with launch(recipe, location, tmp_path, stop_step=20) as processes:  # just after a checkpoint
-        while len(list(tmp_path.glob("stopped-*"))) < 2:
+
+        def have_stopped() -> bool:
+            if len(list(tmp_path.glob("stopped-*"))) >= 2:
+                return True
             assert all(process.poll() is None for process in processes)
-            time.sleep(0.05)
+            return False
+
+        wait_until(have_stopped)
     with launch(recipe, location, tmp_path, stop_step=-1) as processes:
         wait_for_success(processes)
 

@@ -80,7 +80,7 @@ class MachineCluster:
 
         try:
             return wait_for("the cluster is whole", fetch_healthy_status, (blockstore.BlockStoreError,))
-        except TimeoutError as error:
+        except AssertionError as error:
             error.add_note(" ".join(seen))
             raise
 

@@ -6,6 +6,8 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
+from tests.support import waiting
+
 PASSED, FAILED = "passed: ", "FAILED: "
 TIMEOUT_SECONDS = 180.0
 """Timeout for each command and event. On idle cores, none takes a tenth of it."""
@@ -19,12 +21,15 @@ def passed(description: str, began: float) -> None:
 
 def wait_for(description: str, probe: Callable[[], T], transient: tuple[type[Exception], ...] = ()) -> T:
     """Poll until the function returns a true value, and return it. The given error types are retried."""
-    deadline, last = time.monotonic() + TIMEOUT_SECONDS, None
-    while time.monotonic() < deadline:
+
+    def attempt() -> T | Exception:
         try:
-            if result := probe():
-                return result
+            return probe()
         except transient as error:
-            last = error
-        time.sleep(0.2)
-    raise TimeoutError(f"Waited {TIMEOUT_SECONDS:.0f} s in vain until {description}.") from last
+            return error
+
+    result = waiting.wait_for(
+        attempt, lambda answer: answer and not isinstance(answer, Exception), description, poll_seconds=0.2
+    )
+    assert not isinstance(result, Exception)
+    return result

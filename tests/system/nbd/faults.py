@@ -10,6 +10,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.errors import Unavailable
 from blockstore_cli.dev import wait_until_settled
+from tests.support.waiting import wait_until
 from tests.system.nbd.gateways import NbdGatewayProcess
 from tests.system.nbd.programs import LIMIT_SECONDS
 
@@ -17,14 +18,11 @@ VICTIMS = ("owner", "door", "other node", "door")
 
 
 def owner_of(cluster: LocalCluster, store: blockstore.Store, name: str) -> LocalNode:
-    until = time.monotonic() + LIMIT_SECONDS
-    while True:
+    def fetch_owner() -> list[LocalNode]:
         [owner] = (view.owner for view in store.block_devices(timeout=LIMIT_SECONDS) if view.name == name)
-        for node in cluster.nodes:
-            if node.node == owner:
-                return node
-        assert time.monotonic() < until, f"{name} has no owner"
-        time.sleep(0.05)
+        return [node for node in cluster.nodes if node.node == owner]
+
+    return wait_until(fetch_owner, f"an owner of {name}")[0]
 
 
 def heal(cluster: LocalCluster) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import json
 import socket
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+from tests.support import waiting
 from tests.system.nbd.gateways import NbdGatewayProcess
 from tests.system.nbd.programs import LIMIT_SECONDS, running
 
@@ -109,12 +110,13 @@ class Guest:
         """Move the running guest to a process started with `incoming=True`. Both processes stay alive."""
         destination.ask("migrate-incoming", {"uri": f"unix:{channel}"})
         self.ask("migrate", {"uri": f"unix:{channel}"})
-        until = time.monotonic() + LIMIT_SECONDS
         for side in (self, destination):
-            while (progress := side.ask("query-migrate")).get("status") != "completed":
-                assert progress.get("status") != "failed", progress
-                assert time.monotonic() < until, progress
-                time.sleep(0.02)
+            progress = waiting.wait_for(
+                partial(side.ask, "query-migrate"),
+                lambda progress: progress.get("status") in ("completed", "failed"),
+                poll_seconds=0.02,
+            )
+            assert progress["status"] == "completed", progress
         destination.ask("cont")
 
     def quit(self) -> None:

@@ -8,7 +8,6 @@ import select
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -16,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+
+from tests.support.waiting import wait_until
 
 LIMIT_SECONDS = 240
 """Timeout for each wait. The machine may be very busy."""
@@ -97,14 +98,15 @@ def next_line(process: subprocess.Popen) -> bytes:
 
 def wait_for(holds: Callable[[], object], process: subprocess.Popen) -> None:
     """Wait until `holds` returns true. Fail if the process exits first."""
-    until = time.monotonic() + LIMIT_SECONDS
-    while True:
+
+    def check() -> bool:
         has_ended = process.poll() is not None
         if holds():
-            return
+            return True
         assert not has_ended, f"{process.args} ended with {process.returncode}"
-        assert time.monotonic() < until, f"{process.args} did not get there in time"
-        time.sleep(0.02)
+        return False
+
+    wait_until(check, str(process.args), poll_seconds=0.02)
 
 
 def fio_words(uri: str, *options: str) -> list[str]:

@@ -22,7 +22,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli.gateways.attachment import Attachment, choose_attach_method
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 from tests.system.nbd.gateways import command
 from tests.system.nbd.programs import attempt, need, run
 
@@ -154,7 +154,7 @@ def test_command_in_refusal_resumes_io_after_supervisor_kill(
         assert (refused.returncode, writer.poll()) == (Unavailable.exit_code, None)
         restart = shlex.split(refused.stderr.split("`")[1])
         assert run(*program, *restart[1:]).strip() == disk
-        assert writer.wait(60) == 0
+        assert writer.wait(LIMIT_SECONDS) == 0
     finally:
         block(*attach)  # Unmounting blocks without a gateway.
         run("umount", mount_point)

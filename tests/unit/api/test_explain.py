@@ -6,7 +6,6 @@ import random
 from pathlib import Path
 
 import pytest
-import trio
 from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import encode_record
@@ -14,6 +13,7 @@ from blockstore.control.state.views import disk_key
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
 from tests.support.node_harness import NodeHarness, running
+from tests.support.waiting import async_wait_until
 
 
 async def test_each_object_has_its_own_chunks_and_an_empty_one_has_none(tmp_path: Path) -> None:
@@ -37,9 +37,7 @@ async def test_each_object_has_its_own_chunks_and_an_empty_one_has_none(tmp_path
         assert await store.explain(str(large.chunk)) == (), "a bucket's name comes first"
 
         await let_a_disk_leave(embedded)  # no other disk can take its data
-        with trio.fail_after(10):
-            while not await store.explain("photos"):  # noqa: ASYNC110 - its owner looks now and then
-                await trio.sleep(0.05)
+        await async_wait_until(lambda: store.explain("photos"), poll_seconds=0.05)
         assert {report.chunk for report in await store.explain("photos:large")} == {large.chunk}
         assert await store.explain("photos:empty") == ()
 

@@ -32,6 +32,7 @@ from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.interfaces import Address, IncomingCall, RpcResponse
 from blockstore.runtime.net.memory_rpc import MemoryNetwork
 from blockstore.runtime.trio_caller import TrioCaller
+from tests.support.waiting import async_wait_until
 from tests.unit.chunk.test_with_nodes import CLIENT, NODE, FragmentCluster, TrioClock
 
 VALUE = random.Random(5).randbytes(900 * KiB)
@@ -168,8 +169,7 @@ async def test_repair_resumes_when_sources_return(
         message = cluster.request(chunk, length, 0, 7, (0, *disks[1:]))
 
         async def cut_off_soon() -> None:
-            while not cluster.repairers[7].written_bytes:  # noqa: ASYNC110 - no event to await
-                await trio.sleep(0.000_1)
+            await async_wait_until(lambda: cluster.repairers[7].written_bytes, poll_seconds=0.0001)
             cluster.cut_off = {int(disk) for disk in disks[1:3]}
 
         async with trio.open_nursery() as nursery:

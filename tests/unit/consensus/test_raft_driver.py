@@ -31,6 +31,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import KiB, NodeId
 from tests.support.simulator.disk import SimDisk
+from tests.support.waiting import async_wait_until
 
 
 class TrioClock:
@@ -174,9 +175,7 @@ async def change(leader: Member, voters: frozenset[NodeId], learners: frozenset[
 
 
 async def eventually(condition: Callable[[], bool]) -> None:
-    with trio.fail_after(30):
-        while not condition():  # noqa: ASYNC110 - many things at many members bring it about
-            await trio.sleep(0.05)
+    await async_wait_until(condition, poll_seconds=0.05, simulated_seconds=30)
 
 
 async def test_elected_leader_is_stable(autojump_clock: trio.testing.MockClock) -> None:
@@ -245,8 +244,9 @@ async def test_single_member_recovers_from_power_failure_during_startup(
             async with trio.open_nursery() as starting:
                 starting.start_soon(group.start, me)
                 with trio.move_on_after(0.02):
-                    while disk.n_steps < until:  # noqa: ASYNC110 - a disk rings no bell
-                        await trio.sleep(1e-5)
+                    await async_wait_until(
+                        lambda disk=disk, until=until: disk.n_steps >= until, poll_seconds=1e-05
+                    )
                 starting.cancel_scope.cancel()
             if me in group.members:
                 group.stop(me)

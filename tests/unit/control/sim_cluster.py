@@ -24,6 +24,7 @@ from blockstore.runtime.net.memory_rpc import MemoryListener, MemoryNetwork
 from tests.support.simulator.bus import SimBusCarrier as BusCarrier
 from tests.support.simulator.disk import SimDisk
 from tests.support.simulator.net import SimRpcCarrier as LaneCarrier
+from tests.support.waiting import async_wait_until
 
 ADMIN = Peer("client", "root", "admin", "f" * 64)
 WALL = 1_700_000_000.0
@@ -213,9 +214,7 @@ class SimControlCluster:
     async def until(self, holds: Callable[[], bool], seconds: float = 20.0) -> float:
         """Wait until the condition holds, and return the elapsed time."""
         began = self.clock.now()
-        while not holds():
-            assert self.clock.now() < began + seconds, "it did not happen in time"
-            await trio.sleep(POLL_SECONDS)
+        await async_wait_until(holds, poll_seconds=POLL_SECONDS, simulated_seconds=seconds)
         return self.clock.now() - began
 
     async def ask(self, number: int, message: WireMessage, seconds: float = 10.0) -> WireMessage:

@@ -7,7 +7,8 @@ from pathlib import Path
 from blockstore.codec.messages import FetchVitals, Vitals
 from blockstore.ids import KiB, NodeId
 from blockstore.runtime.interfaces import Peer
-from tests.support.node_harness import VOLUME, running, until
+from tests.support.node_harness import VOLUME, running
+from tests.support.waiting import async_wait_until
 from tests.unit.daemon.test_roles import Call
 
 
@@ -26,7 +27,7 @@ async def test_node_reports_its_disks_and_volumes(tmp_path: Path) -> None:
         assert held.keys() == node.disks.keys()
         assert all(n_bytes >= 300 * KiB for n_bytes in held.values())
 
-        await until(lambda: node._build_health_report().survivals not in (None, ()))
+        await async_wait_until(lambda: node._build_health_report().survivals not in (None, ()))
         facts = node._build_health_report()
         assert facts.owned == (VOLUME,)
         assert {disk for disk, used in facts.used_bytes if used >= 300 * KiB} == node.disks.keys()
@@ -39,7 +40,7 @@ async def test_node_reports_its_disks_and_volumes(tmp_path: Path) -> None:
         driver = next(iter(node.disks.values()))
         driver.suspect = True
         assert node._build_health_report().suspect == (next(iter(node.disks)),)
-        await until(lambda: embedded.node.control.suspect_disks() == {next(iter(node.disks))})
+        await async_wait_until(lambda: embedded.node.control.suspect_disks() == {next(iter(node.disks))})
         status = await embedded.store.status()
         assert status.severity == 2
         assert [fact.code for fact in status.facts] == ["disk-suspect"]

@@ -14,7 +14,8 @@ from blockstore.daemon import node
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
 from blockstore.volume.maintenance.flatten import CloneFlattener
-from tests.support.node_harness import VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import async_wait_until
 
 VALUE = random.Random(1).randbytes(300 * KiB)
 
@@ -50,7 +51,7 @@ async def test_only_fragments_of_deleted_bucket_are_reclaimed(tmp_path: Path) ->
         await fill(embedded, "dropped")
         assert embedded.n_fragments() > n_kept
         await embedded.store.delete_bucket("dropped")
-        await until(lambda: embedded.n_fragments() == n_kept)
+        await async_wait_until(lambda: embedded.n_fragments() == n_kept)
         bucket = await embedded.store.bucket("kept")
         assert await bucket.get("large 3") == VALUE
         with pytest.raises(NotFound):
@@ -73,7 +74,7 @@ async def test_offline_node_reclaims_after_restart(tmp_path: Path, monkeypatch: 
             assert embedded.n_fragments() == before > 0
     for _ in range(2):
         async with running(tmp_path) as embedded:
-            await until(lambda: embedded.n_fragments() == 0)
+            await async_wait_until(lambda: embedded.n_fragments() == 0)
 
 
 async def test_deleted_parent_is_fenced_and_retained_for_its_clone(
@@ -88,14 +89,14 @@ async def test_deleted_parent_is_fenced_and_retained_for_its_clone(
         before = embedded.n_fragments()
         await delete_as_before(embedded, "parent")
         (disk,) = embedded.node.disks.values()
-        await until(lambda: disk.highest_epoch(VOLUME) == LAST_EPOCH)
+        await async_wait_until(lambda: disk.highest_epoch(VOLUME) == LAST_EPOCH)
         assert await clone.get("large 3") == VALUE
     async with running(tmp_path) as embedded:
         clone = await embedded.store.bucket("clone")
         assert await clone.get("large 3") == VALUE
         assert embedded.n_fragments() >= before
         await embedded.store.delete_bucket("clone")
-        await until(lambda: embedded.n_fragments() == 0)
+        await async_wait_until(lambda: embedded.n_fragments() == 0)
 
 
 async def test_empty_clone_checkpoints_before_parent_is_reclaimed(tmp_path: Path) -> None:
@@ -106,6 +107,6 @@ async def test_empty_clone_checkpoints_before_parent_is_reclaimed(tmp_path: Path
         clone = await bucket.clone("s", "clone")
         await clone.put("name", b"value")
         await delete_as_before(embedded, "parent")
-        await until(lambda: not embedded.chunks())
+        await async_wait_until(lambda: not embedded.chunks())
     async with running(tmp_path) as embedded:
         assert await (await embedded.store.bucket("clone")).get("name") == b"value"

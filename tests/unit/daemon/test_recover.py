@@ -22,9 +22,10 @@ from blockstore.errors import ControlLost, Corrupt, InvalidRequest, StoreLocked
 from blockstore.ids import KiB, NodeId
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.volume.serving.service import VolumeService
-from tests.support.node_harness import VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
 from tests.support.simulator.disk import PowerLost, SimDisk
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import async_wait_until
 from tests.unit.mentions import mentions
 
 VALUE = random.Random(1).randbytes(200 * KiB)
@@ -79,14 +80,14 @@ async def test_recovery_from_stale_copy_loses_nothing(
         (first,) = record.journal
     async with running(store) as embedded:  # the metadata copy now has the root
         disk = next(iter(embedded.node.disks.values()))
-        await until(lambda: _copied_root(disk) is not None)
+        await async_wait_until(lambda: _copied_root(disk) is not None)
     monkeypatch.setattr(metadata_copies, "_write", _nothing)
     async with running(store) as embedded:
         bucket = await embedded.store.bucket("photos")
         for number in range(8):
             await bucket.put(f"{number}", b"%d" % number)
         await checkpoint(embedded)
-        await until(lambda: first.chunk not in embedded.chunks())
+        await async_wait_until(lambda: first.chunk not in embedded.chunks())
         await bucket.put("last", b"value")
     shutil.rmtree(store / "control")
     await recovered(store)
@@ -118,10 +119,10 @@ async def test_a_deleted_bucket_does_not_come_back(tmp_path: Path, monkeypatch: 
     async with running(store) as embedded:
         await (await embedded.store.create_bucket("dropped")).put("name", b"value")
         disk = embedded.node.disks[next(iter(embedded.node.disks))]
-        await until(lambda: read_copy(disk._disk) is not None)
+        await async_wait_until(lambda: read_copy(disk._disk) is not None)
         monkeypatch.setattr(metadata_copies, "_write", _nothing)
         await embedded.store.delete_bucket("dropped")
-        await until(lambda: embedded.n_fragments() == 0)
+        await async_wait_until(lambda: embedded.n_fragments() == 0)
     shutil.rmtree(store / "control")
     await recovered(store)
     async with running(store) as embedded:
@@ -244,7 +245,7 @@ async def test_policy_change_without_a_later_write_is_recovered(
         async with running(store, 2) as embedded:
             changed = await embedded.store.change_policy("photos", "replicated(2,domain=disk)")
             disks = embedded.node.disks.values()
-            await until(
+            await async_wait_until(
                 lambda: all(getattr(_copied_volume(d), "policy", "") == changed.policy for d in disks)
             )
     shutil.rmtree(store / "control")

@@ -20,7 +20,8 @@ from blockstore.codec.messages import VolumeCall, VolumeOp, WireMessage
 from blockstore.errors import BlockStoreError, OpenedReadOnly, PermissionDenied, ProtocolViolation
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Buffer, Message, Payload, Peer
-from tests.support.node_harness import NodeHarness, running, until
+from tests.support.node_harness import NodeHarness, running
+from tests.support.waiting import async_wait_until
 
 Role = Literal["read", "edit", "write", "admin", "node"]
 ROLES: tuple[Role, ...] = get_args(Role)
@@ -130,7 +131,7 @@ async def ask(embedded: NodeHarness, peer: Peer, name: str) -> object:
         message = VolumeCall(VolumeId(1), 0, RequestId(SessionId(5), 5), 5, message)
     call = Call(peer, message)
     embedded.node._handle(call)
-    await until(lambda: call.outcome is not None)
+    await async_wait_until(lambda: call.outcome is not None)
     return call.outcome
 
 

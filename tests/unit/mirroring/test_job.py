@@ -14,7 +14,8 @@ from blockstore.client.session import VolumeSession
 from blockstore.errors import Unavailable
 from blockstore.mirroring import job_driver
 from blockstore.mirroring.window import Window
-from tests.support.node_harness import NodeHarness, running, until
+from tests.support.node_harness import NodeHarness, running
+from tests.support.waiting import async_wait_until
 from tests.unit.daemon.test_mirror_role import copier_cluster
 
 
@@ -30,7 +31,7 @@ async def add_pair(source: NodeHarness, copy: NodeHarness, name: str) -> None:
 async def wait_for_report(item: NodeHarness, name: str, holds: Callable):
     views = item.node.control.views
     volume = views.volume_by_name(name).volume
-    await until(lambda: (report := views.mirror(volume).report) is not None and holds(report))
+    await async_wait_until(lambda: (report := views.mirror(volume).report) is not None and holds(report))
     return views.mirror(volume).report
 
 
@@ -77,7 +78,7 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
         assert await (await copy.store.bucket("good")).get("a") == b"good"
         await wait_for_report(copy, "bug", lambda report: "ZeroDivisionError" in report.error)
 
-        await until(lambda: bool(hanging))
+        await async_wait_until(lambda: bool(hanging))
         await mirror_control.remove_mirror(copy.store.session("hangs", "bucket"), 30)
-        await until(lambda: not hanging)
+        await async_wait_until(lambda: not hanging)
         tasks.cancel_scope.cancel()

@@ -9,7 +9,8 @@ from blockstore.codec.files.control_record import CounterRecord, encode_record
 from blockstore.codec.files.fence_file import LAST_EPOCH
 from blockstore.control.state.views import counter_key
 from blockstore.ids import VolumeId
-from tests.support.node_harness import running, until
+from tests.support.node_harness import running
+from tests.support.waiting import async_wait_until
 
 VOLUMES = [VolumeId(number) for number in range(100, 20_000)]
 
@@ -24,7 +25,7 @@ async def test_store_with_a_long_fence_file_opens_for_reading_and_writing(tmp_pa
         [disk] = harness.node.disks.values()
         for volume in VOLUMES:
             disk.fence(volume, LAST_EPOCH, (), outcomes.append)
-        await until(lambda: len(outcomes) == len(VOLUMES))
+        await async_wait_until(lambda: len(outcomes) == len(VOLUMES))
     assert set(outcomes) == {()}
     for read_only in (True, False):
         async with aio.open(tmp_path, read_only=read_only) as store:

@@ -17,6 +17,7 @@ from blockstore.node import scrub_driver
 from blockstore.node.scrub_driver import Scrubber
 from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.loop.real_clock import RealClock
+from tests.support.waiting import async_wait_for
 from tests.unit.node.disks import DISK, DiskHarness, bytes_for, chunk, file_of
 
 VALUE = bytes_for(1, 50_000)
@@ -36,11 +37,15 @@ async def scrub_disk(bench: DiskHarness) -> DiskScrub:
     async with trio.open_nursery() as nursery:
         began = request_scrub(scrubber, begin=True).began
         nursery.start_soon(scrubber.run)
-        with trio.fail_after(30):
-            while (result := request_scrub(scrubber, begin=False)).finished < began:
+
+        def advance() -> DiskScrub:
+            result = request_scrub(scrubber, begin=False)
+            if result.finished < began:
                 bench.disk.settle()
-                await trio.sleep(0.001)
-            await trio.testing.wait_all_tasks_blocked()  # it is remembered, and there is nothing more to do
+            return result
+
+        result = await async_wait_for(advance, lambda result: result.finished >= began, poll_seconds=0.001)
+        await trio.testing.wait_all_tasks_blocked()  # The result is recorded, and no work is left.
         nursery.cancel_scope.cancel()
     return result
 

@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import trio
 
 from blockstore.codec.messages import Ok
 from blockstore.errors import ProtocolViolation
@@ -17,6 +16,7 @@ from blockstore.runtime.loop.collector import LEAK_SECONDS, LeakDetector
 from blockstore.runtime.net.rpc_server import RealListener
 from tests.support.cycles import collector_disabled, find_cycles
 from tests.support.rpc_harness import REAL_KINDS, Kind, RpcHarness
+from tests.support.waiting import async_wait_until
 
 PRELUDE = """
 import gc, weakref, trio, trio.testing
@@ -116,5 +116,4 @@ async def test_closed_connections_need_no_collector(kind: Kind, is_refused: bool
 
 
 async def wait_until_unused(listener: RealListener) -> None:
-    while listener.connections:  # noqa: ASYNC110
-        await trio.sleep(0.005)
+    await async_wait_until(lambda: not listener.connections, poll_seconds=0.005)

@@ -26,6 +26,7 @@ from blockstore.runtime.disk.direct_io import (
 )
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.interfaces import Buffer, FileWrite
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def test_cut_spans_buffer_boundaries() -> None:
@@ -118,7 +119,7 @@ async def _write(path: Path, offset: int, buffers: Sequence[Buffer]) -> list[Blo
     async with open_real_disk(path) as disk:
         file = disk.open("file", 4 * MiB)
         file.submit((FileWrite(offset, buffers),), on_done)
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             await done.wait()
         if outcomes == [None]:
             expected = b"".join(buffers)

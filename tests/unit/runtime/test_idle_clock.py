@@ -15,6 +15,7 @@ import blockstore
 from blockstore.runtime.loop import idle_clock
 from blockstore.runtime.loop.idle_clock import IdleClock, current_clock
 from blockstore.runtime.loop.inline_loop import InlineLoop
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 
 PAUSE = 0.01
 
@@ -23,7 +24,7 @@ PAUSE = 0.01
 def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idle_clock, "QUIET_SECONDS", 0.1)
     monkeypatch.setattr(idle_clock, "AWAKE_SECONDS", 0.05)
-    monkeypatch.setattr(idle_clock, "PAUSE_SECONDS", 30.0)
+    monkeypatch.setattr(idle_clock, "PAUSE_SECONDS", NEVER_SECONDS)
 
 
 @pytest.fixture
@@ -70,36 +71,39 @@ def count_ticks(is_needed: Callable[[], bool] | None, use: Use) -> int:
     return n
 
 
-def wait_for(ticks: Callable[[], int], n: int) -> None:
-    """Wait for `n` ticks, but at most for one idle period."""
-    until = time.monotonic() + idle_clock.PAUSE_SECONDS - 1
-    while ticks() < n and time.monotonic() < until:
-        time.sleep(PAUSE)
+@pytest.fixture
+def is_paused(monkeypatch: pytest.MonkeyPatch) -> Callable[[], bool]:
+    """A function that returns True while the most recently started clock is paused."""
+    clocks, start = list[IdleClock](), IdleClock.start_clock
+    monkeypatch.setattr(IdleClock, "start_clock", lambda clock: (clocks.append(clock), start(clock)))
+    return lambda: clocks[-1]._state[1] is not None
 
 
 def test_no_task_runs_while_idle(without_stalls: None) -> None:
     def use(_: InlineLoop, ticks: Callable[[], int]) -> None:
-        wait_for(ticks, 2)
+        wait_until(lambda: ticks() >= 2)
         time.sleep(0.8)
 
     assert 2 <= count_ticks(lambda: False, use) <= 25
 
 
 @pytest.mark.parametrize("is_needed", [lambda: True, None])
-def test_clock_keeps_running_while_needed(is_needed: Callable[[], bool] | None) -> None:
-    assert count_ticks(is_needed, lambda _, ticks: wait_for(ticks, 60)) >= 60
+def test_clock_keeps_running_while_needed(
+    is_needed: Callable[[], bool] | None, is_paused: Callable[[], bool]
+) -> None:
+    assert count_ticks(is_needed, lambda _, ticks: wait_until(lambda: ticks() >= 60 or is_paused())) >= 60
 
 
-def test_inline_call_ends_idle_period(without_stalls: None) -> None:
+def test_inline_call_ends_idle_period(without_stalls: None, is_paused: Callable[[], bool]) -> None:
     """Timers resume without any further event."""
     before: list[int] = []
     resumed: list[int] = []
 
     def use(loop: InlineLoop, ticks: Callable[[], int]) -> None:
         for _ in range(3):
-            time.sleep(0.5)
+            wait_until(is_paused)
             loop.run(lambda: before.append(ticks()))  # After the call, the clock may already be idle again.
-            wait_for(ticks, before[-1] + 3)
+            wait_until(lambda: ticks() >= before[-1] + 3)
             resumed.append(ticks() - before[-1])
 
     count_ticks(lambda: False, use)
@@ -114,7 +118,7 @@ def test_no_time_passes(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def idle_for_an_hour() -> None:
         nonlocal machine_time
-        wait_for(lambda: clock._state[1] is not None, 1)
+        wait_until(lambda: clock._state[1] is not None)
         machine_time += 3_600
 
     async def main() -> None:
@@ -125,21 +129,19 @@ def test_no_time_passes(monkeypatch: pytest.MonkeyPatch) -> None:
         await trio.testing.wait_all_tasks_blocked()
         clock.pause_unless(lambda: False)
         threading.Thread(target=lambda: (idle_for_an_hour(), token.run_sync_soon(ended.set))).start()
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             await ended.wait()
         assert (clock.now(), machine_time) == (before, before + 3_600)
 
     trio.run(main, clock=clock)
 
 
-def test_store_works_normally_after_idling(tmp_path: Path) -> None:
+def test_store_works_normally_after_idling(tmp_path: Path, is_paused: Callable[[], bool]) -> None:
     with blockstore.open(tmp_path / "store") as store:
         bucket = store.create_bucket("b")
         for number in range(4):
             bucket.put(f"{number}", b"x" * 100_000)
-            time.sleep(0.4)
-            began = time.monotonic()
+            wait_until(is_paused)
             assert bucket.get(f"{number}") == b"x" * 100_000
-            assert time.monotonic() - began < idle_clock.PAUSE_SECONDS - 1
         bucket.snapshot("s")  # the control plane responds too
         assert len(bucket.read_many([f"{number}" for number in range(4)])) == 4

@@ -16,6 +16,7 @@ from blockstore.errors import InvalidRequest
 from blockstore.runtime.loop import inline_loop
 from blockstore.runtime.loop.inline_loop import InlineLoop, LoopEnded
 from blockstore.runtime.loop.step import current_step
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @dataclass
@@ -84,7 +85,7 @@ def test_work_runs_in_calling_thread(lender: LoopThread) -> None:
 
 def test_woken_tasks_run_promptly(lender: LoopThread) -> None:
     lender.loop.run(lender.event.set)
-    assert lender.woken.wait(5)
+    assert lender.woken.wait(LIMIT_SECONDS)
 
 
 def test_a_sooner_deadline_is_kept(lender: LoopThread) -> None:
@@ -92,7 +93,7 @@ def test_a_sooner_deadline_is_kept(lender: LoopThread) -> None:
         lender.nap.deadline = trio.current_time() + 0.01
 
     lender.loop.run(hurry)
-    assert lender.rested.wait(5)
+    assert lender.rested.wait(LIMIT_SECONDS)
 
 
 @pytest.mark.parametrize("is_deep", [False, True])
@@ -108,7 +109,7 @@ def test_exception_propagates_to_caller(
     with pytest.raises(ZeroDivisionError):
         lender.loop.run(work)
     lender.loop.run(lender.event.set)
-    assert lender.woken.wait(5)
+    assert lender.woken.wait(LIMIT_SECONDS)
 
 
 def test_internal_error_stops_the_loop() -> None:
@@ -147,7 +148,7 @@ def test_internal_error_stops_the_loop() -> None:
     ready.wait()
     with pytest.raises(ZeroDivisionError):
         loops[0].run(work)
-    thread.join(10)
+    thread.join(LIMIT_SECONDS)
     assert len(ended) == 1
     assert handed_over == [True], "a file that nobody writes would never close"
     with pytest.raises(LoopEnded):
@@ -192,7 +193,7 @@ def test_deep_call_stack_hands_work_to_loop_thread(lender: LoopThread) -> None:
 
     depth = len(list(iter_frames()))
     dig(sys.getrecursionlimit() - depth - 50)
-    assert done.wait(5)
+    assert done.wait(LIMIT_SECONDS)
     assert recorded != [threading.current_thread()]
 
 
@@ -216,7 +217,7 @@ def test_thread_of_another_loop_can_run_inline(lender: LoopThread) -> None:
 
     async def main() -> None:
         lender.loop.run(lender.event.set)
-        assert lender.woken.wait(5)
+        assert lender.woken.wait(LIMIT_SECONDS)
         await trio.lowlevel.checkpoint()
         assert trio.lowlevel.current_task()
 
@@ -227,13 +228,8 @@ def test_stopped_loop_raises_loop_ended(lender: LoopThread) -> None:
     lender.loop.run(lender.event.set)
     lender.end()
 
-    def ask() -> None:
-        for _ in range(5_000):
-            lender.loop.run(int)
-            time.sleep(0.001)
-
     with pytest.raises(LoopEnded):
-        ask()
+        wait_until(lambda: lender.loop.run(lambda: False), "the end of the loop", poll_seconds=0.001)
 
 
 def test_unknown_trio_internals_fall_back_to_loop_thread(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-import trio
 
 from blockstore.daemon import default_memory
 from blockstore.ids import GiB, MiB
@@ -20,6 +19,7 @@ from blockstore.runtime.machine.memory_sharing import MemoryClaim
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
 from blockstore.volume.memory.shares import BUDGET_BYTES_MIN, split_budget
+from tests.support.waiting import async_wait_until
 from tests.unit.runtime.test_machine_memory import Machine
 
 NAMESPACE = f"test-{uuid.uuid4().hex}"
@@ -91,7 +91,6 @@ async def test_running_node_shrinks_when_others_start(join: Join, nursery, monke
     nursery.start_soon(default_memory.follow_daemon_budget, claim, node)
     join("shared")
     shares = split_budget(512 * MiB)
-    while buffers.idle_bytes > shares.buffers:  # noqa: ASYNC110
-        await trio.sleep(0.001)
+    await async_wait_until(lambda: buffers.idle_bytes <= shares.buffers, poll_seconds=0.001)
     assert node.budget.shares == shares
     assert (node.budget.values.bytes_max, node.budget.keys.bytes_max) == (shares.values, shares.keys)

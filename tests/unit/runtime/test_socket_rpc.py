@@ -20,6 +20,7 @@ from blockstore.runtime.net.rpc_server import RealListener, serve_rpc
 from blockstore.runtime.net.rpc_socket import FRAMES_PER_FLUSH
 from blockstore.runtime.net.sockets import connect_unix, listen_unix
 from tests.support.rpc_harness import HELLO, RpcHarness
+from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture
@@ -107,7 +108,7 @@ async def test_calls_posted_while_connecting_share_one_connection(lanes: RpcHarn
 
         for _ in range(50):
             network.channel(listener.address).post(Ping(), [b"x" * 1000], lanes.soon(), on_answer)
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             await done.wait()
         assert not any(isinstance(outcome, BlockStoreError) for outcome in answered)
         assert len(listener.connections) == 1
@@ -152,7 +153,7 @@ async def test_a_callback_may_post_again(lanes: RpcHarness) -> None:
             done.set()
 
         lane.post(Ping(), [], lanes.soon(), first)
-        with trio.fail_after(60):
+        with trio.fail_after(LIMIT_SECONDS):
             await done.wait()
         assert [type(outcome) for outcome in outcomes] == [ConnectionLost, ConnectionLost]
 

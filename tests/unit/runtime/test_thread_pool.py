@@ -1,16 +1,15 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import Counter
 from queue import SimpleQueue
 
 import pytest
 
 from blockstore.runtime.loop.thread_pool import ThreadPool
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 N_WORKERS = 4
-SECONDS_MAX = 30.0
 
 
 def test_each_job_runs_once_with_many_producers() -> None:
@@ -35,7 +34,7 @@ def test_each_job_runs_once_with_many_producers() -> None:
     for producer in range(n_producers):
         producers.put(producer)
         threading.Thread(target=produce, daemon=True).start()
-    seen = Counter(done.get(timeout=SECONDS_MAX) for _ in range(n_producers * n_jobs))
+    seen = Counter(done.get(timeout=LIMIT_SECONDS) for _ in range(n_producers * n_jobs))
     assert seen == Counter((producer, number) for producer in range(n_producers) for number in range(n_jobs))
     assert 1 <= n_workers("worker") <= N_WORKERS
     jobs.end()
@@ -57,11 +56,9 @@ def test_no_more_threads_than_there_is_work_for() -> None:
     jobs = ThreadPool(done.put, N_WORKERS, "calm")
     for job in range(20):
         jobs.put(job)
-        assert done.get(timeout=SECONDS_MAX) == job
-        until = time.monotonic() + SECONDS_MAX
-        while not jobs._sleeping:  # A job that finds the worker still awake starts another.
-            assert time.monotonic() < until
-            time.sleep(0.001)
+        assert done.get(timeout=LIMIT_SECONDS) == job
+        # A job that finds the worker still awake starts another.
+        wait_until(lambda: jobs._sleeping, poll_seconds=0.001)
     assert n_workers("calm") == 1
     jobs.end()
 

@@ -13,7 +13,8 @@ from blockstore.errors import NotFound, SnapshotHeld
 from blockstore.ids import MiB
 from blockstore.volume.serving import audit
 from blockstore.volume.serving.audit_driver import VolumeAuditor
-from tests.support.node_harness import VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import async_wait_until
 
 
 async def trail(harness: NodeHarness, kind: str = "") -> list[tuple[str, str]]:
@@ -38,11 +39,13 @@ async def test_event_survives_a_crash_before_it_is_stored(tmp_path: Path, monkey
             patch.setattr(VolumeAuditor, "_publish_batch", cut_off)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(delete)
-                await until(lambda: not service.state.snapshots)
+                await async_wait_until(lambda: not service.state.snapshots)
                 nursery.start_soon(delete)  # a retry
                 nursery.start_soon(service.maintenance.checkpoint)
                 lock = service._auditor._lock
-                await until(lambda: bool(lock.statistics().tasks_waiting or harness.checkpointed()))
+                await async_wait_until(
+                    lambda: bool(lock.statistics().tasks_waiting or harness.checkpointed())
+                )
                 assert (outcomes, harness.checkpointed()) == ([], 0)
                 nursery.cancel_scope.cancel()
     for _ in range(2):
@@ -122,11 +125,13 @@ async def test_retention_is_audited(tmp_path: Path, monkeypatch) -> None:
         now = [clock.wall()]
         monkeypatch.setattr(service.schedule, "_wall", lambda: now[0])
         await harness.store.set_schedule("b", "hourly=1")
-        await until(lambda: bool(service.state.snapshots))
+        await async_wait_until(lambda: bool(service.state.snapshots))
         (first,) = service.state.snapshots
         now[0] += 2 * 3_600
         service.schedule.poke()
-        await until(lambda: first not in service.state.snapshots and not service.state.audit_outbox)
+        await async_wait_until(
+            lambda: first not in service.state.snapshots and not service.state.audit_outbox
+        )
         assert await trail(harness, "snapshot-expired") == [("snapshot-expired", first)]
 
 

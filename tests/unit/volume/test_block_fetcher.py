@@ -22,6 +22,7 @@ from blockstore.volume.lsm.block_cache import BlockCache, HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlockRange, BlocksMissing, SortedRun
 from tests.support import lsm_runs
 from tests.support.lsm_runs import RunStore
+from tests.support.waiting import LIMIT_SECONDS
 
 VOLUME = VolumeId(1)
 ENTRIES: list[RunEntry] = [
@@ -123,7 +124,7 @@ async def running() -> AsyncGenerator[Bench]:
     bench = Bench()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bench.shell.run)
-        with trio.fail_after(10):
+        with trio.fail_after(LIMIT_SECONDS):
             yield bench
         nursery.cancel_scope.cancel()
 
@@ -175,7 +176,7 @@ async def test_local_block_is_read_immediately_unless_damaged(
     bench.nodes.answers.set()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bench.shell.run)
-        with trio.fail_after(10):
+        with trio.fail_after(LIMIT_SECONDS):
             bench.prefetch("damaged", 2)
             await bench.has_enough_responses.wait()
         nursery.cancel_scope.cancel()
@@ -261,7 +262,7 @@ async def test_only_locally_unreadable_blocks_are_fetched_remotely(
     bench.nodes.answers.set()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(bench.shell.run)
-        with trio.fail_after(10):
+        with trio.fail_after(LIMIT_SECONDS):
             bench.prefetch("three", 0, 2, 4)
             assert bench.told == []
             if is_damaged:

@@ -8,8 +8,9 @@ import pytest
 import trio
 
 from blockstore.volume.maintenance import tasks
-from tests.support.node_harness import running, until
+from tests.support.node_harness import running
 from tests.support.sparse_copies import copy_store
+from tests.support.waiting import async_wait_until
 
 N_WRITERS, N_COPIES = 6, 8
 
@@ -38,7 +39,7 @@ async def test_checkpoint_is_consistent_under_concurrent_writes(
             nursery.start_soon(write, writer)
         for number in range(N_COPIES):
             covered = harness.checkpointed()
-            await until(lambda covered=covered: harness.checkpointed() != covered)
+            await async_wait_until(lambda covered=covered: harness.checkpointed() != covered)
             copies.append(acknowledged.copy())
             # threads are still creating these
             copy_store(tmp_path / "store", tmp_path / f"copy-{number}", "*.new")

@@ -21,7 +21,8 @@ from blockstore.volume.maintenance import clones, flatten, tasks
 from blockstore.volume.maintenance.clones import CloneManager
 from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing_driver import ValuePacker
-from tests.support.node_harness import SECONDS_MAX, VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 CLONE = VolumeId(2)
@@ -64,7 +65,7 @@ def anchors(harness: NodeHarness) -> tuple[Anchor, ...]:
 
 
 async def until_named(harness: NodeHarness, name: str) -> None:
-    await until(lambda: harness.node.control.views.volume_by_name(name) is not None)
+    await async_wait_until(lambda: harness.node.control.views.volume_by_name(name) is not None)
 
 
 async def never(*_: object) -> NoReturn:
@@ -84,7 +85,7 @@ async def test_anchor_is_held_during_clone_creation(tmp_path: Path, monkeypatch:
     async def slowly(self: Checkpointer, anchor: Anchor, work: Callable[[], Awaitable[None]]) -> bytes:
         root = await original(self, anchor, work)
         until_looks = n_looks + 5
-        await until(lambda: n_looks > until_looks)
+        await async_wait_until(lambda: n_looks > until_looks)
         return root
 
     monkeypatch.setattr(CloneManager, "_reconcile_anchors", look)
@@ -106,12 +107,12 @@ async def test_owner_crash_before_clone_commit_leaves_nothing(
             bucket = await filled(harness)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(bucket.clone, "s", "clone")
-                await until(lambda: len(anchors(harness)) == 1)
+                await async_wait_until(lambda: len(anchors(harness)) == 1)
                 nursery.cancel_scope.cancel()
     async with running(tmp_path) as harness:
         bucket = await harness.store.bucket("parent")
         await bucket.get("large")  # it has taken over
-        await until(lambda: anchors(harness) == ())
+        await async_wait_until(lambda: anchors(harness) == ())
         with pytest.raises(NotFound):
             await harness.store.bucket("clone")
         assert await has_original_contents(await bucket.clone("s", "clone"))
@@ -142,7 +143,7 @@ async def test_clone_retried_after_owner_crash_is_created_once(
             bucket = await harness.store.bucket("parent")
             await bucket.get("large")
             assert (await harness.ask(op)).message == Ok()
-            await until(lambda: [anchor.until > 0 for anchor in anchors(harness)] == [True])
+            await async_wait_until(lambda: [anchor.until > 0 for anchor in anchors(harness)] == [True])
             assert await has_original_contents(await harness.store.bucket("clone"))
             assert len(harness.node.control.views.clones()) == 1
 
@@ -156,8 +157,10 @@ async def test_shared_chunks_survive_restarts_and_are_reclaimed(tmp_path: Path) 
         clone = await harness.store.bucket("clone")
         assert await has_original_contents(clone)
         await clone.flatten()
-        await until(lambda: not harness.node.control.views.clones())
-        await until(lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values()))
+        await async_wait_until(lambda: not harness.node.control.views.clones())
+        await async_wait_until(
+            lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values())
+        )
         assert await has_original_contents(clone)
     async with running(tmp_path) as harness:
         assert await has_original_contents(await harness.store.bucket("clone"))
@@ -170,7 +173,7 @@ async def test_anchors_of_two_clones_are_released_independently(tmp_path: Path) 
             await bucket.clone("s", name)
         assert len(anchors(harness)) == 2
         await harness.store.delete_bucket("first")
-        await until(lambda: [anchor.clone for anchor in anchors(harness)] == ["second"])
+        await async_wait_until(lambda: [anchor.clone for anchor in anchors(harness)] == ["second"])
 
 
 STEPS: list[tuple[type, str]] = [
@@ -202,13 +205,15 @@ async def test_flatten_resumes_after_restart_at_each_step(
             await clone.flatten()
             await reached.wait()
             if step == "merge":  # merges are requested continuously
-                await until(lambda: not foreign_chunks(harness))
+                await async_wait_until(lambda: not foreign_chunks(harness))
     async with running(tmp_path) as harness:
         clone = await harness.store.bucket("clone")
-        await until(lambda: not harness.node.control.views.clones())
+        await async_wait_until(lambda: not harness.node.control.views.clones())
         assert (await clone.facts())["foreign_runs"] == 0
         await harness.store.delete_bucket("parent")
-        await until(lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values()))
+        await async_wait_until(
+            lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values())
+        )
         assert await has_original_contents(clone)
 
 
@@ -232,14 +237,16 @@ async def test_flatten_copies_values_of_already_merged_runs(
         bucket = await filled(harness)
         clone = await bucket.clone("s", "clone")
         assert foreign_runs(harness)
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(LIMIT_SECONDS):
             while foreign_runs(harness):
                 await clone.put("small 00", b"0")
         assert foreign_chunks(harness)
         await clone.flatten()
-        await until(lambda: not harness.node.control.views.clones())
+        await async_wait_until(lambda: not harness.node.control.views.clones())
         await harness.store.delete_bucket("parent")
-        await until(lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values()))
+        await async_wait_until(
+            lambda: all(not disk.inventory.chunks_of(VOLUME) for disk in harness.node.disks.values())
+        )
         assert await has_original_contents(clone)
 
 
@@ -276,7 +283,7 @@ async def test_flatten_copies_values_restored_during_the_pass(
 
         monkeypatch.setattr(ValuePacker, "empty", empty)
         await clone.flatten()
-        await until(lambda: not harness.node.control.views.clones())
+        await async_wait_until(lambda: not harness.node.control.views.clones())
         assert n_passes == 2
 
 
@@ -299,12 +306,12 @@ async def test_clone_is_retried_if_parent_is_flattened_concurrently(
         clone = await bucket.clone("s", "clone")
         await clone.snapshot("t")
         await clone.flatten()
-        await until(lambda: not foreign_chunks(harness) and not foreign_runs(harness))
+        await async_wait_until(lambda: not foreign_chunks(harness) and not foreign_runs(harness))
 
         async def late(self: CloneManager, *arguments: object) -> None:
             if not refused:
                 may_end.set()
-                await until(lambda: not harness.node.control.views.clone(CLONE))
+                await async_wait_until(lambda: not harness.node.control.views.clone(CLONE))
             try:
                 await original(self, *arguments)  # type: ignore[arg-type]
             except BlockStoreError as error:
@@ -324,7 +331,7 @@ async def test_deleting_one_clone_leaves_the_other_intact(tmp_path: Path) -> Non
         bucket = await filled(harness)
         for name in ("a", "b"):
             await bucket.clone("s", name)
-        await until(lambda: len(anchors(harness)) == 2)
+        await async_wait_until(lambda: len(anchors(harness)) == 2)
         await harness.store.delete_bucket("a")
-        await until(lambda: len(anchors(harness)) == 1)
+        await async_wait_until(lambda: len(anchors(harness)) == 1)
         assert await has_original_contents(await harness.store.bucket("b"))

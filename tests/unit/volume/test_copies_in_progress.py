@@ -15,7 +15,8 @@ from blockstore.volume.chunks.table import DATA, OPEN, PACKED, ChunkEntry
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.maintenance import flatten, packing, tasks
 from blockstore.volume.maintenance.packing_driver import ValuePacker
-from tests.support.node_harness import running, until
+from tests.support.node_harness import running
+from tests.support.waiting import async_wait_until
 
 VALUE = random.Random(1).randbytes(9 * MiB)
 """A value that takes three appends, each in its own chunk."""
@@ -42,7 +43,7 @@ def copied(monkeypatch: pytest.MonkeyPatch) -> list[Extent]:
         extents = await write(self, data)
         copied.extend(extents)
         enough = n_tidied + 6  # of all volumes of the node
-        await until(lambda: n_tidied >= enough)
+        await async_wait_until(lambda: n_tidied >= enough)
         return extents
 
     def open_small(self: OwnerCore, policy: Any, purpose: str, *args: Any, **options: Any) -> Any:
@@ -67,7 +68,7 @@ async def test_large_value_is_intact_after_flatten(tmp_path: Path, copied: list[
         await bucket.snapshot("s")
         clone = await bucket.clone("s", "clone")
         await clone.flatten()
-        await until(lambda: not harness.node.control.views.clones())
+        await async_wait_until(lambda: not harness.node.control.views.clones())
         assert len(chunks_of(clone.view.volume, copied)) == 3
         assert await clone.get("large") == VALUE
 

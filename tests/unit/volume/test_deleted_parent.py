@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,8 @@ from blockstore.ids import ChunkId, KiB, VolumeId
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.maintenance import clones, flatten, tasks
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
-from tests.support.node_harness import VOLUME, NodeHarness, client, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, client, running
+from tests.support.waiting import async_wait_until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 LATER = random.Random(2).randbytes(300 * KiB)
@@ -63,24 +65,26 @@ async def test_deleting_parent_reclaims_only_unshared_chunks(tmp_path: Path) -> 
         own = await put_later(harness)
         await harness.store.delete_bucket("parent")
         assert has_deleted_parent(harness)
-        await until(lambda: own.isdisjoint(harness.chunks()))
+        await async_wait_until(lambda: own.isdisjoint(harness.chunks()))
         assert harness.node.control.views.clones(), "it goes on sharing"
         assert await is_intact(clone)
     async with running(tmp_path) as harness:
         assert await is_intact(await harness.store.bucket("clone"))
         await harness.store.delete_bucket("clone")
-        await until(lambda: harness.n_fragments() == 0)
+        await async_wait_until(lambda: harness.n_fragments() == 0)
         assert not has_deleted_parent(harness)
 
 
 async def call_owner(harness: NodeHarness, op: VolumeOp) -> None:
     """Send a request by volume ID, retrying until the volume has an owner."""
-    while True:
-        try:
+
+    async def try_call() -> bool:
+        with suppress(NotOwner):
             await harness.ask(op)
-            return
-        except NotOwner:
-            await trio.sleep(0.01)
+            return True
+        return False
+
+    await async_wait_until(try_call)
 
 
 async def test_deleted_parent_rejects_reads_and_writes(tmp_path: Path) -> None:
@@ -120,13 +124,13 @@ async def test_next_owner_finishes_cleanup_after_crash_before_checkpoint(
             patched.setattr(Checkpointer, "write", never)
             before = harness.chunks()
             await harness.store.delete_bucket("parent")
-            await until(lambda: tidied.count(VOLUME) > 5)
+            await async_wait_until(lambda: tidied.count(VOLUME) > 5)
             assert harness.chunks() > before, "the checkpoint that control names refers to them"
     async with running(tmp_path) as harness:
         clone = await harness.store.bucket("clone")
         assert await is_intact(clone)
         await clone.flatten()
-        await until(lambda: not harness.chunks())
+        await async_wait_until(lambda: not harness.chunks())
         assert await is_intact(clone)
 
 
@@ -139,12 +143,12 @@ async def test_lost_fragment_needed_only_by_clones_is_rebuilt(tmp_path: Path) ->
         assert entries[0] is not None
         chunk = entries[0].entry.extents[0].chunk
         assert chunk.volume == VOLUME
-        await until(lambda: has_deleted_parent(harness))
+        await async_wait_until(lambda: has_deleted_parent(harness))
         await lose(harness, chunk)
         assert sum(chunk in disk.inventory.by_chunk for disk in disks) == 2
     async with running(tmp_path, 3) as harness:
         disks = list(harness.node.disks.values())
-        await until(lambda: all(chunk in disk.inventory.by_chunk for disk in disks))
+        await async_wait_until(lambda: all(chunk in disk.inventory.by_chunk for disk in disks))
         assert await is_intact(await harness.store.bucket("clone"))
 
 
@@ -165,13 +169,13 @@ async def test_clone_chain_retains_only_what_last_clone_needs(tmp_path: Path) ->
             await harness.store.delete_bucket(name)
         # The deleted middle volume no longer refers to the first.
         views = harness.node.control.views
-        await until(lambda: views.clone(VolumeId(2)) is None)
+        await async_wait_until(lambda: views.clone(VolumeId(2)) is None)
         assert views.bases() == {1, 2}
         assert await is_intact(second)
         assert await second.get("own") == LATER
         await second.flatten()
-        await until(lambda: [volume.name for volume in views.volumes()] == ["second"])
-        await until(lambda: not harness.chunks())
+        await async_wait_until(lambda: [volume.name for volume in views.volumes()] == ["second"])
+        await async_wait_until(lambda: not harness.chunks())
         assert await is_intact(second)
         assert await second.get("own") == LATER
 
@@ -183,11 +187,11 @@ async def test_later_owners_do_not_discard_the_index_again(
         await cloned(harness)
         before = harness.checkpointed()
         await harness.store.delete_bucket("parent")
-        await until(lambda: harness.checkpointed() > before)
+        await async_wait_until(lambda: harness.checkpointed() > before)
     forgotten = list[Checkpointer]()
     monkeypatch.setattr(Checkpointer, "forget_runs", forgotten.append)
     async with running(tmp_path) as harness:
         assert await is_intact(await harness.store.bucket("clone"))
         owned = harness.node.host._owned[VOLUME]
-        await until(lambda: owned.owner is not None and owned.owner.serving)
+        await async_wait_until(lambda: owned.owner is not None and owned.owner.serving)
         assert not forgotten

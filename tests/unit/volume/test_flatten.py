@@ -18,7 +18,8 @@ from blockstore.volume.chunks import flatten_admission
 from blockstore.volume.maintenance import flatten, packing, tasks
 from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing_driver import ValuePacker
-from tests.support.node_harness import SECONDS_MAX, NodeHarness, running, until
+from tests.support.node_harness import NodeHarness, running
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 
@@ -43,7 +44,7 @@ def n_clones(harness: NodeHarness) -> int:
 
 
 async def write_until_waiting_for_space(clone: aio.Bucket) -> None:
-    with trio.fail_after(SECONDS_MAX):
+    with trio.fail_after(LIMIT_SECONDS):
         await clone.put("own", b"value")
         while (await clone.facts())["flatten_waits_for"] != "room":
             await clone.put("own", b"value")
@@ -67,7 +68,7 @@ async def test_clones_are_flattened_one_at_a_time(tmp_path: Path, monkeypatch: p
         clones = await cloned(harness, 4)
         for clone in clones:
             await clone.flatten()
-        await until(lambda: not n_clones(harness))
+        await async_wait_until(lambda: not n_clones(harness))
         assert most == 1
         assert [await clone.get("3") for clone in clones] == [LARGE] * 4
 
@@ -86,9 +87,9 @@ async def test_failing_flatten_does_not_block_others(tmp_path: Path, monkeypatch
             patched.setattr(ValuePacker, "_read_all", read_all)
             for clone in clones:
                 await clone.flatten()
-            await until(lambda: n_clones(harness) == 1)
+            await async_wait_until(lambda: n_clones(harness) == 1)
             assert harness.node.control.views.clones()[0].volume == 2
-        await until(lambda: not n_clones(harness))
+        await async_wait_until(lambda: not n_clones(harness))
         assert await clones[0].get("3") == LARGE
 
 
@@ -114,7 +115,7 @@ async def test_clones_stay_shared_and_writable_while_space_is_low(
         assert n_clones(harness) == 2
         free[0] = 2048 * MiB
         monkeypatch.setattr(flatten, "MEASURE_SECONDS", 0.0)
-        await until(lambda: not n_clones(harness))
+        await async_wait_until(lambda: not n_clones(harness))
         assert [await clone.get("own") for clone in clones] == [b"value"] * 2
 
 
@@ -164,7 +165,7 @@ async def test_flatten_reports_its_wait_reason(tmp_path: Path, monkeypatch: pyte
 
     async with running(tmp_path) as harness:
         first, second = await cloned(harness, 2)
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(LIMIT_SECONDS):
             assert [await waits_for(first), await waits_for(second)] == ["", ""]
             await first.flatten()
             await copies[2].wait()
@@ -177,7 +178,7 @@ async def test_flatten_reports_its_wait_reason(tmp_path: Path, monkeypatch: pyte
             await copies[3].wait()
             assert await waits_for(second) == ""
             may_copy[3].set()
-            await until(lambda: not n_clones(harness))
+            await async_wait_until(lambda: not n_clones(harness))
             assert [await waits_for(first), await waits_for(second)] == ["", ""]
             assert (await second.facts())["flattened_values"] == 4
             assert (await second.facts())["flattened_bytes"] == 4 * len(LARGE)

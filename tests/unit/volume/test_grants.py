@@ -9,7 +9,8 @@ from blockstore.codec.messages import Grant, Granted, VolumeCall
 from blockstore.errors import BlockStoreError
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer
-from tests.support.node_harness import VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import async_wait_until
 from tests.unit.daemon.test_roles import Call
 
 
@@ -17,7 +18,7 @@ async def grant(harness: NodeHarness, mark: str, number: int) -> Granted:
     request = RequestId(SessionId(5), number)
     call = Call(Peer("client", mark, "write", mark), VolumeCall(VOLUME, 0, request, 1, Grant()))
     harness.node._handle(call)
-    await until(lambda: call.outcome is not None)
+    await async_wait_until(lambda: call.outcome is not None)
     assert not isinstance(call.outcome, BlockStoreError), call.outcome
     assert isinstance(call.outcome, Granted)
     return call.outcome

@@ -17,6 +17,7 @@ from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.placement.policy import Policy
 from blockstore.volume.journal.writer_driver import is_full
 from tests.support.node_harness import VOLUME, running
+from tests.support.waiting import async_wait_until
 from tests.unit.control.cluster_state import ControlStateHarness
 
 
@@ -42,10 +43,9 @@ async def test_failing_appends_back_off_until_space_is_available(
         tried.clear()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(bucket.put, "meanwhile", b"2")
-            began = trio.current_time()
-            while trio.current_time() < began + 2:  # noqa: ASYNC110 - nothing tells of attempts
-                await trio.sleep(0.01)
-            assert 3 <= len(tried) <= 10
+            await trio.sleep(2)
+            await async_wait_until(lambda: len(tried) >= 3)
+            assert len(tried) <= 10
             is_full = False
         assert await bucket.get("meanwhile") == b"2"
         record = harness.node.control.views.volume(VOLUME)

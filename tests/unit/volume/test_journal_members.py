@@ -23,6 +23,7 @@ from blockstore.volume.chunks.allocator import ChunkAllocator
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.writer import CommittedBatch, Journal
 from blockstore.volume.journal.writer_driver import SILENT_SECONDS, JournalDriver
+from tests.support.waiting import async_wait_until
 from tests.unit.volume.control_in_memory import ME, FakeControlPlane, world_of
 from tests.unit.volume.test_control_record import VOLUME, change_by_others, owner_context_of, record
 
@@ -143,8 +144,7 @@ async def test_journal_moves_to_other_disks_after_member_failure(
             bench.disks.silent.add(bad)
         bench.add(3)
         began = trio.current_time()
-        while len(bench.tokens) < 4:  # noqa: ASYNC110 - the clock is ours
-            await trio.sleep(0.01)
+        await async_wait_until(lambda: len(bench.tokens) >= 4)
         assert trio.current_time() - began < (0.2 if how == "fails" else MEMBER_LATE_SECONDS + 0.5)
         assert bench.tokens == [1, 2, 3, 4]
         assert bad not in bench.members

@@ -34,6 +34,7 @@ from blockstore.volume.journal.checkpoint import CheckpointState
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.maintenance import disk_inventory
 from blockstore.volume.maintenance.disk_inventory import DiskExaminer
+from tests.support.waiting import LIMIT_SECONDS
 from tests.unit.volume.test_fault_tolerance import where
 from tests.unit.volume.test_repair import VOLUME, chunk, disk_states
 
@@ -188,7 +189,7 @@ def test_parts_of_a_large_structure_are_freed_by_another_thread() -> None:
             is_freed.set()
 
     free_gradually([Part()])
-    assert is_freed.wait(60)
+    assert is_freed.wait(LIMIT_SECONDS)
     assert threading.get_ident() not in threads
 
 

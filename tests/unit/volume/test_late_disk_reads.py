@@ -12,7 +12,8 @@ from blockstore.errors import NotFound
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.lsm.sorted_run import BlocksMissing
-from tests.support.node_harness import VOLUME, running, until
+from tests.support.node_harness import VOLUME, running
+from tests.support.waiting import async_wait_until
 
 
 async def test_index_block_for_a_write_arrives_after_the_owner_was_freed(tmp_path, monkeypatch):
@@ -33,9 +34,9 @@ async def test_index_block_for_a_write_arrives_after_the_owner_was_freed(tmp_pat
         monkeypatch.setattr(RunBlockFetcher, "load_missing", lambda *args: callbacks.append(args[-1]))
         async with trio.open_nursery() as nursery:
             nursery.start_soon(put)
-            await until(lambda: callbacks)
+            await async_wait_until(lambda: callbacks)
             await harness.store.delete_bucket("b")
-        await until(lambda: gc.collect() >= 0 and service() is None)
+        await async_wait_until(lambda: gc.collect() >= 0 and service() is None)
         n_reads = len(callbacks)
         callbacks[0](None)
         assert len(callbacks) == n_reads, "the record is not submitted again"

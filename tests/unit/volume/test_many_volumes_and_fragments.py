@@ -8,7 +8,8 @@ import pytest
 import trio
 
 from blockstore.volume.maintenance import disk_inventory, tasks
-from tests.support.node_harness import running, until
+from tests.support.node_harness import running
+from tests.support.waiting import async_wait_until
 
 NAMES = [f"{number:03}" for number in range(50)]
 
@@ -29,7 +30,7 @@ async def test_volumes_on_one_node_are_isolated(tmp_path: Path, monkeypatch: pyt
                 owner is not None and owner.serving and owner.serving.state.map.runs for owner in owners
             )
 
-        await until(are_in_runs)
+        await async_wait_until(are_in_runs)
     async with running(tmp_path) as harness:
         for bucket in [await harness.store.bucket(name) for name in "abab"]:
             assert [entry.name async for entry in bucket.list()] == NAMES
@@ -46,7 +47,7 @@ async def test_paginated_inventory_reports_no_missing_fragments(
         bucket = await harness.store.create_bucket("b")
         for name in NAMES:
             await bucket.put(name, b"x" * 200_000)
-        await until(lambda: harness.checkpointed() > 0)
+        await async_wait_until(lambda: harness.checkpointed() > 0)
     async with running(tmp_path) as harness:
         assert len(harness.chunks()) > 1
         bucket = await harness.store.bucket("b")

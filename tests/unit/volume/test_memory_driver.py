@@ -18,7 +18,8 @@ from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.memory.budget import MemoryBudget
 from blockstore.volume.memory.shares import split_budget
 from blockstore.volume.serving import hibernation_driver, memory_driver
-from tests.support.node_harness import NodeHarness, running, until
+from tests.support.node_harness import NodeHarness, running
+from tests.support.waiting import async_wait_until
 
 SHARE = 64 * KiB
 
@@ -55,7 +56,7 @@ async def test_busy_buckets_stay_within_the_shares(tmp_path: Path) -> None:
         assert budget.queued_bytes == 0
         for name in "abcd":
             await harness.store.delete_bucket(name)
-        await until(lambda: not (budget.values.size or budget.keys.size or len(budget.values)))
+        await async_wait_until(lambda: not (budget.values.size or budget.keys.size or len(budget.values)))
         assert (budget.memtable_bytes, budget.index_bytes, budget.accounts) == (0, 0, {})
 
 
@@ -123,9 +124,9 @@ async def test_hibernating_volume_returns_its_caches_and_its_memtable(
         memory = harness.node.memory
         budget, bucket = memory.budget, await harness.store.create_bucket("b")
         await put_batch(bucket, 7)
-        await until(lambda: not (budget.values.size or len(budget.values)))
+        await async_wait_until(lambda: not (budget.values.size or len(budget.values)))
         assert budget.memtable_bytes > KiB
         memory.resize(replace(budget.shares, memtables=KiB))
-        await until(lambda: not (budget.memtable_bytes or budget.keys.size or len(budget.values)))
+        await async_wait_until(lambda: not (budget.memtable_bytes or budget.keys.size or len(budget.values)))
         assert budget.n_checkpoints == 1
         assert int(await bucket.get("7/0")) == 7

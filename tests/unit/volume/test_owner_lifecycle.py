@@ -29,7 +29,8 @@ from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import KiB, MiB, RequestId, SessionId
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.maintenance import packing, tasks
-from tests.support.node_harness import SECONDS_MAX, running, until
+from tests.support.node_harness import running
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -63,7 +64,7 @@ async def test_retry_gets_same_result_after_checkpoint(
     async with running(tmp_path) as harness:
         await harness.store.create_bucket("x")
         first = await harness.call(op, request, value)
-        await until(lambda: harness.checkpointed() >= first.sequence)
+        await async_wait_until(lambda: harness.checkpointed() >= first.sequence)
     async with running(tmp_path) as harness:
         assert await harness.call(op, request, value) == first
 
@@ -90,7 +91,7 @@ async def test_a_checkpoint_and_a_restart_give_the_same_reads(
                 snapshot_contents = dict(head)
         await bucket.put("large", large := chance.randbytes(300 * KiB))
         head["large"] = large
-        await until(lambda: harness.checkpointed() > 200)
+        await async_wait_until(lambda: harness.checkpointed() > 200)
         assert await contents(bucket) == head
     for _ in range(2):
         async with running(tmp_path) as harness:
@@ -123,12 +124,12 @@ async def test_checkpoint_under_load_preserves_writes_in_flight(
         async with trio.open_nursery() as nursery:
             for writer in range(8):
                 nursery.start_soon(write, bucket, writer)
-            await until(lambda: len(written) > 50)
+            await async_wait_until(lambda: len(written) > 50)
             monkeypatch.setattr(tasks, "CHECKPOINT_JOURNAL_RECORDS", 1)
-            await until(lambda: harness.checkpointed() > 0)
+            await async_wait_until(lambda: harness.checkpointed() > 0)
             monkeypatch.undo()  # no further checkpoints
             enough = len(written) + 50
-            await until(lambda: len(written) > enough)
+            await async_wait_until(lambda: len(written) > enough)
             nursery.cancel_scope.cancel()
     async with running(tmp_path) as harness:
         stored = await contents(await harness.store.bucket("x"))
@@ -164,7 +165,7 @@ async def test_deleting_snapshot_reclaims_its_fragments(tmp_path: Path) -> None:
         before = harness.n_fragments()
         assert await (await bucket.at("s")).get("large") == value
         await bucket.delete_snapshot("s")
-        await until(lambda: harness.n_fragments() < before)
+        await async_wait_until(lambda: harness.n_fragments() < before)
         assert (await bucket.facts())["live_bytes"] == 0
         with pytest.raises(NotFound):
             await bucket.get("large")
@@ -182,9 +183,9 @@ async def test_checkpointed_journal_is_deleted_once_its_values_are_dead(
         bucket = await harness.store.bucket("x")
         for number in range(20):
             await bucket.put(f"{number}", b"w" * 1_000)  # nothing refers to the first chunk any more
-        await until(lambda: harness.checkpointed() >= 40)
+        await async_wait_until(lambda: harness.checkpointed() >= 40)
         chunks = int((await bucket.facts())["chunks"])
-        await until(lambda: harness.n_fragments() <= chunks)
+        await async_wait_until(lambda: harness.n_fragments() <= chunks)
         assert await contents(bucket) == {f"{number}": b"w" * 1_000 for number in range(20)}
     async with running(tmp_path) as harness:
         bucket = await harness.store.bucket("x")
@@ -206,7 +207,7 @@ async def test_multi_chunk_value_survives_collection_during_write(
 
     async def two_tidyings() -> None:
         enough = n_tidied + 2
-        await until(lambda: n_tidied >= enough)
+        await async_wait_until(lambda: n_tidied >= enough)
 
     async with running(tmp_path) as harness:
         bucket = await harness.store.create_bucket("x")
@@ -245,7 +246,7 @@ async def test_small_values_are_packed_into_stripes(tmp_path: Path, monkeypatch:
         bucket = await harness.store.bucket("x")
         await bucket.put("last", b"")  # so that a checkpoint leaves the first journal behind
         head["last"] = b""
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(LIMIT_SECONDS):
             while int((await bucket.facts())["packed_bytes"]) < n_bytes:
                 await is_there(bucket)
         await is_there(bucket)
@@ -266,7 +267,7 @@ async def test_mostly_dead_chunk_is_reclaimed(tmp_path: Path, monkeypatch: pytes
         for number in range(15):
             await bucket.delete(f"{number}")
             del head[f"{number}"]
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(LIMIT_SECONDS):
             while int((await bucket.facts())["stored_bytes"]) > 2 * 5 * 300 * KiB:
                 assert await contents(bucket) == head
         assert await contents(bucket) == head

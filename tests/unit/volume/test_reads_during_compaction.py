@@ -11,7 +11,8 @@ from blockstore.errors import Corrupt, QuorumLost
 from blockstore.volume.journal import block_fetcher
 from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.maintenance import tasks
-from tests.support.node_harness import running, until
+from tests.support.node_harness import running
+from tests.support.waiting import async_wait_until
 
 OUTCOMES = {"silent": None, "deleted": QuorumLost("Chunk 1", 0, 1), "damaged": Corrupt("Chunk 1", "reused")}
 
@@ -25,12 +26,12 @@ async def test_get_continues_on_the_merged_run(tmp_path, monkeypatch, outcome):
         bucket = await harness.store.create_bucket("b")
         for name in "abcd":
             await bucket.put(name, name.encode())
-        await until(harness.checkpointed)
+        await async_wait_until(harness.checkpointed)
     awaited, values = [], []
 
     async def read_late(_reader, ranges, _deadline):
         awaited.append(ranges[0].run)
-        await until(lambda: awaited[0].is_obsolete)
+        await async_wait_until(lambda: awaited[0].is_obsolete)
         if OUTCOMES[outcome] is None:
             await trio.sleep_forever()
         raise OUTCOMES[outcome]
@@ -45,7 +46,7 @@ async def test_get_continues_on_the_merged_run(tmp_path, monkeypatch, outcome):
             remote.setattr(RunBlockFetcher, "_find_local_disk", lambda *_: None)
             remote.setattr(block_fetcher, "read_blocks", read_late)
             nursery.start_soon(get)
-            await until(lambda: awaited)
+            await async_wait_until(lambda: awaited)
         for number in itertools.count():
             await bucket.put(f"z{number}", b"")
             if awaited[0].is_obsolete:

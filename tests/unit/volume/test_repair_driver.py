@@ -18,7 +18,8 @@ from blockstore.volume.chunks import rebalance
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import DATA, ChunkTable
 from blockstore.volume.maintenance import repair_driver, tasks
-from tests.support.node_harness import SECONDS_MAX, VOLUME, NodeHarness, running, until
+from tests.support.node_harness import VOLUME, NodeHarness, running
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 VALUE = random.Random(1).randbytes(300 * KiB)
 THIRD = DiskId(3)
@@ -69,7 +70,7 @@ async def test_lost_fragments_are_rebuilt(tmp_path: Path, how: str, policy: str)
         bucket = await harness.store.create_bucket("x", policy=policy)
         await bucket.put("large", VALUE)
     async with running(tmp_path / "disk") as harness:  # the takeover seals open chunks
-        await until(lambda: is_fully_redundant(harness) and len(list(table(harness).sealed())) > 1)
+        await async_wait_until(lambda: is_fully_redundant(harness) and len(list(table(harness).sealed())) > 1)
     lost = [path for path in files_of(tmp_path / "disk-2") if how == "unreadable" or is_sealed(path)]
     assert lost
     for path in lost:
@@ -80,8 +81,10 @@ async def test_lost_fragments_are_rebuilt(tmp_path: Path, how: str, policy: str)
                 file.write(random.Random(2).randbytes(HEADER_BYTES))
     async with running(tmp_path / "disk") as harness:
         bucket = await harness.store.bucket("x")
-        await until(lambda: is_fully_redundant(harness))
-        await until(lambda: not any(driver.stats().n_damaged for driver in harness.node.disks.values()))
+        await async_wait_until(lambda: is_fully_redundant(harness))
+        await async_wait_until(
+            lambda: not any(driver.stats().n_damaged for driver in harness.node.disks.values())
+        )
         assert await bucket.get("large") == VALUE
     for path in files_of(tmp_path / "disk-1"):  # force reads to use the rebuilt fragments
         with path.open("r+b") as file:
@@ -97,7 +100,7 @@ async def test_fragments_of_failing_disk_are_rebuilt_elsewhere(
         bucket = await harness.store.create_bucket("x", policy="replicated(2)")
         await bucket.put("large", VALUE)
     async with running(tmp_path / "disk") as harness:
-        await until(lambda: any(entry.purpose == DATA for _, entry in table(harness).sealed()))
+        await async_wait_until(lambda: any(entry.purpose == DATA for _, entry in table(harness).sealed()))
         [(chunk, entry)] = [
             candidate for candidate in table(harness).sealed() if candidate[1].purpose == DATA
         ]
@@ -113,7 +116,7 @@ async def test_fragments_of_failing_disk_are_rebuilt_elsewhere(
             candidate = table(harness).find(chunk)
             return candidate is not None and failing not in candidate.placement.disks
 
-        await until(is_elsewhere)
+        await async_wait_until(is_elsewhere)
         assert await (await harness.store.bucket("x")).get("large") == VALUE
 
 
@@ -138,11 +141,11 @@ async def test_fragments_move_to_emptier_disk_without_leftovers(
     monkeypatch.setattr(repair_driver, "BALANCE_SECONDS", 0.02)
     async with running(tmp_path / "disk") as harness:
         bucket = await harness.store.bucket("x")
-        await until(lambda: any(entry.purpose == DATA for _, entry in table(harness).sealed()))
+        await async_wait_until(lambda: any(entry.purpose == DATA for _, entry in table(harness).sealed()))
         [entry] = [entry for _, entry in table(harness).sealed() if entry.purpose == DATA]
         previous = entry.placement.disks
         fuller.add(previous[0])
-        with trio.fail_after(SECONDS_MAX):
+        with trio.fail_after(LIMIT_SECONDS):
             while entry.placement.disks == previous or not is_fully_redundant(harness):
                 assert await bucket.get("3") == VALUE
         assert entry.placement.disks[1] == previous[1]
