@@ -38,6 +38,7 @@ from blockstore.errors import (
 )
 from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder
 from blockstore.runtime.interfaces import Peer
+from tests.support.descriptors import list_descriptors
 from tests.support.processes import sharing
 from tests.support.processes.release import released
 from tests.support.sparse_copies import copy_store
@@ -116,12 +117,12 @@ def test_interrupted_connect_closes_socket(directory: Path, monkeypatch: pytest.
         raise KeyboardInterrupt
 
     with held(directory):
-        n_open = len(os.listdir("/proc/self/fd"))
+        before = list_descriptors()
         with monkeypatch.context() as patched:
             patched.setattr(bridge, "wait_for_cluster", fail)
             with pytest.raises(KeyboardInterrupt):
                 blockstore.open(directory)
-        assert len(os.listdir("/proc/self/fd")) <= n_open  # Garbage of earlier tests may close files.
+        assert list_descriptors() <= before
 
 
 # --- opening as a client

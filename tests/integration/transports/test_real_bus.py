@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 import logging
-import os
 import re
 from collections.abc import Iterator
 
@@ -20,6 +18,7 @@ from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.bus_pack import encode_packs
 from blockstore.runtime.net.real_bus import UNREACHED_SECONDS_MIN, BusKeys, RealBus
 from tests.integration.transports.test_bus import A, B, BusInbox
+from tests.support.descriptors import list_descriptors
 
 CLOCK = RealClock()
 SERVER, CLIENT = BusKeys.generate(), BusKeys.generate()
@@ -263,15 +262,14 @@ async def test_reconnects_after_authentication_failure(outside: RawSockets) -> N
 
 
 async def test_exception_in_block_propagates_and_closes_sockets() -> None:
-    gc.collect()  # closes what earlier tests left open
-    before = len(os.listdir("/proc/self/fd"))
+    before = list_descriptors()
     with pytest.raises(InvalidRequest, match="ours"):
         async with RealBus(A, BusInbox(), SERVER, reject_all_keys, CLOCK):
             raise InvalidRequest("ours")
     with trio.move_on_after(0):
         async with RealBus(A, BusInbox(), SERVER, reject_all_keys, CLOCK):
             await trio.sleep_forever()
-    assert len(os.listdir("/proc/self/fd")) <= before
+    assert list_descriptors() <= before
 
 
 async def test_an_error_in_a_callback_ends_the_block(outside: RawSockets) -> None:

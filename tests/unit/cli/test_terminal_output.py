@@ -21,6 +21,7 @@ from blockstore.ids import GiB, MiB, TiB
 from blockstore_cli.output import CLEAR_LINE, ProgressLine, format_stats_table, format_table, print_notice
 from blockstore_cli.streams import prepare_standard_streams
 from blockstore_cli.timestamps import format_timestamp
+from tests.support.descriptors import list_descriptors
 from tests.unit.cli.scripted_store import (
     ResultSequence,
     ScriptedCommands,
@@ -253,22 +254,18 @@ def test_created_files_respect_umask_and_mtime(tmp_path: Path) -> None:
 
 def test_a_tree_of_many_folders_needs_few_open_files(tmp_path: Path) -> None:
     """Otherwise a copy would hit the file descriptor limit."""
-
-    def n_open() -> int:
-        return len(os.listdir("/proc/self/fd"))
-
-    before = n_open()
+    before = list_descriptors()
     with TargetDirectory(tmp_path) as target:
         for number in range(20):
             with target.create((f"{number}", "d", "x")) as file:
                 file.finish()
-            assert n_open() <= before + 2
+            assert len(list_descriptors() - before) <= 2
         with pytest.raises(InvalidRequest):
             target.create(("0", "d", "x", "below a file"))
         for number in range(20):
             target.remove((f"{number}", "d", "x"))
-        assert n_open() <= before + 2
-    assert n_open() <= before
+        assert len(list_descriptors() - before) <= 2
+    assert list_descriptors() <= before
     assert not list(tmp_path.iterdir())
     (tmp_path / "file").write_bytes(b"x")
     (tmp_path / "folder").mkdir()
@@ -276,4 +273,4 @@ def test_a_tree_of_many_folders_needs_few_open_files(tmp_path: Path) -> None:
         assert opened.read() == b"x"
     with pytest.raises(InvalidRequest):
         open_source(tmp_path / "folder")
-    assert n_open() <= before
+    assert list_descriptors() <= before

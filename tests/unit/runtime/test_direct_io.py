@@ -26,6 +26,7 @@ from blockstore.runtime.disk.direct_io import (
 )
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore.runtime.interfaces import Buffer, FileWrite
+from tests.support.descriptors import list_descriptors
 from tests.support.waiting import LIMIT_SECONDS
 
 
@@ -100,11 +101,11 @@ def test_excessive_alignment_falls_back_to_page_cache(
 ) -> None:
     monkeypatch.setattr(direct_io, "query_alignment", lambda fd: said)
     (tmp_path / "file").write_bytes(b"")
-    n_open = len(os.listdir("/proc/self/fd"))
+    before = list_descriptors()
     direct = DirectIo()
     assert direct.open(str(tmp_path / "file")) is None
     assert not direct.should_use(MiB)
-    assert len(os.listdir("/proc/self/fd")) <= n_open
+    assert list_descriptors() <= before
 
 
 async def _write(path: Path, offset: int, buffers: Sequence[Buffer]) -> list[BlockStoreError | None]:

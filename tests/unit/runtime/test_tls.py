@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime
-import os
 import ssl
 
 import pytest
@@ -12,6 +11,7 @@ from blockstore.codec import credential
 from blockstore.codec.credential import Bundle, create_authority, identity_of, issue
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.net.tls import client_context, fingerprint_of, server_context
+from tests.support.descriptors import list_descriptors
 
 AUTHORITY = create_authority("photos")
 NODE = issue(AUTHORITY, "node", "1")
@@ -94,6 +94,6 @@ def test_mismatched_key_is_rejected() -> None:
 
 
 def test_no_descriptor_is_left_open() -> None:
-    before = os.listdir("/proc/self/fd")
+    before = list_descriptors()
     client_context(*of(CLIENT))
-    assert set(os.listdir("/proc/self/fd")) <= set(before)
+    assert list_descriptors() <= before
