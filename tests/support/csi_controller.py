@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from itertools import count
@@ -18,6 +17,7 @@ from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode, CsiSnapshot, CsiVolume
 from blockstore.ids import MiB
 from tests.support.csi_client import CsiClient, mount_capability, serving
+from tests.support.waiting import wait_for
 
 T = TypeVar("T")
 
@@ -151,12 +151,14 @@ def interleave(
 
 
 def retried(call: Callable[[], T]) -> T:
-    """Repeat a call as a sidecar does, for up to two minutes."""
-    deadline = time.monotonic() + 120
-    while True:
+    """Repeat a call as a sidecar does."""
+
+    def attempt() -> T | CsiError:
         try:
             return call()
         except CsiError as error:
-            if error.code not in (StatusCode.ABORTED, StatusCode.UNAVAILABLE) or time.monotonic() > deadline:
+            if error.code not in (StatusCode.ABORTED, StatusCode.UNAVAILABLE):
                 raise
-        time.sleep(0.02)
+            return error
+
+    return cast(T, wait_for(attempt, lambda result: not isinstance(result, CsiError)))

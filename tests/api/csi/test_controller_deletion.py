@@ -23,6 +23,7 @@ from tests.support.csi_controller import (
     snapshot_names,
     tree_names,
 )
+from tests.support.waiting import wait_until
 
 
 def test_deleted_volume_leaves_nothing_and_frees_its_name(embedded: Store, sidecars: Sidecars) -> None:
@@ -193,9 +194,12 @@ def test_held_snapshot_stays_listed_until_it_is_released(embedded: Store, sideca
 def test_scheduled_snapshots_go_with_the_volume_unless_held(embedded: Store, sidecars: Sidecars) -> None:
     tree = embedded.file_tree(sidecars.create("claim").volume_id)
     embedded.set_schedule(tree.name, "daily=1")
-    while not snapshot_names(embedded, tree.name):  # A change takes the snapshot that is due.
-        tree.write("/file", b"data")
-    scheduled = snapshot_names(embedded, tree.name)[0]
+
+    def write_and_list_snapshots() -> list[str]:
+        tree.write("/file", b"data")  # A change takes the snapshot that is due.
+        return snapshot_names(embedded, tree.name)
+
+    scheduled = wait_until(write_and_list_snapshots)[0]
     with fails_with(StatusCode.FAILED_PRECONDITION):
         sidecars.delete_snapshot(f"{tree.name}@{scheduled}")
     tree.hold_snapshot(scheduled)

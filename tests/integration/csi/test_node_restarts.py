@@ -41,11 +41,9 @@ def step(n):
     assert "input" in os.listdir()
 """
 WRITE = """
-import time
 file = os.open("output", os.O_WRONLY | os.O_CREAT)
 def step(n):
     os.write(file, b"%8d" % n)
-    time.sleep(0.002)
 """
 
 

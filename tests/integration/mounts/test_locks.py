@@ -11,7 +11,6 @@ import struct
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,7 +19,7 @@ import pytest
 
 import blockstore
 from tests.support.mounts.fixtures import MountProcess
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -103,11 +102,9 @@ def test_signal_interrupts_lock_wait(two: tuple[Path, Path]) -> None:
     previous = signal.signal(signal.SIGALRM, wake)
     with (two[0] / "w").open("w") as first, (two[1] / "w").open("a") as second:
         fcntl.flock(first, fcntl.LOCK_EX)
-        signal.setitimer(signal.ITIMER_REAL, 0.5)
-        began = time.monotonic()
-        with pytest.raises(Woken):
-            fcntl.flock(second, fcntl.LOCK_EX)
-        assert time.monotonic() - began < 5
+        with pytest.raises(Woken):  # noqa: PT012 - the timer may expire before the next statement
+            signal.setitimer(signal.ITIMER_REAL, 0.5)
+            fcntl.flock(second, fcntl.LOCK_EX)  # The lock stays held, so only the signal can end this call.
     signal.signal(signal.SIGALRM, previous)
 
 
@@ -118,7 +115,7 @@ def test_locks_are_released_when_process_dies(two: tuple[Path, Path]) -> None:
         file = os.open(two[0] / "p", os.O_RDWR)
         fcntl.lockf(file, fcntl.LOCK_EX)
         (two[0] / "taken").touch()
-        time.sleep(60)
+        signal.pause()
     wait_until(lambda: (two[1] / "taken").exists())
     with (two[1] / "p").open("r+b") as second:
         assert_would_block(fcntl.lockf, second, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -216,13 +213,13 @@ def test_blocked_process_is_killable_after_other_signals(home: MountProcess, two
         resume(looks)
         wait_until(lambda: is_alarm_pending(looks))
         looks.kill()
-        assert looks.wait(20) == -signal.SIGKILL
+        assert looks.wait(LIMIT_SECONDS) == -signal.SIGKILL
 
 
 def test_killed_process_does_not_wait_for_flush(home: MountProcess, two: tuple[Path, Path]) -> None:
     with program(WRITE_SCRIPT, two[1] / "h") as writes, store_paused(home):
         writes.kill()
-        assert writes.wait(20) == -signal.SIGKILL
+        assert writes.wait(LIMIT_SECONDS) == -signal.SIGKILL
     wait_until(lambda: (two[1] / "h").read_bytes() == b"2")
 
 

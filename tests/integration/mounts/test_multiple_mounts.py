@@ -19,7 +19,6 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.trees.locks import EXPIRE_SECONDS
 from blockstore.api.trees.storage import commit
 from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
 from blockstore.models.tree import Inode, entry_key, orphan_key
@@ -217,14 +216,15 @@ def test_removed_parent_fails_only_the_pending_file(two: tuple[Path, Path]) -> N
     assert os.listdir(mount_a / "full") == ["f"]
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_directory_lease_is_released_for_other_creators(
-    store: blockstore.Store, two: tuple[Path, Path]
+    store: blockstore.Store, two: tuple[Path, Path], place: str, mount: Callable[..., MountProcess]
 ) -> None:
     """A mount that creates many files in a directory leases it until another client needs it."""
-    tree, (mount_a, mount_b) = store.file_tree("home"), two
+    holder = mount(place, "home")
+    tree, mount_a, mount_b = store.file_tree("home"), holder.directory / "both", two[1]
     (mount_a / "mine").mkdir()
     files = [(mount_a / "mine" / f"{number}").open("x") for number in range(5)]
-    began = time.monotonic()
     for number in range(5):
         with pytest.raises(FileExistsError):
             (mount_b / "mine" / f"{number}").open("x")
@@ -235,11 +235,11 @@ def test_directory_lease_is_released_for_other_creators(
             file.write(f"{number}")
     with pytest.raises(FileExistsError):
         (mount_a / "mine" / "6").open("x")
-    for directory in two:
+    for directory in (mount_a, mount_b):
         assert {path.name: path.read_text() for path in (directory / "mine").iterdir()} == {
             f"{number}": f"{number}" for number in range(7)
         }
-    assert time.monotonic() - began < 20, "no client should wait for a lease to expire"
+    assert holder.end() == 0
 
 
 def test_name_taken_by_older_client_fails_on_close(
@@ -260,6 +260,7 @@ def test_name_taken_by_older_client_fails_on_close(
     assert (here / "x").read_bytes() == b"theirs"
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_clone_does_not_inherit_directory_leases(
     store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
 ) -> None:
@@ -267,9 +268,8 @@ def test_clone_does_not_inherit_directory_leases(
     (mount(place, "cloned").directory / "kept").mkdir()
     tree.snapshot("now")
     clone = tree.clone("now", "clone")
-    began = time.monotonic()
     clone.write("/kept/x", b"1")
-    assert time.monotonic() - began < 20, "the mount holds no lease in the clone"
+    assert clone.read("/kept/x") == b"1"
 
 
 def test_killed_mount_keeps_closed_and_synced_data(
@@ -287,7 +287,8 @@ def test_killed_mount_keeps_closed_and_synced_data(
         (mounted.directory / "closed").read_text()
     with pytest.raises(OSError, match="onnect"):
         os.close(file)
-    assert tree.read("/synced") in (b"2", b"23"), "unsynced data is flushed after a few seconds"
+    # Unsynced data may have been stored too (docs/guides/mounts.md, "Guarantees").
+    assert tree.read("/synced") in (b"2", b"23")
     assert tree.read("/closed") == b"1"
     remounted = MountProcess(
         place, "killed", mounted.directory
@@ -348,6 +349,7 @@ def test_alone_option_excludes_other_mounts(
     assert (remounted.directory / "e" / "f").read_text() == "1"
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_clone_does_not_wait_for_the_mounts_of_its_source(
     store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
 ) -> None:
@@ -355,9 +357,7 @@ def test_clone_does_not_wait_for_the_mounts_of_its_source(
     mounted = mount(place, "original", "--alone")
     source.snapshot("now")
     source.clone("now", "duplicate")
-    began = time.monotonic()
     (mount(place, "duplicate", "--alone").directory / "f").write_text("clone")
-    assert time.monotonic() - began < EXPIRE_SECONDS
     (mounted.directory / "f").write_text("source")
     assert (source.read("f"), store.file_tree("duplicate").read("f")) == (b"source", b"clone")
 
@@ -414,13 +414,25 @@ def test_close_racing_with_unlink_leaks_no_space(
         work = (here / "f").unlink if number % 2 else partial((here / "new").rename, here / "f")
         removing = threading.Thread(target=work)
         removing.start()
-        time.sleep(number % 10 / 1000)  # The name is removed within a few milliseconds.
         os.close(file)
         removing.join()
-    until = time.monotonic() + 120
-    while tree.check() != ([], 0):
-        assert time.monotonic() < until
-        time.sleep(0.3)
+    wait_until(lambda: tree.check() == ([], 0))
+
+
+def test_release_during_removal_leaks_no_space(store: blockstore.Store, place: str, tmp_path: Path) -> None:
+    tree = store.create_file_tree("releasing")
+    for name in ("unlinked", "replaced", "new"):
+        tree.write(name, b"1" * 200_000)
+    mounted = MountProcess(place, tree.name, tmp_path, program="tests.integration.mounts.late_releases")
+    try:
+        os.close(os.open(tmp_path / "unlinked", os.O_RDONLY))
+        (tmp_path / "unlinked").unlink()
+        assert tree.check() == ([], 0)
+        os.close(os.open(tmp_path / "replaced", os.O_RDONLY))
+        (tmp_path / "new").rename(tmp_path / "replaced")
+        assert tree.check() == ([], 0)
+    finally:
+        mounted.end()
 
 
 def test_mount_reclaims_orphans_of_dead_mount(
@@ -489,6 +501,7 @@ def test_lazy_unmount_exits_after_last_close(
     assert store.file_tree("lazily").read("/f") == b"late"
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_second_sigint_still_releases_tree_lock(
     store: blockstore.Store, mount: Callable[..., MountProcess], place: str
 ) -> None:
@@ -497,12 +510,13 @@ def test_second_sigint_still_releases_tree_lock(
     for number in range(200):
         (mounted.directory / f"{number}").mkdir()
     mounted.process.send_signal(signal.SIGINT)
-    while mounted.process.poll() is None:
+
+    def interrupt_and_poll() -> bool:
         if not is_tree_mounted(mounted.directory):  # Unmounted, but the owner has not been notified yet.
             mounted.process.send_signal(signal.SIGINT)
-        time.sleep(0.001)
+        return mounted.process.poll() is not None
+
+    wait_until(interrupt_and_poll, poll_seconds=0.001)
     mounted.process.communicate()
     assert mounted.process.returncode in (0, 130, -signal.SIGINT)
-    began = time.monotonic()
     assert len(os.listdir(mount(place, "twice", "--alone").directory)) == 200
-    assert time.monotonic() - began < 20, "the new mount should not wait for the old lock to expire"

@@ -16,10 +16,10 @@ import pytest
 import blockstore
 from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.fixtures import NUMBERS
+from tests.support.waiting import wait_until
 
 PR_SET_NAME = 15
-KERNEL_CACHE_SECONDS = 0.03
-"""The kernel caches the attributes of a file that is not open until the next tick of its clock."""
+CLOCK_MONOTONIC_COARSE = 6
 
 
 @pytest.fixture
@@ -62,7 +62,9 @@ def test_attributes_of_a_directory_are_current(tree, held, as_nfsd) -> None:
     held.start("unwatched")
     before = as_nfsd(os.stat, held.path)
     tree.rename("/file", "/renamed")
-    time.sleep(KERNEL_CACHE_SECONDS)
+    # The kernel caches the attributes of a file that is not open through the next tick of its clock.
+    expiry = time.clock_gettime(CLOCK_MONOTONIC_COARSE) + 2.5 * time.clock_getres(CLOCK_MONOTONIC_COARSE)
+    wait_until(lambda: time.clock_gettime(CLOCK_MONOTONIC_COARSE) > expiry)
     assert as_nfsd(os.stat, held.path).st_ctime_ns != before.st_ctime_ns
 
 

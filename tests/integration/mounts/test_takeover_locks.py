@@ -6,7 +6,6 @@ import errno
 import fcntl
 import os
 import signal
-import time
 
 import pytest
 import trio
@@ -26,13 +25,12 @@ from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.models.tree import MOUNTS
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.takeover import (
-    EXPIRY_MARGIN_SECONDS,
     Scene,
     begin,
     held,
     is_in_progress,
-    wait_for,
 )
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 __all__ = ["begin", "held"]
 
@@ -47,12 +45,13 @@ def is_locked(scene: Scene, name: str) -> bool:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.usefixtures("long_leases")
 def test_locks_are_held_without_a_gap_and_waiters_keep_waiting(held, number) -> None:
     posix, first, second = held.open("posix"), held.open("flock"), held.open("flock")
     fcntl.lockf(posix, fcntl.LOCK_EX)
     fcntl.flock(first, fcntl.LOCK_EX)
     waiter = held.pool.submit(fcntl.flock, second, fcntl.LOCK_EX)
-    wait_for(lambda: is_in_progress(held, FuseOp.SETLKW))
+    wait_until(lambda: is_in_progress(held, FuseOp.SETLKW))
     held.end(number)
     assert is_locked(held, "posix")
     held.start()
@@ -61,7 +60,7 @@ def test_locks_are_held_without_a_gap_and_waiters_keep_waiting(held, number) -> 
     assert is_locked(held, "posix")
     assert not waiter.done()
     held.close_file(first)
-    waiter.result(EXPIRY_MARGIN_SECONDS)
+    waiter.result(LIMIT_SECONDS)
     held.close_file(posix)
     assert not is_locked(held, "posix")
 
@@ -80,7 +79,7 @@ def test_lock_that_expired_without_a_server_fails_its_holder(held, monkeypatch) 
     fcntl.lockf(file, fcntl.LOCK_EX)
     held.end(signal.SIGKILL)
     monkeypatch.setattr("blockstore.api.trees.locks.EXPIRE_SECONDS", 0.0)
-    with held.tree.locked("a", wait=20):
+    with held.tree.locked("a", wait=LIMIT_SECONDS):
         pass
     held.start()
     os.write(file, b"without the lock")
@@ -89,15 +88,14 @@ def test_lock_that_expired_without_a_server_fails_its_holder(held, monkeypatch) 
 
 
 @pytest.mark.parametrize("options", [(), ("--alone",)])
+@pytest.mark.usefixtures("long_leases")
 def test_predecessors_tree_lock_and_leases_delay_nobody(begin, options) -> None:
     held = begin(*options)
     for name in ("ours", "theirs"):
         (held.path / name).mkdir()
-    began = time.monotonic()
     held.crash()
     (held.path / "ours/a").write_bytes(b"a")
     held.tree.write("theirs/b", b"b")
-    assert time.monotonic() - began < EXPIRY_MARGIN_SECONDS
 
 
 def test_exclusive_mount_stays_locked_between_servers(begin) -> None:
@@ -115,7 +113,7 @@ def test_exclusive_mount_that_lost_the_tree_fails_its_lock_holders(begin, monkey
     async def use_tree_like_another_mount() -> None:
         async with blockstore.aio.open(held.arguments[4]) as store:
             session, lock = (await store.file_tree(held.name))._session, HeldLock(MOUNTS, 1 << 40, "")
-            await take_lock(session, lock, 0, END_OF_FILE, exclusive=True, wait=20)
+            await take_lock(session, lock, 0, END_OF_FILE, exclusive=True, wait=LIMIT_SECONDS)
             await delete_lock(session, lock)
 
     held = begin("--alone")
@@ -130,7 +128,7 @@ def test_exclusive_mount_that_lost_the_tree_fails_its_lock_holders(begin, monkey
     os.write(file, b"without the lock")
     assert errno_of(os.fsync, file) == errno_of(os.mkdir, held.path / "d") == errno.EIO
     assert held.close_file(file) == errno.EIO
-    wait_for(lambda: not errno_of(os.mkdir, held.path / "d"))
+    wait_until(lambda: not errno_of(os.mkdir, held.path / "d"))
     assert held.stored("a") == b""
     assert count_mount_locks(held) == 1
 

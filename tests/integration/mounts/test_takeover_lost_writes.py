@@ -20,8 +20,8 @@ from tests.support.mounts.takeover import (
     begin,
     exchange,
     held,
-    wait_for,
 )
+from tests.support.waiting import wait_until
 
 __all__ = ["begin", "held"]
 
@@ -52,7 +52,7 @@ def test_lost_overwrite_leaves_the_page_cache(begin) -> None:
     writer, reader = held.open("a"), held.open("a", os.O_RDONLY)
     os.write(writer, b"n" * 4096)
     held.crash()
-    wait_for(lambda: os.pread(reader, 4096, 0) == b"o" * 4096)
+    wait_until(lambda: os.pread(reader, 4096, 0) == b"o" * 4096)
 
 
 def test_lost_mapping_fails_msync(held) -> None:
@@ -118,7 +118,7 @@ def test_file_with_a_loss_is_not_published(held, ending) -> None:
         assert errno_of(os.copy_file_range, source, target, 3) == errno.EIO
         held.hand_over()
     assert held.stored("doc") == b"precious"
-    wait_for(lambda: held.find_unreported_loss() == errno.EIO)  # only `close` has told the writer
+    wait_until(lambda: held.find_unreported_loss() == errno.EIO)  # only `close` has told the writer
     if ending == "fsync":
         assert errno_of(os.fsync, source) == errno.EIO
     else:
@@ -214,10 +214,10 @@ def test_lost_pages_of_a_closed_mapping_fail_the_unmount(held) -> None:
         [sys.executable, "-c", program, held.path / "a"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
     ) as process:
         assert process.stdout.readline()
-        wait_for(lambda: any(isinstance(record, DirtyRecord) for record in read_records(held.state)))
+        wait_until(lambda: any(isinstance(record, DirtyRecord) for record in read_records(held.state)))
         held.crash()
         process.communicate(b"\n", timeout=60)
-    wait_for(lambda: held.find_unreported_loss() == errno.EIO)
+    wait_until(lambda: held.find_unreported_loss() == errno.EIO)
     held.hand_over()
     assert held.find_unreported_loss() == errno.EIO
     unmount(held.path, lazily=True)

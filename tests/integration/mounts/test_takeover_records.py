@@ -5,13 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import signal
-import time
+
+import pytest
 
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME
 from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.takeover import (
-    EXPIRY_MARGIN_SECONDS,
     begin,
     held,
 )
@@ -19,15 +19,14 @@ from tests.support.mounts.takeover import (
 __all__ = ["begin", "held"]
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_records_of_an_earlier_connection_only_release_its_locks(begin, place) -> None:
     old = begin("--alone")
     os.write(old.open("a"), b"lost")
     old.close()
     new = HeldMount(place, old.name, old.path.parent, "--alone")
     try:
-        began = time.monotonic()
         new.start("nfsd=0")
-        assert time.monotonic() - began < EXPIRY_MARGIN_SECONDS
         with open(new.path / "a", "ab") as file:
             assert errno_of(os.fsync, file) == 0
     finally:

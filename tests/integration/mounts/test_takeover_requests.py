@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 from pathlib import Path
 
 import pytest
 
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.ids import MiB
+from tests.support.mounts.exported import errno_of
 from tests.support.mounts.takeover import (
     NEW,
     Scene,
     begin,
     held,
     is_in_progress,
-    wait_for,
 )
+from tests.support.waiting import wait_until
 
 __all__ = ["begin", "held"]
 
@@ -73,10 +75,10 @@ def test_server_can_die_while_the_kernel_blocks_its_invalidation(begin) -> None:
     held = begin(fault="slow_read")
     held.tree.write("a", bytes(3 * MiB))
     reading = held.pool.submit(os.pread, held.open("a", os.O_RDONLY), 4096, 2 * MiB)
-    wait_for(lambda: is_in_progress(held, FuseOp.READ))
+    wait_until(lambda: is_in_progress(held, FuseOp.READ))
     held.tree.truncate("a", 4 * MiB)
     children = Path(f"/proc/{held.pid}/task/{held.pid}/children")
-    wait_for(
+    wait_until(
         lambda: any(") D " in Path(f"/proc/{pid}/stat").read_text() for pid in children.read_text().split())
     )
     held.crash()
@@ -90,3 +92,14 @@ def test_death_during_init_is_survived(store, place, tmp_path) -> None:
         assert held.call_across_crash(os.listdir, held.path) == 0
     finally:
         held.close()
+
+
+def test_creation_that_two_crashes_interrupt_fails_as_stale(begin) -> None:
+    """The kernel repeats an `open` only once."""
+    held = begin(fault="read:CREATE")
+    opening = held.pool.submit(errno_of, held.open, "a")
+    for fault in ("read:CREATE", ""):
+        assert held.wait() == -signal.SIGKILL
+        held.start(fault)
+    assert opening.result() == errno.ESTALE
+    assert held.close_file(held.open("a")) == 0

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from tests.support.mounts.long_leases import sitecustomize
 from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.trees.local_tree import RealTree
 
@@ -25,6 +26,18 @@ def namespace() -> None:
         pytest.skip("needs root and /dev/fuse")
     if reason := enter_mount_namespace():
         pytest.skip(f"no mount namespace: {reason}")
+
+
+@pytest.fixture
+def long_leases(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make locks and directory leases last an hour, so that a test that waits for their expiry hangs.
+
+    This applies to the test's process and to the processes that it starts.
+    """
+    for module, name in sitecustomize.SETTINGS:
+        monkeypatch.setattr(module, name, sitecustomize.LEASE_SECONDS)
+    for directory in (Path(blockstore.__file__).parents[1], Path(sitecustomize.__file__).parent):
+        monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
 
 
 class MountProcess:

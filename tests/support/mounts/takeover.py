@@ -6,7 +6,6 @@ import ctypes
 import errno
 import os
 import signal
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -24,8 +23,6 @@ from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.fixtures import NUMBERS
 
 NEW = os.O_RDWR | os.O_CREAT
-EXPIRY_MARGIN_SECONDS = 20
-"""Less than the time after which a dead mount's lock expires."""
 
 
 class Scene(HeldMount):
@@ -83,13 +80,6 @@ def begin(store: blockstore.Store, place: str, tmp_path: Path) -> Iterator[Calla
 @pytest.fixture
 def held(begin: Callable[..., Scene]) -> Scene:
     return begin()
-
-
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 30
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.01)
 
 
 def is_in_progress(scene: Scene, op: int) -> bool:

@@ -1,0 +1,14 @@
+"""Lengthens the leases of every Python process that has this directory in its `PYTHONPATH`.
+
+Unlike a wrapper around the command, this also reaches the servers that a keeper starts.
+"""
+
+from blockstore.api.trees import locks
+from blockstore.gateway.fuse.cache import dir_leases
+
+LEASE_SECONDS = 3_600.0
+SETTINGS = ((locks, "EXPIRE_SECONDS"), (dir_leases, "IDLE_SECONDS"))
+
+if __name__ == "sitecustomize":
+    for module, name in SETTINGS:
+        setattr(module, name, LEASE_SECONDS)
