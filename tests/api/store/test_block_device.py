@@ -24,6 +24,7 @@ from blockstore.models.block import BLOCK_BYTES, DEVICE_BYTES_MAX, KIND, span_ke
 from blockstore.models.write_scheduler import WriteBatch
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import StoreVariant
+from tests.support.waiting import LIMIT_SECONDS
 
 SIZE = 4 * MiB + 700
 
@@ -319,7 +320,7 @@ async def test_concurrent_span_writes_share_stripes(tmp_path: Path) -> None:
             actual = await device.read(index * MiB, MiB)
             assert actual == content or (scopes[index].cancelled_caught and actual == bytes(MiB)), index
             if actual == content:
-                lookup, _ = await device._session.fetch_inline(span_key(index), 0, 0, -1, 10)
+                lookup, _ = await device._session.fetch_inline(span_key(index), 0, 0, -1, LIMIT_SECONDS)
                 n_shared += lookup.entry.extents[0].shard >= 0
         assert n_shared >= n_spans // 2
 
@@ -386,7 +387,7 @@ async def test_failed_write_never_overwrites_later_write(seed: int, tmp_path: Pa
     async with aio.open(tmp_path / "store") as store:
         created = await store.create_block_device("vm", n_blocks * BLOCK_BYTES)
         session = create_faulty_session(store)
-        writer = await take_over(session, trio.Event, 10)
+        writer = await take_over(session, trio.Event, LIMIT_SECONDS)
         device = BlockDevice(session, created.view, created.size, writer)
         session.arm(seed, 0.4)
         rng = session.rng
@@ -430,7 +431,7 @@ async def test_delayed_writes_of_previous_writer_are_fenced(tmp_path: Path) -> N
         for number in range(24):
             session = create_faulty_session(store)
             device = BlockDevice(
-                session, created.view, created.size, await take_over(session, trio.Event, 10)
+                session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
             )
             session.arm(number, 0.0)
             data = bytes([number + 1]) * lengths[number % 3]
@@ -475,7 +476,9 @@ async def test_buffer_can_be_reused_after_cancellation(size: int, tmp_path: Path
     async with aio.open(tmp_path / "store") as store:
         created = await store.create_block_device("vm", 3 * size)
         session = create_faulty_session(store)
-        device = BlockDevice(session, created.view, created.size, await take_over(session, trio.Event, 10))
+        device = BlockDevice(
+            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+        )
         session.gate = trio.Event()
         buffer = bytearray(b"c" * size)
         contents: list[bytes | bytearray] = [b"a" * size, b"b" * size, buffer]
@@ -502,7 +505,9 @@ async def test_concurrent_writers_keep_sharing_batches(tmp_path: Path) -> None:
     async with aio.open(tmp_path / "store") as store:
         created = await store.create_block_device("vm", n_tasks * MiB)
         session = create_faulty_session(store)
-        device = BlockDevice(session, created.view, created.size, await take_over(session, trio.Event, 10))
+        device = BlockDevice(
+            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+        )
 
         async def write(task: int) -> None:
             for index in range(n_writes):
@@ -520,7 +525,9 @@ async def test_cancelled_writer_does_not_affect_shared_batch(tmp_path: Path) -> 
     async with aio.open(tmp_path / "store") as store:
         created = await store.create_block_device("vm", n_blocks * BLOCK_BYTES)
         session = create_faulty_session(store)
-        device = BlockDevice(session, created.view, created.size, await take_over(session, trio.Event, 10))
+        device = BlockDevice(
+            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+        )
         session.arm(31, 0.3)  # with this seed the first request fails
         scopes = [trio.CancelScope() for _ in range(n_blocks)]
         doomed = random.Random(7).sample(range(n_blocks), 40)

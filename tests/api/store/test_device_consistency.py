@@ -132,8 +132,8 @@ async def test_writer_waits_until_hold_is_released_or_expires(
     async with aio.open(tmp_path / "store") as store:
         device = await store.create_block_device("vm", MiB)
         session = store.session("vm", KIND)
-        sequence, mark = await fetch_mark(session, 5)
-        held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, 5)
+        sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
+        held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         done = trio.Event()
 
         async def write() -> None:
@@ -145,13 +145,13 @@ async def test_writer_waits_until_hold_is_released_or_expires(
             await async_wait_until(lambda: done.is_set() or holds_seen.count(b"12345678") >= 3)
             assert not done.is_set()
             assert await device.read(0, 1) == b"\0"
-            await put_mark(session, mark, held, 5)
+            await put_mark(session, mark, held, LIMIT_SECONDS)
             await done.wait()
         # This hold is never released.
         monkeypatch.setattr(fencing, "HOLD_SECONDS", 0.4)
         started = trio.current_time()
-        sequence, mark = await fetch_mark(session, 5)
-        await put_mark(session, WriterRecord(mark.token, b"87654321"), sequence, 5)
+        sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
+        await put_mark(session, WriterRecord(mark.token, b"87654321"), sequence, LIMIT_SECONDS)
         await device.write(0, b"y" * BLOCK_BYTES)
         assert trio.current_time() - started > 0.3
         await (await store.block_device("vm", writable=True)).write(0, b"z")
@@ -214,11 +214,11 @@ async def test_abandoned_hold_is_taken_over(tmp_path: Path, monkeypatch: pytest.
     async with aio.open(tmp_path / "store") as store:
         await store.create_block_device("vm", MiB)
         session = store.session("vm", KIND)
-        sequence, mark = await fetch_mark(session, 5)
-        await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, 5)
+        sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
+        await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         (taken,) = await store.snapshot_block_devices(["vm"], "s")
         assert (taken.device, taken.name) == ("vm", "s")
-        assert (await fetch_mark(session, 5))[1] == mark
+        assert (await fetch_mark(session, LIMIT_SECONDS))[1] == mark
 
 
 # Client-side index cache
@@ -239,7 +239,9 @@ async def test_writer_caches_key_lookups(tmp_path: Path) -> None:
         created = await store.create_block_device("vm", 4 * MiB)
         # pyright: ignore[reportPrivateUsage]
         session = LookupCountingSession(created._session.cluster, "vm", KIND)
-        device = BlockDevice(session, created.view, created.size, await take_over(session, trio.Event, 10))
+        device = BlockDevice(
+            session, created.view, created.size, await take_over(session, trio.Event, LIMIT_SECONDS)
+        )
         await device.write(0, b"1" * 2 * MiB)
         await device.write(5 * BLOCK_BYTES, b"2" * BLOCK_BYTES)
         for _ in range(2 * MISSES_MAX):

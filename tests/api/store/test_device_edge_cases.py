@@ -276,7 +276,11 @@ async def test_concurrent_group_snapshots_all_succeed(store: aio.Store) -> None:
 
 async def fetch_writers(store: aio.Store, name: str) -> object:
     """Return the writer mark, or None for the blocking API, which exposes no sessions."""
-    return (await fetch_mark(store.session(name, KIND), 5))[1] if isinstance(store, aio.Store) else None
+    return (
+        (await fetch_mark(store.session(name, KIND), LIMIT_SECONDS))[1]
+        if isinstance(store, aio.Store)
+        else None
+    )
 
 
 async def test_fenced_writer_fails_on_first_write(tmp_path: Path) -> None:

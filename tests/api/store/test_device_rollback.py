@@ -17,6 +17,7 @@ from blockstore.codec.messages import SnapshotRecord
 from blockstore.errors import InvalidRequest, NotFound, TakenOver
 from blockstore.ids import KiB, MiB
 from tests.api.named_errors import raises_for
+from tests.support.waiting import LIMIT_SECONDS
 
 
 async def write_anywhere(device: aio.BlockDevice, rng: random.Random) -> None:
@@ -85,8 +86,8 @@ async def test_rollback_does_not_overwrite_new_writer(
     async def take_safety(session: VolumeSession, *args: Any) -> SnapshotRecord:
         """Take the safety snapshot, then let another writer take over."""
         record = await history.take_safety_snapshot(session, *args)
-        writer = await take_over(session, UnusedEvent, 10)
-        await DeviceWriter(session, writer, 10).write(MiB, memoryview(b"mine"))
+        writer = await take_over(session, UnusedEvent, LIMIT_SECONDS)
+        await DeviceWriter(session, writer, LIMIT_SECONDS).write(MiB, memoryview(b"mine"))
         return record
 
     monkeypatch.setattr(rollback, "take_safety_snapshot", take_safety)

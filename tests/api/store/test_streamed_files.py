@@ -28,6 +28,7 @@ from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import HIDDEN, ListKeys
 from blockstore.errors import AlreadyExists, InvalidRequest, Unavailable
+from tests.support.waiting import LIMIT_SECONDS
 
 PART = 1_000
 DATA = random.Random(1).randbytes(5 * PART + 7)
@@ -54,7 +55,7 @@ def blocking(tmp_path: Path) -> Iterator[blockstore.Bucket]:
 
 
 async def count_hidden(bucket: aio.Bucket) -> int:
-    return len((await bucket._session.fetch_page(ListKeys(HIDDEN), 20.0)).entries)
+    return len((await bucket._session.fetch_page(ListKeys(HIDDEN), LIMIT_SECONDS)).entries)
 
 
 @pytest.mark.usefixtures("no_local_disk")

@@ -15,6 +15,7 @@ from blockstore.codec.messages import ADD
 from blockstore.errors import DeadlineExceeded
 from blockstore.models.tree import LINKS, SIZE, Inode, inode_key, orphan_key, span_key
 from blockstore.models.tree_rules import TreeTransaction
+from tests.support.waiting import LIMIT_SECONDS
 
 MIB = 1 << 20
 
@@ -23,7 +24,7 @@ def damage(tree, *changes) -> None:
     change = TreeTransaction()
     for make in changes:
         make(change)
-    tree._run(lambda async_tree: commit(async_tree.session, change, 5.0))
+    tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
 
 
 def test_tree_is_consistent_after_normal_use(tree) -> None:

@@ -9,6 +9,7 @@ import pytest
 from blockstore.codec.messages import VolumeInfo
 from tests.api.trees.test_random import content, outcome, step
 from tests.support.seeds import seeds
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def format_diff(tree, since, until=None, path="/"):
@@ -119,10 +120,14 @@ def test_rmtree_removes_many_files_in_few_requests(tree) -> None:
         nonlocal n_removed
         n_removed += n_names
 
-    sequence = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), 5.0)).facts["sequence"]
+    sequence = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+        "sequence"
+    ]
     tree.rmtree("/a", count)
     assert (
-        tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), 5.0)).facts["sequence"]
+        tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+            "sequence"
+        ]
         - sequence
         < 40
     )

@@ -33,7 +33,8 @@ def test_create_read_range_list_and_delete(s3: SeaweedServer) -> None:
     assert files.read("a/b") == content
     assert files.read("a/b", 100, 50) == content[100:150]
     assert files.read("a/b", -8) == content[-8:]
-    assert before - 1 <= files.clock() <= time.time() + 1  # The server reports whole seconds.
+    now = files.clock()
+    assert before - 1 <= now <= time.time() + 1  # The server reports whole seconds.
     files.create("a/c/d", [b""])
     assert sorted((entry.name, entry.size) for entry in files.list("a")) == [
         ("a/b", len(content)),

@@ -27,6 +27,7 @@ from blockstore.ids import KiB
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.net.blocking_caller import BlockingCaller, run
 from blockstore_cli.dev import wait_until_settled
+from tests.support.waiting import LIMIT_SECONDS
 
 SECURITIES: tuple[Security, ...] = ("tls", "plain")
 
@@ -174,11 +175,11 @@ def test_node_rejects_connection_meant_for_another(place: Path) -> None:
     ):
         node_config = NodeDirectory(cluster.nodes[0].directory).read()
         right = Address(node_config.host, node_config.port, cluster=node_config.cluster, node=1)
-        run(caller.call(right, Ping(), (), caller.now() + 10))
+        run(caller.call(right, Ping(), (), caller.now() + LIMIT_SECONDS))
         for wrong in (replace(right, cluster="another"), replace(right, node=2)):
             pattern = f"Expected {wrong.meant}.* {right.meant}"
             with pytest.raises(WrongNode, match=pattern):
-                run(caller.call(wrong, Ping(), (), caller.now() + 10))
+                run(caller.call(wrong, Ping(), (), caller.now() + LIMIT_SECONDS))
 
 
 @pytest.mark.usefixtures("containers")

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,7 +21,6 @@ from blockstore.volume.maintenance import repair_driver, tasks
 from tests.support.waiting import wait_until
 
 VALUE = os.urandom(1 * MiB // 10)
-TIMEOUT = 20.0
 CONCURRENCY = 8
 
 
@@ -48,7 +46,7 @@ def fill(bucket: blockstore.Bucket, prefix: str = "") -> list[str]:
 
     def put(name: str) -> str | None:
         try:
-            bucket.put(name, VALUE, timeout=TIMEOUT)
+            bucket.put(name, VALUE)
         except NoSpace:
             return None
         return name
@@ -69,7 +67,7 @@ def put_when_there_is_space(bucket: blockstore.Bucket) -> None:
 
     def try_put() -> bool:
         with suppress(NoSpace):
-            bucket.put("again", VALUE, timeout=TIMEOUT)
+            bucket.put("again", VALUE)
             return True
         return False
 
@@ -96,10 +94,10 @@ def test_a_full_store_deletes_and_is_writable_again(tmp_path: Path, monkeypatch:
         bucket = store.bucket("b")
         names += fill(bucket, "more ")  # Use up the space that closing reclaimed.
         with pytest.raises(NoSpace):
-            bucket.put("large", os.urandom(64 * MiB), timeout=TIMEOUT)
+            bucket.put("large", os.urandom(64 * MiB))
         assert bucket.get(names[0]) == VALUE
         with ThreadPoolExecutor(CONCURRENCY) as pool:
-            list(pool.map(partial(bucket.delete, timeout=TIMEOUT), names))
+            list(pool.map(bucket.delete, names))
         assert list(bucket.list()) == []
         with pytest.raises(NotFound):
             bucket.get(names[0])
@@ -132,7 +130,7 @@ def put_soon(path: Path, name: str, value: bytes) -> None:
     def try_put() -> bool:
         try:
             with blockstore.open(path) as store:
-                store.bucket("b").put(name, value, timeout=TIMEOUT)
+                store.bucket("b").put(name, value)
         except NoSpace:
             return False
         return True
@@ -147,12 +145,12 @@ def test_put_that_fails_with_no_space_leaks_no_space(tmp_path: Path, monkeypatch
     with blockstore.open(tmp_path / "store") as store:
         bucket = store.create_bucket("b")
         with pytest.raises(NoSpace):
-            bucket.put("too large", large + large, timeout=TIMEOUT)
+            bucket.put("too large", large + large)
         put_when_there_is_space(bucket)
     for _ in range(2):
         put_soon(tmp_path / "store", "fits", large)
         with blockstore.open(tmp_path / "store") as store, pytest.raises(NoSpace):
-            store.bucket("b").put("too much", large, timeout=TIMEOUT)
+            store.bucket("b").put("too much", large)
         with blockstore.open(tmp_path / "store") as store:
             assert store.bucket("b").get("fits") == large
             store.bucket("b").delete("fits")
@@ -167,7 +165,7 @@ def test_briefly_opened_store_deletes_strays(tmp_path: Path, monkeypatch: pytest
         with blockstore.open(tmp_path / "store") as store:
             bucket = store.create_bucket("b")
             bucket.put("kept", VALUE)
-            bucket.put("large", os.urandom(65 * MiB), timeout=TIMEOUT)  # Fills and seals one chunk.
+            bucket.put("large", os.urandom(65 * MiB))  # Fills and seals one chunk.
             bucket.delete("large")
     monkeypatch.setattr(ChunkTable, "take_dropped", lambda _: [])  # As if a checkpoint covered the drop.
     assert used_bytes(tmp_path) > 64 * MiB

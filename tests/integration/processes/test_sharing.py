@@ -336,7 +336,8 @@ def test_slow_client_does_not_blame_the_server(directory: Path, monkeypatch: pyt
 
     with held(directory):
         monkeypatch.setattr(shared_directory, "FrameWire", build_slowly)
-        with wait_until(lambda: try_open(directory, timeout=2)) as store:
+        # A bound on real time: with retries, a client whose deadline has passed could succeed by chance.
+        with blockstore.open(directory, timeout=2) as store:
             assert store.bucket("b").get("x") == b"1"
 
 

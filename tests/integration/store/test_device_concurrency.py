@@ -99,8 +99,13 @@ async def held_device(
 ) -> tuple[aio.BlockDevice, VolumeSession, WriterRecord, int]:
     device = await store.create_block_device("vm", MiB)
     session = store.session("vm", KIND)
-    sequence, mark = await fetch_mark(session, 5)
-    return device, session, mark, await put_mark(session, WriterRecord(mark.token, hold), sequence, 5)
+    sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
+    return (
+        device,
+        session,
+        mark,
+        await put_mark(session, WriterRecord(mark.token, hold), sequence, LIMIT_SECONDS),
+    )
 
 
 @pytest.fixture
@@ -131,8 +136,8 @@ async def test_changes_wait_while_writes_are_frozen(
         device = await store.create_block_device("vm", MiB)
         await device.write(MiB // 2, b"former")
         session = store.session("vm", KIND)
-        sequence, mark = await fetch_mark(session, 5)
-        held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, 5)
+        sequence, mark = await fetch_mark(session, LIMIT_SECONDS)
+        held = await put_mark(session, WriterRecord(mark.token, b"12345678"), sequence, LIMIT_SECONDS)
         is_done = False
 
         async def make_change() -> None:
@@ -144,7 +149,7 @@ async def test_changes_wait_while_writes_are_frozen(
             assert await device.read(MiB // 2, 6) == b"former"
             nursery.start_soon(make_change)
             for _ in range(20):
-                await fetch_mark(session, 5)  # as many requests as the change could need
+                await fetch_mark(session, LIMIT_SECONDS)  # as many requests as the change could need
             assert not is_done
             reader = await store.block_device("vm")
             assert (reader.size, await reader.read(MiB // 2, 6), await reader.read(5, 1)) == (
@@ -152,7 +157,7 @@ async def test_changes_wait_while_writes_are_frozen(
                 b"former",
                 b"\0",
             )
-            await put_mark(session, mark, held, 5)
+            await put_mark(session, mark, held, LIMIT_SECONDS)
         assert is_done
 
 
@@ -161,11 +166,11 @@ async def test_growing_waits_while_writes_are_frozen(tmp_path: Path) -> None:
     async with aio.open(tmp_path / "store") as store:
         _, session, mark, held = await held_device(store, b"12345678")
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(grow, session, 2 * MiB, 5)
+            nursery.start_soon(grow, session, 2 * MiB, LIMIT_SECONDS)
             for _ in range(20):
-                await fetch_mark(session, 5)
+                await fetch_mark(session, LIMIT_SECONDS)
             assert (await store.block_device("vm")).size == MiB
-            await put_mark(session, mark, held, 5)
+            await put_mark(session, mark, held, LIMIT_SECONDS)
         assert (await store.block_device("vm")).size == 2 * MiB
 
 
@@ -174,9 +179,9 @@ async def test_growing_ignores_an_abandoned_freeze(tmp_path: Path, monkeypatch: 
     async with aio.open(tmp_path / "store") as store:
         device, session, _, _ = await held_device(store, b"12345678")
         with trio.fail_after(LIMIT_SECONDS):
-            await grow(session, 2 * MiB, 5)
+            await grow(session, 2 * MiB, LIMIT_SECONDS)
             await device.write(2 * MiB - 1, b"x")
-        assert not (await fetch_mark(session, 5))[1].hold, "the writer has cleared the freeze"
+        assert not (await fetch_mark(session, LIMIT_SECONDS))[1].hold, "the writer has cleared the freeze"
 
 
 @pytest.mark.parametrize("failing", ["one", "two"])
@@ -198,7 +203,7 @@ async def test_failed_group_snapshot_leaves_no_snapshot_or_freeze(
                 await store.snapshot_block_devices(["one", "two"], "s")
         for device in devices:
             assert await device.snapshots() == []
-            assert not (await fetch_mark(store.session(device.name, KIND), 5))[1].hold
+            assert not (await fetch_mark(store.session(device.name, KIND), LIMIT_SECONDS))[1].hold
             await device.write(0, b"it goes on")
         assert len(await store.snapshot_block_devices(["one", "two"], "s")) == 2
 

@@ -13,7 +13,7 @@ from blockstore.control.state.views import disk_key
 from blockstore.errors import NotFound
 from blockstore.ids import KiB
 from tests.support.node_harness import NodeHarness, running
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 
 async def test_each_object_has_its_own_chunks_and_an_empty_one_has_none(tmp_path: Path) -> None:
@@ -46,5 +46,5 @@ async def let_a_disk_leave(embedded: NodeHarness) -> None:
     control = embedded.node.control
     disk = control.views.disks()[0]
     put = (disk_key(disk.disk), encode_record(replace(disk, state="leaving")))
-    request, deadline = control.next_request(), embedded.node.backend.clock.now() + 10
+    request, deadline = control.next_request(), embedded.node.backend.clock.now() + LIMIT_SECONDS
     await control.transact((), (put,), request=request, deadline=deadline)

@@ -13,6 +13,7 @@ from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.loop.step import current_step
 from blockstore.runtime.net.memory_rpc import MemoryNetwork, RoutedNetwork
 from tests.support.rpc_harness import RpcHarness
+from tests.support.waiting import LIMIT_SECONDS
 
 HERE = Address("memory", 1)
 PEER = Peer("local", "me", "admin")
@@ -30,7 +31,7 @@ async def test_bytes_are_passed_without_a_copy_and_buffers_are_not() -> None:
         network.attach(HERE, handler, PEER)
         data, buffer = bytes(100), bytearray(100)
         for payload in ([data], [memoryview(data)[10:20]], [buffer], [memoryview(buffer)], [data, data]):
-            await network.channel(HERE).call(Ping(), payload, clock.now() + 5)
+            await network.channel(HERE).call(Ping(), payload, clock.now() + LIMIT_SECONDS)
         assert [view.obj is data for view in views] == [True, True, False, False, False]
         assert [len(view) for view in views] == [100, 10, 100, 100, 200]
 
@@ -44,7 +45,7 @@ async def test_an_answers_buffer_is_passed_and_comes_back_when_released() -> Non
     clock = RealClock()
     async with MemoryNetwork(clock) as network:
         network.attach(HERE, handler, PEER)
-        answer = await network.channel(HERE).call(Ping(), [], clock.now() + 5)
+        answer = await network.channel(HERE).call(Ping(), [], clock.now() + LIMIT_SECONDS)
         assert answer.payload.view.obj is buffer
         assert not returned
         answer.payload.release()
@@ -71,8 +72,8 @@ async def test_handler_sees_caller_identity() -> None:
     async with MemoryNetwork(clock) as network:
         network.attach(HERE, handler, PEER)
         node = Peer("node", "3", "node")
-        await network.channel(HERE).call(Ping(), [], clock.now() + 5)
-        await network.as_peer(node, "machine 3").channel(HERE).call(Ping(), [], clock.now() + 5)
+        await network.channel(HERE).call(Ping(), [], clock.now() + LIMIT_SECONDS)
+        await network.as_peer(node, "machine 3").channel(HERE).call(Ping(), [], clock.now() + LIMIT_SECONDS)
         assert seen == [PEER, node]
 
 
@@ -101,10 +102,10 @@ async def test_call_posted_in_step_is_answered_at_its_end() -> None:
     clock, answers = RealClock(), list[object]()
     async with MemoryNetwork(clock) as network:
         network.attach(HERE, lambda call: call.respond(Ok()), PEER)
-        await network.channel(HERE).call(Ping(), [], clock.now() + 5)
+        await network.channel(HERE).call(Ping(), [], clock.now() + LIMIT_SECONDS)
         step = current_step()
         step.begin()
-        network.channel(HERE).post(Ping(), [], clock.now() + 5, answers.append)
+        network.channel(HERE).post(Ping(), [], clock.now() + LIMIT_SECONDS, answers.append)
         assert not answers  # never from inside `post`
         step.end()
         assert [type(answer) for answer in answers] == [RpcResponse]

@@ -18,7 +18,7 @@ from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.maintenance import clones, flatten, tasks
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 from tests.support.node_harness import VOLUME, NodeHarness, client, running
-from tests.support.waiting import async_wait_until
+from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
 LARGE = random.Random(1).randbytes(300 * KiB)
 LATER = random.Random(2).randbytes(300 * KiB)
@@ -139,7 +139,7 @@ async def test_lost_fragment_needed_only_by_clones_is_rebuilt(tmp_path: Path) ->
         _, clone = await cloned(harness, "replicated(3,domain=disk)")
         await harness.store.delete_bucket("parent")
         disks = list(harness.node.disks.values())
-        entries = await clone._session.look_up_locations([b"large"], 0, 10.0)
+        entries = await clone._session.look_up_locations([b"large"], 0, LIMIT_SECONDS)
         assert entries[0] is not None
         chunk = entries[0].entry.extents[0].chunk
         assert chunk.volume == VOLUME
