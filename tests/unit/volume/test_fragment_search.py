@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio.testing
 
+from blockstore.codec.files.run_file import CheckpointManifest, CheckpointRoot, RunInfo, encode_manifest
 from blockstore.codec.messages import FindFragments, FragmentList, FragmentState, Placement
-from blockstore.errors import Unavailable
+from blockstore.errors import QuorumLost, Unavailable
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Payload, RpcResponse
+from blockstore.volume.journal import takeover_driver
 from blockstore.volume.journal.fragment_search import find_fragments, locate_chunks
 from tests.unit.volume.control_in_memory import FakeControlPlane, world_of
 
@@ -73,3 +76,32 @@ async def test_only_responding_disks_count_as_searched(
     assert [(state.disk, state.chunk) for state in states] == [(1, A)]
     assert searched == {1, 4}
     assert nodes.epochs == {7}
+
+
+async def test_takeover_loads_a_checkpoint_whose_chunks_have_moved(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A parent moved the manifest and a run of its clone while the clone had no owner."""
+    run = RunInfo((), {B: place(2)}, size=10, sequence=1, n_keys=1, index_at=0)
+    manifest = encode_manifest(A.volume, CheckpointManifest(1, A, 0, (run,), (), (), ()))
+    root = CheckpointRoot(1, 1, len(manifest), (), {A: place(1)}, A, 0, A.volume)
+    nodes.has = {3: [(A, 0)], 4: [(B, 0)]}
+
+    def check_readable(target: CheckpointRoot | RunInfo) -> None:
+        [(chunk, placement)] = target.placements.items()
+        if (chunk, 0) not in nodes.has.get(placement.disks[0], ()):
+            raise QuorumLost(f"Chunk {chunk}", 0, 1)
+
+    async def read_manifest(reader: object, target: CheckpointRoot, *_: object) -> memoryview:
+        check_readable(target)
+        return memoryview(manifest)
+
+    async def load_run(reader: object, state: object, target: RunInfo, *_: object) -> None:
+        check_readable(target)
+
+    monkeypatch.setattr(nodes.world, "reader", None, raising=False)
+    monkeypatch.setattr(takeover_driver, "_read_tail", read_manifest)
+    monkeypatch.setattr(takeover_driver, "load_run", load_run)
+    loaded_root, [loaded_run] = await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+    assert loaded_root.placements == {A: place(3)}
+    assert loaded_run.placements == {B: place(4)}

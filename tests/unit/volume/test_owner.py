@@ -256,6 +256,16 @@ def test_members_are_notified_once_seal_is_durable() -> None:
     assert bench.owner.take_sealed() == []
 
 
+def test_members_are_sealed_after_a_reference_that_waited_in_the_journal() -> None:
+    bench = Bench()
+    chunk = grant(bench, 2)
+    bench.put(b"key", chunk, offset=40)
+    bench.owner.end_chunk(chunk, [])
+    bench.commit()
+    assert isinstance(bench.results[-1], WriteResponse)
+    assert bench.owner.take_sealed() == [PendingSeal(chunk, PLACEMENT.disks, 50)]
+
+
 def test_only_own_session_seals_chunk_and_not_below_committed() -> None:
     bench = Bench()
     chunk = grant(bench, 2)

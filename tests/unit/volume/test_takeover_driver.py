@@ -19,6 +19,7 @@ from blockstore.node.disk.fragment_store import FragmentStore, OnStates
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.chunks.table import OPEN
 from blockstore.volume.journal.fencing_driver import GATHER_SECONDS, _fence_round
+from blockstore.volume.journal.tail import JournalTails
 from blockstore.volume.journal.takeover import FenceProgress, UnsealedChunk
 from blockstore.volume.journal.writer_driver import JournalDriver
 from tests.support.node_harness import VOLUME, running
@@ -106,3 +107,18 @@ async def test_fence_awaits_a_silent_member_only_until_it_is_down(
     await _fence_round(world, record, fencing)
     assert waited_until[-1] == pytest.approx(expected_seconds)
     assert fencing.ends() == {chunk: 10}
+
+
+async def test_tail_on_a_single_disk_is_checkpointed_before_the_next_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise one flipped bit in the tail would prevent the replay of all later writes."""
+    async with running(tmp_path) as harness:
+        bucket = await harness.store.create_bucket("x")
+        await bucket.put("key", b"value")
+    assert not harness.checkpointed()
+    monkeypatch.setattr(JournalTails, "is_thin", True)
+    async with running(tmp_path) as harness:
+        bucket = await harness.store.bucket("x")
+        await bucket.put("later", b"value")
+        assert harness.checkpointed()
