@@ -33,6 +33,7 @@ from blockstore.codec.messages import Extent
 from blockstore.config import SHARD_ALIGN_BYTES
 from blockstore.ids import ChunkId, MiB
 from blockstore.placement.policy import Policy
+from blockstore.volume.chunks.entry import PACKED
 from blockstore.volume.chunks.table import JOURNAL, ChunkEntry
 
 ROUND_BYTES_MAX = 256 * MiB
@@ -103,7 +104,7 @@ def choose_chunks(
     live bytes, unless it is a single chunk.
     """
     journal_bytes = sum(entry.live_bytes for _, entry in candidates if entry.purpose == JOURNAL)
-    gain = sum(entry.stored_bytes - entry.live_bytes for _, entry in candidates)
+    gain = _reclaimable_bytes(candidates)
     is_below_threshold = journal_bytes < RETIRED_JOURNAL_BYTES_MIN and gain < GAIN_BYTES_MIN
     if is_below_threshold and not is_due and all(entry.matches_policy(policy) for _, entry in candidates):
         return ()
@@ -115,6 +116,24 @@ def choose_chunks(
             break
         chosen.append((chunk, entry))
     return chosen
+
+
+def _reclaimable_bytes(candidates: ChunkSelection) -> int:
+    """Estimate the bytes that emptying the candidates would free.
+
+    A few small values can fill less than half of their stripe. Repacking only these values would write the
+    same padding again, and the new chunk would be the next candidate.
+    """
+    if len(candidates) == 1 and _may_be_one_padded_stripe(candidates[0][1]):
+        return 0
+    return sum(entry.stored_bytes - entry.live_bytes for _, entry in candidates)
+
+
+def _may_be_one_padded_stripe(entry: ChunkEntry) -> bool:
+    """Return True if a packed chunk is no longer than one stripe with all its live values in one shard."""
+    k = entry.placement.k
+    stripe_bytes_max = min(k * entry.live_bytes, piece_bytes_max(k))
+    return entry.purpose == PACKED and entry.length <= unit_of(stripe_bytes_max, k)
 
 
 def pins_garbage(entry: ChunkEntry | None, written_bytes: int = 0) -> bool:

@@ -137,6 +137,26 @@ def test_packing_waits_for_sufficient_gain() -> None:
     assert len(choose_chunks([(OLD, entry(JOURNAL, 64 * MiB, 60 * MiB))] * 9, ONE_COPY)) == 4
 
 
+@pytest.mark.parametrize("sizes", [(5, 48, 48, 8, 8, 200), (1,), (65, 1)])
+def test_stripe_is_not_repacked_for_its_own_padding(
+    sizes: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("blockstore.volume.maintenance.packing.GAIN_BYTES_MIN", 1)
+    policy, placement = Policy(4, 2), Placement(4, 2, tuple(map(DiskId, range(1, 7))))
+
+    def packed(length: int, live_bytes: int) -> ChunkEntry:
+        return ChunkEntry(placement, 16 * MiB, PACKED, SessionId(1), length, live_bytes)
+
+    [stripe], _ = plan_stripes([item(number, size) for number, size in enumerate(sizes)], policy.k)
+    padded = packed(stripe.unit, sum(sizes))
+    assert 2 * padded.live_bytes < padded.stored_bytes
+    assert not choose_chunks([(OLD, padded)], policy)
+    assert choose_chunks([(OLD, padded)], Policy(2, 1))
+    assert choose_chunks([(OLD, padded), (NEW, padded)], policy)
+    assert choose_chunks([(OLD, packed(2 * stripe.unit, sum(sizes)))], policy)
+    assert choose_chunks([(OLD, packed(16 * MiB, 20 * MiB))], policy)
+
+
 def test_a_record_of_moves_stays_small() -> None:
     moves = [(b"key", number, ()) for number in range(1_234)]
     records = list(records_of(moves))
