@@ -1,6 +1,7 @@
-"""Recorded seeds that once found a bug, and at least one fixed seed of each simulator.
+"""At least one fixed seed of each simulator.
 
-Each simulator checks its own invariants. `tests/integration` runs other seeds.
+Each simulator checks its own invariants. `tests/integration` runs other seeds, and `make soak` replays
+the recorded seeds of the core and cluster simulations.
 """
 
 from __future__ import annotations
@@ -9,10 +10,8 @@ import pytest
 
 from tests.support.properties import raft_world
 from tests.support.simulation import mounts, trees
-from tests.support.simulation.cores import regression_seeds
 from tests.support.simulation.cores.timed import ACKNOWLEDGED_MIN, FAULTS_MIN, run_timed
 from tests.support.simulation.cores.walk import STEPS, run_walk
-from tests.support.simulation.regression_seeds import REGRESSION_SEED
 from tests.support.simulation.report import show
 from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, run_seed
 
@@ -21,22 +20,20 @@ RAFT_SEEDS = (*range(30), 2_981_232)
 
 
 def test_cluster() -> None:
-    outcome = run_seed(REGRESSION_SEED)
+    outcome = run_seed(12)
     assert not outcome.violations, show(outcome)
     assert outcome.n_faults == N_FAULTS, show(outcome)
     assert outcome.n_acknowledged >= OPERATIONS_MIN, show(outcome)
 
 
-@pytest.mark.parametrize("seed", regression_seeds.TIMED)
-def test_cores_timed(seed: int) -> None:
-    report = run_timed(seed)
+def test_cores_timed() -> None:
+    report = run_timed(12)
     assert report.n_faults >= FAULTS_MIN
     assert report.n_acknowledged >= ACKNOWLEDGED_MIN
 
 
-@pytest.mark.parametrize("seed", regression_seeds.WALKS)
-def test_cores_walk(seed: int) -> None:
-    assert run_walk(seed).n_steps >= STEPS
+def test_cores_walk() -> None:
+    assert run_walk(3746).n_steps >= STEPS
 
 
 @pytest.mark.parametrize("seed", RAFT_SEEDS)

@@ -1,8 +1,8 @@
 """`python -m tests.search.soak --minutes 60`, or `make soak MINUTES=60`: run all searches with fresh seeds.
 
-Two rows of proofs run concurrently, and the proofs of a row share the minutes. Each proof prints its counts,
-its seeds and, for a failure, the command that reproduces it. Its output is saved in a file and the last lines
-are shown here.
+The recorded seeds are replayed first, which adds a few minutes. Then two rows of proofs run concurrently, and
+the proofs of a row share the minutes. Each proof prints its counts, its seeds and, for a failure, the command
+that reproduces it. Its output is saved in a file and the last lines are shown here.
 
 The run prints its seed first and derives each proof's first seed from it, so `make soak SEED=N` repeats the
 same sequences of seeds. How far a proof gets in its sequence depends on the machine. The proofs "openings"
@@ -46,6 +46,7 @@ class Proof:
     n_lines: int  # trailing output lines that form its summary
     takes_minutes: bool = True  # if False, it runs until done or until its share of time is over
     seed_option: str | None = None  # the option that sets its first seed
+    hang_minutes: float | None = None  # if set, it must finish, and this limit replaces its share
 
     def command(self, minutes: float, seed: int) -> list[str]:
         command = [sys.executable, *self.arguments]
@@ -57,8 +58,19 @@ class Proof:
         return command
 
     def limit_seconds(self, minutes: float) -> float:
+        if self.hang_minutes is not None:
+            return 60 * self.hang_minutes
         return 60 * (minutes * self.share + (GRACE_MINUTES if self.takes_minutes else 0))
 
+
+RECORDED_SEEDS = Proof(
+    "recorded seeds",
+    ("-m", "tests.search.recorded_seeds"),
+    share=0.0,
+    n_lines=8,
+    takes_minutes=False,
+    hang_minutes=60.0,
+)
 
 ROWS: tuple[tuple[Proof, ...], ...] = (
     (
@@ -171,7 +183,8 @@ def main() -> int:
     directory = Path(tempfile.mkdtemp(prefix="blockstore-soak-"))
     results = None
     try:
-        results = trio.run(soak, ROWS, options.minutes, directory, options.seed)
+        replayed = trio.run(soak, [[RECORDED_SEEDS]], options.minutes, directory, options.seed)
+        results = replayed + trio.run(soak, ROWS, options.minutes, directory, options.seed)
     except* KeyboardInterrupt:
         print(f"\nInterrupted. The output so far is in {directory}.")
     if results is None:
@@ -227,7 +240,7 @@ async def _run(proof: Proof, minutes: float, seed: int, output: Path) -> SoakRes
         )
         returned = result.returncode
     state: State = "held" if returned == 0 else "failed"
-    if returned is None and not proof.takes_minutes:
+    if returned is None and not proof.takes_minutes and proof.hang_minutes is None:
         state = "unfinished"
     return SoakResult(proof, state, time.monotonic() - started_at, output)
 

@@ -9,18 +9,13 @@ import pytest
 from tests.support.simulation.coverage import (
     COVERING_SEEDS,
     RETIRED_PURPOSES,
+    RETIRING_COVERAGE_SEEDS,
     SEARCH_ADVICE,
     SEARCH_RETIRING_ADVICE,
     find_gaps,
     run_retiring_seed,
 )
-from tests.support.simulation.parallel import run_shares, share_seeds
-from tests.support.simulation.regression_seeds import (
-    REGRESSION_SEED,
-    REGRESSION_SEEDS,
-    RETIRING_COVERAGE_SEEDS,
-    RETIRING_SEEDS,
-)
+from tests.support.simulation.parallel import run_shares
 from tests.support.simulation.report import SeedTotals, show
 from tests.support.simulation.seed import N_FAULTS, OPERATIONS_MIN, SeedOutcome
 
@@ -66,15 +61,9 @@ def test_seed_is_deterministic_across_processes(outcomes: list[SeedOutcome]) -> 
     assert first == second, f"seed {seed}"
 
 
-def test_recorded_seeds() -> None:
-    seeds = [seed for seed in REGRESSION_SEEDS if seed != REGRESSION_SEED]
-    failed = [show(outcome) for outcome in run_shares(share_seeds(seeds)) if outcome.violations]
-    assert not failed, "\n".join(failed)
-
-
-def test_recorded_seeds_that_retire_open_chunks() -> None:
+def test_seeds_retire_both_kinds_of_open_chunks() -> None:
     retired: set[str] = set()
-    for seed in sorted({*RETIRING_SEEDS, *RETIRING_COVERAGE_SEEDS}):
+    for seed in RETIRING_COVERAGE_SEEDS:
         outcome, purposes = run_retiring_seed(seed)
         assert not outcome.violations, show(outcome)
         retired |= purposes

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 import trio
 
-from tests.search.soak import ROWS, Proof, exit_code, soak, verdict
+from tests.search.soak import RECORDED_SEEDS, ROWS, Proof, exit_code, main, soak, verdict
 from tests.support.waiting import LIMIT_SECONDS
 
 
@@ -82,6 +83,20 @@ async def test_hanging_proof_fails(
     results = await soak([[proof("hangs", "import signal; signal.pause()", share=0.0)]], 1.0, tmp_path, 7)
     assert verdict(results) == "0 of 1 proofs held; FAILED: hangs."
     assert exit_code(results) == 1
+
+
+def test_recorded_seeds_run_first_and_must_finish(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    hanging = replace(RECORDED_SEEDS, arguments=("-c", "import signal; signal.pause()"), hang_minutes=0.001)
+    monkeypatch.setattr("tests.search.soak.RECORDED_SEEDS", hanging)
+    monkeypatch.setattr("tests.search.soak.ROWS", [[proof("search", "pass")]])
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr("sys.argv", ["soak"])
+    assert main() == 1
+    output = capsys.readouterr().out
+    assert output.index("== recorded seeds") < output.index("search: python")
+    assert "1 of 2 proofs held; FAILED: recorded seeds." in output
 
 
 def test_empty_run_fails() -> None:

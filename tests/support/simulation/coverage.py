@@ -18,6 +18,9 @@ from tests.support.simulation.settings import RETIRING
 COVERING_SEEDS = (748, 1642, 3138, 3787, 4498, 553, 29)
 """Together they inject every kind of fault. Seed 29 has machines with several nodes."""
 
+RETIRING_COVERAGE_SEEDS = (59, 593)
+"""Together they retire a journal chunk and a packed chunk with `settings.RETIRING`."""
+
 RETIRED_PURPOSES = frozenset({JOURNAL, PACKED})
 
 SEARCH_ADVICE = "Find seeds for COVERING_SEEDS with `python -m tests.search.simulation --cover 1-200`."

@@ -1,35 +1,83 @@
-"""Regression seeds of the full-cluster simulation.
+"""Seeds of the full-cluster simulation that have found bugs.
 
-A seed reproduces its scenario only until a change to the faults or workload alters the random draws.
+`make soak` replays them first, and `python -m tests.search.recorded_seeds` replays them alone.
 """
 
 from __future__ import annotations
 
-REGRESSION_SEEDS: dict[int, str] = {
-    12: "a clone had no owner any more: a run that it shares had moved, and who began to own it did not look",
-    15: "a client's chunk ended at a length that too few members had, and was to be repaired for ever",
-    16: "a chunk stayed open for as long as its client was there, though one member never had it",
-    1: "a node did not start again when a sector of its vote file could not be read",
-    451561132: "a run's chunk ended where a disk that had lost a write said, below what the run needs",
-    955656876: "a clone looked so rarely for what it needs that it knew too few fragments that had moved",
-    4: "a node was called free to stop and to go though its disk, which had failed a read, had the last copy",
-    8: "the same; and an owner did not say whom it needs when it had not heard that a node was back",
-    631030793: "a takeover kept what one disk alone had of an erasure-coded chunk: all said that it was lost",
-    632154402: "a disk lost its header of the journal's chunk, said it had none, and the chunk ended empty",
-    10000: "a fragment whose seal was on its way to a slow disk was called damaged by scrubbing",
-    2: "a disk whose first listing failed waited for all other disks, and status understated the redundancy",
-    57: "the oracle took a moment for calm in which a slow link had made one of three voters fall silent",
+from tests.support.simulation.recorded_bug import RecordedBug
+
+REGRESSION_SEEDS: dict[int, RecordedBug] = {
+    12: RecordedBug(
+        "A clone got no owner, because its takeover did not search for a shared run that had moved.",
+        ("takeover_does_not_locate_moved_runs",),
+    ),
+    15: RecordedBug(
+        "A client's chunk was sealed at a length that too few members had, so its repair never finished.",
+        ("client_chunk_sealed_at_unreadable_length",),
+    ),
+    16: RecordedBug(
+        "A chunk that one member had never received stayed open for as long as its client was connected.",
+        ("chunk_stays_open_without_a_member",),
+    ),
+    1: RecordedBug(
+        "A node did not restart when a sector of its vote file was unreadable.",
+        ("raft_unreadable_vote_prevents_start",),
+    ),
+    451561132: RecordedBug(
+        "A chunk was sealed below the end of a run, at the length of a disk that had lost a write.",
+        ("run_ends_where_a_member_says",),
+    ),
+    955656876: RecordedBug(
+        "A clone searched for its parent's chunks too slowly to keep track of the fragments that moved.",
+        ("foreign_search_pauses_after_each_page",),
+    ),
+    4: RecordedBug(
+        "The status allowed stopping and removing a node whose suspect disk had the last copy of a chunk.",
+        ("suspect_disk_has_no_last_copy",),
+    ),
+    8: RecordedBug(
+        "The status ignored a last copy on a suspect disk, and trusted a report that an owner had sent "
+        "before it learned of a node's return.",
+        ("suspect_disk_has_no_last_copy", "report_from_before_a_return_is_trusted"),
+    ),
+    631030793: RecordedBug(
+        "A takeover kept an erasure-coded append that only one disk had, so the status reported lost data.",
+        ("takeover_keeps_what_nobody_can_read",),
+    ),
+    632154402: RecordedBug(
+        "A disk that had lost a journal fragment's header reported no fragment, so the chunk was sealed as "
+        "empty.",
+        ("lost_header_not_noticed",),
+    ),
+    10000: RecordedBug(
+        "A scrub reported a fragment as damaged while its seal was being written to a slow disk.",
+        ("fragment_damaged_by_its_own_seal",),
+    ),
+    2: RecordedBug(
+        "A disk whose first listing failed was retried after all other disks, and the status understated "
+        "the redundancy meanwhile.",
+        ("unverified_disk_waits_for_all_others",),
+    ),
+    57: RecordedBug(
+        "The oracle expected exact reports while a slow link made one of three voters appear offline.",
+        ("oracle_ignores_slow_links",),
+    ),
 }
-"""The bug that each seed found."""
+"""These seeds run without outages, `settings.RELAYED` and `settings.RETIRING`."""
 
-RETIRING_SEEDS: dict[int, str] = {
-    4: "the oracle missed a fragment that was repaired onto a node just before the node was stopped",
-    593: "the oracle expected exact reports while connection resets kept a new owner from listing a disk",
+RETIRING_SEEDS: dict[int, RecordedBug] = {
+    4: RecordedBug(
+        "The oracle missed a fragment that was repaired onto a node just before the node was stopped.",
+        ("oracle_misses_state_before_stop", "oracle_misses_state_before_restart"),
+    ),
+    593: RecordedBug(
+        "The oracle expected exact reports while connection resets kept a new owner from listing a disk.",
+        ("oracle_ignores_connection_resets",),
+    ),
+    902276593: RecordedBug(
+        "An owner repacked the same small values forever, because their padding counted as reclaimable.",
+        ("stripe_padding_counts_as_gain",),
+    ),
 }
-"""The bug that each seed found with `settings.RETIRING`."""
-
-RETIRING_COVERAGE_SEEDS = (59, 593)
-"""Seeds that, between them, retire a journal chunk and a packed chunk with `settings.RETIRING`."""
-
-REGRESSION_SEED = 12
-"""The seed that `make test` runs. Each costs several CPU seconds, so the others are integration tests."""
+"""These seeds run with `settings.RETIRING`."""

@@ -1,29 +1,48 @@
-"""Regression seeds of the core simulation, run by `tests/regression`.
+"""Seeds of the core simulation that have found bugs.
 
-A seed's behavior changes with the settings, so each entry also names a dedicated test or the fix.
+`make soak` replays them first, and `python -m tests.search.recorded_seeds` replays them alone.
 """
 
 from __future__ import annotations
 
-TIMED: dict[int, str] = {
-    465583783: "what an owner had written to one disk alone was replayed by the next, and told of; then a"
-    " bit of it flipped, and nobody could take the volume over (now a checkpoint has it first:"
-    " Fencing.is_thin)",
-    12: "the end of a journal chunk, recorded in control by an owner that died before its journal said so,"
-    " was sought anew by the next and found smaller: the chunk was sealed below it, and the volume was lost "
-    "(tests/unit/volume/test_takeover.py: a_journal_chunk_ends_where_control_says)",
-    38: "read_many gave a new value cut to the length of the one that it replaced meanwhile "
-    "(tests/unit/api/test_bucket.py: gives_all_of_a_value_that_is_replaced_while_it_is_read)",
-    82: "a data chunk was sealed at its members below a reference that waited in the journal: an"
-    " acknowledged value was lost (now the end is told when it is durable: take_ended in "
-    "volume/journal/owner.py)",
-    831: "a journal chunk of two members, one with a flipped bit, the other with an earlier end, could not be"
-    " read in one piece, and no owner took the volume over again (now it is read by halves: "
-    "tests/unit/chunk/test_with_nodes.py: what_no_member_has_whole_is_read_in_parts)",
-    529: "a sealed fragment whose delete had failed could not be read any more "
-    "(tests/unit/node/test_fragment_store.py: no_descriptor_is_left_files_are_closed)",
+from tests.support.simulation.recorded_bug import RecordedBug
+
+TIMED: dict[int, RecordedBug] = {
+    465583783: RecordedBug(
+        "A new owner continued a journal whose tail only one disk had. After a bit flip in that tail, no "
+        "takeover succeeded.",
+        ("thin_tail_is_not_secured", "writes_follow_a_thin_tail"),
+    ),
+    12: RecordedBug(
+        "A takeover sealed a journal chunk below the length that the control plane had recorded, and the "
+        "volume was lost.",
+        ("takeover_finds_a_named_end_anew",),
+    ),
+    38: RecordedBug(
+        "`read_many` truncated a concurrently replaced value to the length of its previous version.",
+        ("read_many_truncates_a_replaced_value",),
+    ),
+    82: RecordedBug(
+        "A chunk's members were sealed below a reference that waited in the journal, so an acknowledged "
+        "value was lost.",
+        ("members_sealed_before_the_journal",),
+    ),
+    831: RecordedBug(
+        "No takeover could read a journal chunk with a flipped bit on one member and a shorter fragment on "
+        "the other.",
+        ("damaged_members_are_not_combined",),
+    ),
+    529: RecordedBug(
+        "A sealed fragment was unreadable after its deletion had failed.",
+        ("fragment_unreadable_after_failed_delete",),
+    ),
 }
-WALKS: dict[int, str] = {
-    3746: "the simulation's own mistake: a node that learned of its claim and of its successor at once served"
-    " nevertheless, because its owner was begun by a task that was about to end",
+"""Seeds of `run_timed`."""
+
+WALKS: dict[int, RecordedBug] = {
+    3746: RecordedBug(
+        "A simulated node that learned of its claim and its successor in one step still served the volume.",
+        ("simulated_owner_starts_after_replacement",),
+    ),
 }
+"""Seeds of `run_walk`."""
