@@ -10,7 +10,6 @@ import select
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
@@ -27,6 +26,7 @@ from tests.support.mounts.crash_workload import FIXED_CONTENT, WORKLOADS
 from tests.support.mounts.exported import COMMAND, errno_of, signal_and_wait
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.processes.fixtures import cluster
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 __all__ = ["cluster"]
 
@@ -129,6 +129,7 @@ def test_fstab_helper_with_a_store_that_the_server_itself_serves(namespace, tmp_
         assert store.file_tree("home").read("a") == b"onetwothree"
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_killed_keeper_stores_everything_and_blocks_nothing(kept) -> None:
     keeper = kept.start("--alone")
     file = os.open(kept.path / "a", os.O_WRONLY | os.O_CREAT)
@@ -138,9 +139,7 @@ def test_killed_keeper_stores_everything_and_blocks_nothing(kept) -> None:
     with suppress(ProcessLookupError):
         signal_and_wait(server, 0)
     assert errno_of(os.close, file) in (errno.ENOTCONN, errno.ECONNABORTED)
-    began = time.monotonic()
     kept.start("--alone")
-    assert time.monotonic() - began < 25  # the old lock would expire after 30 s
     assert (kept.path / "a").read_bytes() == b"buffered"
     assert run_umount(kept.path) == 0
     assert not is_tree_mounted(kept.path)
@@ -173,6 +172,7 @@ def test_mount_outlasts_a_broken_credential_file(namespace, cluster, tmp_path) -
         kept.close()
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> None:
     keeper = kept.start("--alone")
     server = kept.read_pid("server")
@@ -180,9 +180,7 @@ def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> No
     unmount(kept.path, lazily=True)
     os.kill(server, signal.SIGKILL)
     assert keeper.end(0) == 0
-    began = time.monotonic()
     assert mount(place, kept.name).end() == 0
-    assert time.monotonic() - began < 25
 
 
 @pytest.fixture
@@ -198,6 +196,7 @@ def copy_mounts() -> Iterator[Callable[[], None]]:
         yield copy
 
 
+@pytest.mark.usefixtures("long_leases")
 def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, place, copy_mounts) -> None:
     keeper = kept.start("--alone")
     copy_mounts()
@@ -211,9 +210,7 @@ def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, pla
     assert keeper.end() == 0
     assert is_tree_mounted(kept.path)
     assert other.end() == 0
-    began = time.monotonic()
     kept.keepers.append(MountProcess(place, kept.name, kept.path))
-    assert time.monotonic() - began < 20  # the old lock would expire after 30 s
 
 
 def test_one_sigterm_unmounts_and_ends_all_copies(kept, copy_mounts) -> None:
@@ -240,7 +237,7 @@ def test_mount_on_top_is_not_unmounted(kept, place, is_exported) -> None:
     below = kept.start() if is_exported else kept.keepers[0]
     subprocess.run(["mount", "-t", "tmpfs", "other", kept.path], check=True)
     below.process.terminate()
-    assert select.select([below.process.stderr], [], [], 20)[0]
+    assert select.select([below.process.stderr], [], [], LIMIT_SECONDS)[0]
     assert "still in use" in below.process.stderr.readline()
     assert not is_tree_mounted(kept.path)
     unmount(kept.path)
@@ -292,29 +289,37 @@ def test_snapshot_mount_survives_a_crash(kept, store) -> None:
 
 @pytest.mark.parametrize("options", [(), ("--alone",)])
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGKILL])
-def test_programs_get_an_error_or_the_right_bytes(kept, store, number, options) -> None:
+def test_programs_get_an_error_or_the_right_bytes(kept, store, tmp_path, number, options) -> None:
     """After a handover, there is no error either. Readers never get one."""
     store.file_tree(kept.name).write("fixed", FIXED_CONTENT)
     keeper, rng = kept.start(*options), random.Random(number)
     command = [sys.executable, "-m", "tests.support.mounts.crash_workload"]
-    programs = {
-        kind: subprocess.Popen(
-            [*command, kind, kept.path, "1"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-        )
-        for kind in WORKLOADS
-    }
+    programs: dict[str, subprocess.Popen] = {}
+
+    def read_outcomes(kind: str) -> list[str]:
+        return (tmp_path / kind).read_text().split()
+
+    def wait_for_rounds(kind: str, n_rounds: int) -> None:
+        goal = len(read_outcomes(kind)) + n_rounds
+        wait_until(lambda: len(read_outcomes(kind)) >= goal or programs[kind].poll() is not None)
+
     try:
-        assert all(program.stdout.readline() for program in programs.values())
+        for kind in WORKLOADS:
+            with open(tmp_path / kind, "wb") as output:
+                arguments = [kind, kept.path, kept.state, "1"]
+                programs[kind] = subprocess.Popen(
+                    [*command, *arguments], stdin=subprocess.PIPE, stdout=output
+                )
+        wait_until(lambda: all(map(read_outcomes, programs)))
         for _ in range(int(os.environ.get("TAKEOVER_ROUNDS", "5"))):
-            time.sleep(rng.uniform(0, 0.8))  # chooses the moment
+            wait_for_rounds(rng.choice(list(programs)), rng.randrange(6))
             kept.replace_server(number)
         for kind, program in programs.items():
-            output, _ = program.communicate(timeout=120)
-            assert program.returncode == 0, kind
-            n_successes, n_errors = map(int, output.split())
-            assert n_successes, kind
-            assert not n_errors or (number == signal.SIGKILL and kind != "Reader"), kind
+            program.communicate(timeout=LIMIT_SECONDS)
+            assert (program.returncode, read_outcomes(kind)[-1]) == (0, "succeeded"), kind
+            assert number == signal.SIGKILL or "failed" not in read_outcomes(kind), kind
     finally:
         for program in programs.values():
             program.kill()
+    # A loss that only `close` has reported fails the unmount (docs/guides/mounts.md, "Crashes and upgrades").
     assert keeper.end() in ((0,) if number == signal.SIGTERM else (0, Unavailable.exit_code))

@@ -359,8 +359,8 @@ def test_database_is_intact_after_a_failed_read_is_reported_as_corruption(
     client = connect(held.path / "db")
     assert client.run("select * from sqlite_master") == []
     held.crash()  # loses the creation of the file
-    result = client.run("create table t (n, padding)")
-    assert result == "SQLITE_CORRUPT" or has_failed(result)
+    # SQLite reports this EIO as corruption (docs/guides/mounts.md, "Databases and shared memory").
+    assert client.run("create table t (n, padding)") == "SQLITE_CORRUPT"
     client.close()
     client = connect(held.path / "db")
     assert has_failed(client.run("create table t (n, padding)"))  # its fsync reports the loss

@@ -96,9 +96,9 @@ def test_death_during_init_is_survived(store, place, tmp_path) -> None:
 
 def test_creation_that_two_crashes_interrupt_fails_as_stale(begin) -> None:
     """The kernel repeats an `open` only once."""
-    held = begin(fault="read:CREATE")
+    held = begin("--alone", fault="after:CREATE")  # The creation is deferred, so each crash loses it.
     opening = held.pool.submit(errno_of, held.open, "a")
-    for fault in ("read:CREATE", ""):
+    for fault in ("after:CREATE", ""):
         assert held.wait() == -signal.SIGKILL
         held.start(fault)
     assert opening.result() == errno.ESTALE

@@ -1,7 +1,10 @@
 """Programs that use a mount while its servers are killed. Each accepts an error, but never wrong bytes.
 
-Usage: `crash_workload KIND DIRECTORY SEED`. A program prints a line when it has started, and works until its
-input ends. Then it checks its files, and prints how many rounds succeeded and failed.
+Usage: `crash_workload KIND DIRECTORY STATE_DIR SEED`. A program prints "started", and then "succeeded" or
+"failed" for each round. When its input ends, it runs a round that must succeed, and checks its files.
+
+A round may fail only if the server was replaced, and only as docs/guides/mounts.md describes under "Crashes
+and upgrades" and "Databases and shared memory".
 """
 
 from __future__ import annotations
@@ -13,21 +16,30 @@ import random
 import select
 import sqlite3
 import sys
+from collections import deque
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 
 FIXED_CONTENT = random.Random(0).randbytes(3 << 20)
-SPARE_ROUNDS = 3
-"""The rounds that a program may add if none has succeeded. On a slow machine, a kill can hit every round."""
 
 
 class Workload:
+    N_LATE_FAILURES = 0
+    """The number of rounds that a crash may fail after the one that it interrupts."""
+
     def __init__(self, directory: Path, seed: int) -> None:
         self.directory, self.rng = directory, random.Random(seed)
         self.expected: dict[Path, bytes] = {}
 
     def run_round(self, number: int) -> None:
         raise NotImplementedError
+
+    def is_crash_error(self, error: Exception) -> bool:
+        if not isinstance(error, OSError):
+            return False
+        is_from_open = error.filename is not None and error.filename2 is None
+        return error.errno == errno.EIO or (error.errno == errno.ESTALE and is_from_open)
 
     def check(self) -> None:
         for path, content in self.expected.items():
@@ -48,9 +60,16 @@ class Reader(Workload):
         with open(self.directory / "fixed", "rb") as file:
             assert file.read(100) == FIXED_CONTENT[:100]
 
+    def is_crash_error(self, error: Exception) -> bool:
+        return False
+
 
 class Writer(Workload):
     """Writes files in pieces. It ignores errors of `write`, so `close` must repeat them."""
+
+    def __init__(self, directory: Path, seed: int) -> None:
+        super().__init__(directory, seed)
+        self.write_errors: set[int | None] = set()
 
     def run_round(self, number: int) -> None:
         path, pieces = self.directory / f"w{number}", list[bytes]()
@@ -58,12 +77,18 @@ class Writer(Workload):
         try:
             for _ in range(self.rng.randrange(1, 30)):
                 pieces.append(self.rng.randbytes(self.rng.choice([10, 5_000, 100_000])))
-                with suppress(OSError):
+                try:
                     os.write(file, pieces[-1])
+                except OSError as error:
+                    self.write_errors.add(error.errno)
                 select.select([0], [], [], 0.005)  # keeps data in the buffer for most of the time
         finally:
             os.close(file)
         self.expected[path.rename(path.with_suffix(".done"))] = b"".join(pieces)
+
+    def check(self) -> None:
+        assert self.write_errors <= {errno.EIO}
+        super().check()
 
 
 class Appender(Workload):
@@ -96,6 +121,9 @@ class Mapper(Workload):
                 mapping.flush()
         self.expected[path] = content
 
+    def is_crash_error(self, error: Exception) -> bool:
+        return super().is_crash_error(error) or (isinstance(error, OSError) and error.errno == errno.EFAULT)
+
     def _offer(self, content: bytes) -> int:
         reader, writer = os.pipe()
         os.write(writer, content)
@@ -106,6 +134,8 @@ class Mapper(Workload):
 
 
 class Database(Workload):
+    N_LATE_FAILURES = 2  # The database and its journal may each report a loss once.
+
     def __init__(self, directory: Path, seed: int) -> None:
         super().__init__(directory, seed)
         self.committed: set[int] = set()
@@ -116,10 +146,12 @@ class Database(Workload):
             database.executemany("INSERT INTO t VALUES (?, ?)", [(number, bytes(3_000))] * 3)
         self.committed.add(number)
 
+    def is_crash_error(self, error: Exception) -> bool:
+        # A failed creation is CANTOPEN, and some failed reads are CORRUPT. `check` detects real damage.
+        name = error.sqlite_errorname if isinstance(error, sqlite3.DatabaseError) else ""
+        return name.startswith("SQLITE_IOERR") or name in ("SQLITE_CORRUPT", "SQLITE_CANTOPEN")
+
     def check(self) -> None:
-        for number in (-1, -2):  # the database and its journal may each report the last loss once
-            with suppress(sqlite3.OperationalError):
-                self.run_round(number)
         with closing(sqlite3.connect(self.directory / "db", timeout=20)) as database:
             assert database.execute("PRAGMA integrity_check").fetchall() == [("ok",)]
             counts = dict(database.execute("SELECT n, count(*) FROM t GROUP BY n"))
@@ -130,29 +162,39 @@ class Database(Workload):
 WORKLOADS = {kind.__name__: kind for kind in (Reader, Writer, Appender, Mapper, Database)}
 
 
-def is_crash_error(error: OSError | sqlite3.DatabaseError) -> bool:
-    """SQLite reports some failed reads as corruption. `Database.check` detects real damage."""
-    if isinstance(error, OSError):
-        return error.errno in (errno.EIO, errno.ESTALE, errno.EFAULT)
-    return isinstance(error, sqlite3.OperationalError) or error.sqlite_errorname == "SQLITE_CORRUPT"
+def read_server_pid(state: Path) -> str:
+    """Return the PID of the server, or an empty string between two servers."""
+    with suppress(FileNotFoundError):
+        return (state / "server.pid").read_text()
+    return ""
+
+
+def schedule_rounds(n_final_rounds: int) -> Iterator[object]:
+    """Yield once for each round until the input ends, and then for each final round."""
+    while not select.select([0], [], [], 0.005)[0]:
+        yield None
+    yield from range(n_final_rounds)
 
 
 def main() -> None:
-    workload = WORKLOADS[sys.argv[1]](Path(sys.argv[2]), int(sys.argv[3]))
-    print(flush=True)
-    n_rounds = n_errors = 0
-    spare_rounds = iter(range(SPARE_ROUNDS, 0, -1))
-    while not select.select([0], [], [], 0.005)[0] or (n_errors == n_rounds and next(spare_rounds, 0)):
-        n_rounds += 1
+    kind, directory, state, seed = sys.argv[1:]
+    workload = WORKLOADS[kind](Path(directory), int(seed))
+    print("started", flush=True)
+    n_affected_rounds = 1 + workload.N_LATE_FAILURES
+    servers = deque[str](maxlen=n_affected_rounds)  # at the start of the latest rounds
+    for number, _ in enumerate(schedule_rounds(n_affected_rounds)):
+        servers.append(read_server_pid(Path(state)))
         try:
-            workload.run_round(n_rounds)
+            workload.run_round(number)
         except (OSError, sqlite3.DatabaseError) as error:
-            if not is_crash_error(error):
+            was_replaced = not servers[0] or servers[0] != read_server_pid(Path(state))
+            print(kind, repr(error), f"{was_replaced=}", file=sys.stderr)
+            if not (was_replaced and workload.is_crash_error(error)):
                 raise
-            print(sys.argv[1], repr(error), file=sys.stderr)
-            n_errors += 1
+            print("failed", flush=True)
+        else:
+            print("succeeded", flush=True)
     workload.check()
-    print(n_rounds - n_errors, n_errors)
 
 
 if __name__ == "__main__":
