@@ -9,6 +9,8 @@ import pytest
 import trio
 
 from blockstore.api.bucket import Bucket
+from blockstore.client.cluster import HEDGE_SECONDS
+from blockstore.client.failover_polling import _SLEEP_SECONDS_MIN, POLL_SECONDS
 from blockstore.codec import messages as m
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
@@ -56,7 +58,9 @@ async def test_all_waiting_requests_follow_a_failover_promptly(
         await trio.sleep(moved_after)
         fake.move("photos", 3)
         moved = trio.current_time()
-    assert trio.current_time() - moved < (0.03 if n_requests == 1 else 0.11)
+    # The next poll finds the new owner. A request that needs a lookup during that of another pauses once.
+    pause_seconds = HEDGE_SECONDS if n_requests > 1 else 0
+    assert trio.current_time() - moved <= POLL_SECONDS + _SLEEP_SECONDS_MIN + pause_seconds
 
 
 @FAULTS
