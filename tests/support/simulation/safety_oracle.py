@@ -127,7 +127,7 @@ class SafetyOracle:
         now = self._moments[-1]
         recent = [one for one in self._moments if one.observed_at >= now.observed_at - DEATH_SECONDS]
         self._check_false_promises(answer, recent)
-        if answer.is_partial:
+        if answer.is_partial:  # Only the leader can assess fault tolerance (docs/design/heartbeats.md).
             self._unknown_since.pop(answer.reporter, None)
             return
         calm = list(self._moments)

@@ -254,6 +254,7 @@ class SimBucketWorkload:
             if len(book.snapshots) > 3 and rng.random() < 0.5:
                 name = rng.choice(list(book.snapshots))
                 del book.snapshots[name]
+                # An older member suspends the trail (docs/operating/security.md, "Audit trail").
                 period = self.audit_period()
                 error = await self._try("delete snapshot", bucket.delete_snapshot(name, timeout=8.0))
                 if error is None and period and period == self.audit_period():
