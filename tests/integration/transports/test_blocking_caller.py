@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import signal
 import socket
@@ -22,6 +21,7 @@ from blockstore.errors import ConnectionLost, DeadlineExceeded, PermissionDenied
 from blockstore.runtime.interfaces import RESPONSE, Address, Caller, IncomingCall, RpcResponse
 from blockstore.runtime.net.blocking_caller import BlockingCaller, run
 from tests.integration.transports.test_caller import CallerHarness, echo, ignore, server, soon
+from tests.support.descriptors import list_descriptors
 from tests.support.rpc_harness import HELLO, REAL_KINDS, RpcHarness
 from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 
@@ -170,15 +170,14 @@ def test_an_idle_connection_that_the_server_closed_is_not_used(
 
 def test_closing_leaves_no_descriptor(world: CallerHarness) -> None:
     with world.serve(echo) as address:
-        gc.collect()  # closes what earlier tests left open
-        before = len(os.listdir("/proc/self/fd"))
+        before = list_descriptors()
         caller = world.blocking_caller()
         run(ping(caller, address))
         caller.close()
         with pytest.raises(ConnectionLost):
             run(caller.call(Address("127.0.0.1", 1), Ping(), [], soon(caller)))
         # The server closes its socket slightly later.
-        wait_until(lambda: len(os.listdir("/proc/self/fd")) <= before)
+        wait_until(lambda: list_descriptors() <= before)
 
 
 def test_awaiting_foreign_awaitable_is_rejected() -> None:
