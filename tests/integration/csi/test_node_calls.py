@@ -19,7 +19,7 @@ from blockstore.gateway.csi.messages import AccessMode, EnumValue, NodeRpc, Volu
 from blockstore.gateway.csi.wire import Message
 from blockstore.ids import MiB
 from tests.support.csi_client import CsiClient, mount_capability
-from tests.support.waiting import wait_for, wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 
 ONCE_POD, READ_MANY = AccessMode.SINGLE_NODE_SINGLE_WRITER, AccessMode.MULTI_NODE_READER_ONLY
 
@@ -53,7 +53,7 @@ def test_registration_and_capabilities(node) -> None:
 
         # The kubelet tries again only with a new socket, so the container must restart.
         kubelet.call(messages.NOTIFY_REGISTRATION_STATUS, error="a conflicting driver")
-    assert node.plugin.process.wait(60) == 64
+    assert node.plugin.process.wait(LIMIT_SECONDS) == 64
     assert "a conflicting driver" in node.plugin.log()
     assert not node.registration_socket.exists()
 

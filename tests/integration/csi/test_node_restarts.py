@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_node import CsiNode
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 CONTENT = bytes(range(256)) * 1024
 LOOP = """
@@ -139,7 +139,7 @@ def test_the_last_holder_of_a_mount_waits_for_its_peer(node, tree, absent) -> No
     last.process.terminate()
     last.wait_for_log("exit_delayed")
     first.start()
-    assert last.process.wait(60) == 0
+    assert last.process.wait(LIMIT_SECONDS) == 0
     last.start()
     (target / "file").write_bytes(b"data")
     assert tree.read("file") == b"data"
@@ -354,4 +354,4 @@ def test_a_terminated_mounter_stops_its_servers_concurrently(node, store, tree) 
     wait_until(lambda: node.mounter.children() == [stuck])
     assert other.read("file") == b"buffered"
     os.kill(stuck, signal.SIGCONT)
-    assert node.mounter.process.wait(60) == 0
+    assert node.mounter.process.wait(LIMIT_SECONDS) == 0

@@ -12,7 +12,7 @@ import blockstore
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse.takeover.restarts import HOPELESS_ATTEMPTS
 from tests.support.csi_node import PACKAGING
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @pytest.mark.parametrize("mistake", ["malformed", "role", "other-store", "no-store"])
@@ -34,7 +34,7 @@ def test_a_mount_outlasts_a_misconfigured_mounter(node, store, tree, tmp_path, m
     node.mounter.start()
     pod.begin("os.write(file, b' after'), os.close(file)")
     if mistake == "malformed":
-        assert node.mounter.process.wait(60) == InvalidRequest.exit_code
+        assert node.mounter.process.wait(LIMIT_SECONDS) == InvalidRequest.exit_code
         assert str(wrong) in node.mounter.log()
         assert node.probe_mounter()
     else:

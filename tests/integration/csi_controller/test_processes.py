@@ -19,6 +19,7 @@ from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.errors import StatusCode
 from tests.support.csi_client import CsiClient
 from tests.support.csi_controller import Sidecars, fails_with, record_names, retried, tree_names
+from tests.support.waiting import LIMIT_SECONDS
 
 T = TypeVar("T")
 
@@ -41,7 +42,7 @@ def controller_process(cluster: LocalCluster, credentials: Path | None = None) -
                     assert client.status(messages.PROBE) is None
                     yield Sidecars(client)
                 process.terminate()
-                assert process.wait(60) == 0
+                assert process.wait(LIMIT_SECONDS) == 0
                 assert not path.exists()
             finally:
                 process.kill()

@@ -24,7 +24,7 @@ from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
 from blockstore.models.tree import Inode, entry_key, orphan_key
 from blockstore.models.tree_rules import TreeTransaction
 from tests.support.mounts.fixtures import MountProcess
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -496,7 +496,7 @@ def test_lazy_unmount_exits_after_last_close(
         with pytest.raises(subprocess.TimeoutExpired):
             mounted.process.wait(1)
         file.write(b"late")
-    assert mounted.process.wait(30) == 0
+    assert mounted.process.wait(LIMIT_SECONDS) == 0
     mounted.process.communicate()
     assert store.file_tree("lazily").read("/f") == b"late"
 

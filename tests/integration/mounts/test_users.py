@@ -17,7 +17,7 @@ import pytest
 import blockstore
 from blockstore.gateway.fuse.mounting import is_tree_mounted
 from tests.support.mounts.exported import COMMAND, signal_and_wait
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 USER = 1_000
 
@@ -80,7 +80,7 @@ def test_unprivileged_keeper_survives_a_handover_and_a_crash(own: Path) -> None:
                     signal_and_wait(int((own / "state/server.pid").read_text()), number)
                     writer.stdin.write(b"\n")
             keeper.terminate()
-            assert (writer.returncode, keeper.wait(60)) == (0, 0)
+            assert (writer.returncode, keeper.wait(LIMIT_SECONDS)) == (0, 0)
         finally:
             keeper.kill()
     assert not is_tree_mounted(own / "m")

@@ -16,6 +16,7 @@ import blockstore
 from tests.support.mounts.long_leases import sitecustomize
 from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.trees.local_tree import RealTree
+from tests.support.waiting import LIMIT_SECONDS
 
 NUMBERS = itertools.count(1)
 
@@ -64,7 +65,7 @@ class MountProcess:
     def end(self, number: int = signal.SIGTERM) -> int:
         """Signal the process and return its exit code."""
         self.process.send_signal(number)
-        self.process.communicate(timeout=30)
+        self.process.communicate(timeout=LIMIT_SECONDS)
         return self.process.returncode
 
 
