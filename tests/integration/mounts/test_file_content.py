@@ -15,6 +15,7 @@ import blockstore
 from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.models.tree import is_block, span_of, span_prefix
 from tests.support.seeds import seeds
+from tests.support.waiting import LIMIT_SECONDS
 
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 BYTES_MAX = 5 << 20
@@ -144,7 +145,7 @@ def test_punching_large_hole_writes_no_zeros(store: blockstore.Store, here: Path
     tree = store.file_tree("home")
     number = tree.stat(f"/{here.name}/f").st_ino
     page = tree._run(
-        lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=span_prefix(number)), 5.0)
+        lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=span_prefix(number)), LIMIT_SECONDS)
     )
     spans = {span_of(entry.key) for entry in page.entries if not is_block(entry.key)}
     assert spans == {1, 5}, "fully punched spans must be removed"
@@ -170,7 +171,9 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     content = random.Random(1).randbytes((9 << 20) + 12_345)
     (here / "source").write_bytes(content)
     tree = store.file_tree("home")
-    before = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), 5.0)).facts["stored_bytes"]
+    before = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+        "stored_bytes"
+    ]
     with (here / "source").open("rb") as source, (here / "copy").open("wb") as copy:
         copied = 0
         while n_bytes := os.copy_file_range(source.fileno(), copy.fileno(), len(content)):
@@ -178,7 +181,9 @@ def test_copy_file_range_shares_stored_data(store: blockstore.Store, here: Path)
     assert copied == len(content)
     is_right = (here / "copy").read_bytes() == content
     assert is_right
-    after = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), 5.0)).facts["stored_bytes"]
+    after = tree._run(lambda async_tree: async_tree.session.request(VolumeInfo(), LIMIT_SECONDS)).facts[
+        "stored_bytes"
+    ]
     assert after - before < 1 << 20
     with (here / "copy").open("r+b") as copy:
         copy.seek(5 << 20)
