@@ -13,19 +13,23 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-all test-system coverage lint types unit lowest newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
+.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
 	@echo "make test         Run ruff, mypy and the fast tests"
-	@echo "make test-all     Also run the integration tests: real processes, mounts and simulations"
-	@echo "make test-system  Run lowest, newcomer, machines, programs, containers and smb (root on Debian)"
+	@echo "make test-integration  Test with real processes, mounts and simulations"
+	@echo "make test-extended  Run the slower of those tests, the tests of tools and the remaining API variants"
+	@echo "make test-all     Run test, test-integration and test-extended"
+	@echo "make test-system  Run lowest, newcomer, machines, programs, containers, smb, nfs and kubernetes (root on Debian)"
+	@echo "make test-long    Run the tests at full scale, which take hours (root)"
 	@echo "make coverage     Measure line and branch coverage of test-all"
 	@echo "make lint         Run ruff's linter and format check"
 	@echo "make types        Run mypy in strict mode"
 	@echo "make unit         Run only the unit tests"
 	@echo "make lowest       Test with the oldest supported dependencies"
 	@echo "make newest-python  Run the smoke tests and the README's example on the newest Python (micromamba)"
+	@echo "make test-newest-python  Run all of make test on that Python"
 	@echo "make newcomer     Run the README and the quickstart on a fresh Debian (root on Debian)"
 	@echo "make machines     Install, reboot and upgrade the package on three machines (root on Debian)"
 	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
@@ -35,8 +39,8 @@ help:
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
-	@echo "make mutants      Run mutation testing (SEED=...)"
-	@echo "make soak         Run the randomized tests with new seeds (MINUTES=60, SEED=...)"
+	@echo "make mutants      Run mutation testing (JOBS=2, SEED=...)"
+	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
 	@echo "make bench        Measure the throughput of buckets and block devices"
 	@echo "make benchmarks   Run all benchmarks and write docs/reference/benchmarks.md (root, quiet machine)"
 	@echo "make docs         Build the manual into build/site/"
@@ -58,7 +62,7 @@ chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
 
 mutants: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.search.mutants $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.search.mutants $(if $(JOBS),--jobs $(JOBS)) $(if $(SEED),--seed $(SEED))
 
 soak: $(VENV)/installed-dev
 	@$(BIN)/python -m tests.search.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
@@ -67,6 +71,9 @@ soak: $(VENV)/installed-dev
 
 # A fixed hash seed keeps the iteration order of sets constant, which makes seeded tests reproducible.
 PYTEST := PYTHONHASHSEED=0 $(BIN)/python -m pytest
+CPU_REPORTS := build/cpu
+# Each target lists its failures, its skips and its most expensive files.
+REPORT = -rfEs --cpu-report=$(CPU_REPORTS)/$@.txt
 # Tests that use stores and daemons often wait for I/O, so three workers keep two cores busy.
 WORKERS ?= 3
 PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
@@ -79,24 +86,32 @@ test: lint
 	  $(MAKE) --no-print-directory types || exit; \
 	  wait $$collecting || { cat $(VENV)/collected.log; exit 1; }
 	@echo "== pytest: unit"
-	@$(PYTEST) $(PARALLEL) tests/unit
+	@$(PYTEST) $(PARALLEL) --cpu-report=$(CPU_REPORTS)/unit.txt tests/unit
 	@echo "== pytest: regression, smoke, api"
-	@$(PYTEST) $(PARALLEL) --variants=default $(STORE_TIERS)
+	@$(PYTEST) $(PARALLEL) $(REPORT) --tier=fast $(STORE_TIERS)
 
 test-integration: $(VENV)/installed-dev
-	@echo "== pytest: integration, and the other variants of api"
-	@$(PYTEST) $(PARALLEL) -rfEs --variants=others tests/integration tests/api
+	@echo "== pytest: integration, and api with asyncio on a cluster"
+	@$(PYTEST) $(PARALLEL) $(REPORT) --tier=integration tests/integration tests/api
 
-test-all: test test-integration
+test-extended: $(VENV)/installed-dev
+	@echo "== pytest: extended, and the remaining API variants"
+	@$(PYTEST) $(PARALLEL) $(REPORT) --tier=extended tests/extended tests/integration tests/api
+
+test-all: test test-integration test-extended
+
+test-long: install-programs
+	@echo "== pytest: long"
+	@$(PYTEST) --numprocesses 2 --dist loadfile --no-loadscope-reorder $(REPORT) -vv tests/search/long
 
 # Coverage measurement slows the tests and may cause timeouts, so the report is written even if a test fails.
 coverage: $(VENV)/installed-dev
 	@rm -rf build/coverage && mkdir -p build/coverage
-	@PYTHONHASHSEED=0 $(BIN)/coverage run -m pytest $(PARALLEL) tests/integration $(STORE_TIERS) tests/unit; status=$$?; \
+	@PYTHONHASHSEED=0 $(BIN)/coverage run -m pytest $(PARALLEL) tests/extended tests/integration $(STORE_TIERS) tests/unit; status=$$?; \
 	  $(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && \
 	  echo "open build/coverage/html/index.html" && exit $$status
 
-test-system: lowest newcomer machines programs containers smb
+test-system: lowest newcomer machines programs containers smb nfs kubernetes
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"
@@ -118,12 +133,12 @@ pythons:
 	done; true
 
 unit: $(VENV)/installed-dev
-	@$(PYTEST) $(PARALLEL) tests/unit
+	@$(PYTEST) $(PARALLEL) $(REPORT) tests/unit
 
 # Exercise each dependency and a small cluster. Include pandas 2, which treats file objects differently from pandas 3.
 lowest: $(VENV)-lowest/installed
 	@echo "== pytest with the oldest dependencies"
-	@PYTHONHASHSEED=0 $(VENV)-lowest/bin/python -m pytest --numprocesses 2 --dist loadfile \
+	@PYTHONHASHSEED=0 $(VENV)-lowest/bin/python -m pytest --numprocesses 2 --dist loadfile $(REPORT) \
 	  tests/unit/cli/test_main.py tests/unit/codec tests/unit/schedules/test_slots.py \
 	  tests/api/backup/test_s3_cycle.py tests/api/csi/test_server.py \
 	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
@@ -137,15 +152,19 @@ newest-python: $(VENV)-conda-python/bin/python3
 	@echo "== pytest: smoke, with $$($< --version)"
 	@PYTHONHASHSEED=0 $(VENV)-newest/bin/python -m pytest tests/smoke
 
+test-newest-python: $(VENV)-conda-python/bin/python3
+	@echo "== make test, with $$($< --version)"
+	@$(MAKE) --no-print-directory PYTHON=$< VENV=$(VENV)-newest CPU_REPORTS=$(CPU_REPORTS)/newest-python test
+
 install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed)
 
 programs: install-programs docs
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
-	@$(PYTEST) --numprocesses 2 --dist loadfile -rfEs --ignore tests/system/smb tests/system
+	@$(PYTEST) --numprocesses 2 --dist loadfile $(REPORT) --ignore tests/system/smb tests/system
 
 smb: $(VENV)/installed-dev
 	@echo "== pytest with Samba"
-	@$(PYTEST) -rfEs tests/system/smb
+	@$(PYTEST) $(REPORT) tests/system/smb
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.system.newcomer

@@ -23,14 +23,12 @@ from tests.support.cpu_report import CpuReport
 from tests.support.forked_daemons import DaemonForkServer
 from tests.support.mounts.namespace import enter_mount_namespace
 from tests.support.seeds import SEED_VARIABLE
+from tests.support.tiers import TIERS, find_tier
 from tests.support.watchdog import Watchdog
 
 N_WORKERS_MAX = 8
 ZONE = "America/St_Johns"
 """The default time zone of tests. It has daylight saving time, and its offset is no whole hour."""
-
-DEFAULT_VARIANTS = ("blocking", "blocking embedded")
-"""Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
 
 GARBAGE_BYTES_MAX = 32 * MiB
 _lowest_resident = 0  # bytes, since the last collection
@@ -40,12 +38,7 @@ WATCHDOG = pytest.StashKey[Watchdog]()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--variants",
-        choices=("all", "default", "others"),
-        default="all",
-        help="which API variants of tests/api to run; `others` is exactly what `default` omits",
-    )
+    parser.addoption("--tier", choices=TIERS, help="omit the tests and API variants of the other tiers")
     parser.addoption(
         "--cpu-report",
         type=Path,
@@ -135,21 +128,9 @@ def _take_own_ports() -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    variants = config.getoption("--variants")
-    if variants == "all":
-        return
-    omitted = {
-        item
-        for item in items
-        if item.nodeid.startswith("tests/api/") and _is_default_variant(item) != (variants == "default")
-    }
-    config.hook.pytest_deselected(items=list(omitted))
-    items[:] = [item for item in items if item not in omitted]
-
-
-def _is_default_variant(item: pytest.Item) -> bool:
-    parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    return "way" not in parameters or parameters["way"] in DEFAULT_VARIANTS
+    if tier := config.getoption("--tier"):
+        config.hook.pytest_deselected(items=[item for item in items if find_tier(item) != tier])
+        items[:] = [item for item in items if find_tier(item) == tier]
 
 
 @pytest.hookimpl(wrapper=True)

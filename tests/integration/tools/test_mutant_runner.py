@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import shlex
-import time
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ from tests.search.mutants import trial
 from tests.search.mutants.__main__ import main
 from tests.search.mutants.copies import SourceCopy, copies_of
 from tests.search.mutants.patch import Killer, StalePatch, parse
+from tests.support.waiting import wait_until
 
 ORIGINAL = "def double(x: int) -> int:\n    return 2 * x\n"
 CHECK = "from thing import double\n\ndef test_two():\n    assert double(2) == 4\n"
@@ -56,11 +56,11 @@ def test_detected_mutant_is_killed_and_survivor_fails_the_run(
 
 def test_killers_of_make_test_are_tried_first() -> None:
     killers = map(Killer, ["tests/integration/a.py", "tests/api/b.py", "tests/unit/c.py"])
-    assert [(killer.text, killer.variants, killer.in_test) for killer in trial.order_killers(killers)] == [
-        ("tests/api/b.py", "default", True),
+    assert [(killer.text, killer.tier, killer.in_test) for killer in trial.order_killers(killers)] == [
+        ("tests/api/b.py", "fast", True),
         ("tests/unit/c.py", None, True),
         ("tests/integration/a.py", None, False),
-        ("tests/api/b.py", "others", False),
+        ("tests/api/b.py", "integration", False),
     ]
 
 
@@ -97,8 +97,7 @@ def test_early_exit_stops_running_checks(project: Path) -> None:
     program = f"import os, signal; os.symlink(str(os.getpid()), {str(begun)!r}); signal.pause()"
     with copies_of(project, 1) as copies:
         copies.map(trial.run_check, [[Killer(f"python -c {shlex.quote(program)}")]])
-        while not begun.is_symlink():
-            time.sleep(0.01)
+        wait_until(begun.is_symlink)
     with pytest.raises(ProcessLookupError):
         os.kill(int(os.readlink(begun)), 0)
 

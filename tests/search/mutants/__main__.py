@@ -77,8 +77,8 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
 
 def _line(trial: MutantTrial) -> str:
     verdict = f"killed by {trial.killer.text}" if trial.killer is not None else "SURVIVED"
-    if trial.killer is not None and trial.killer.variants == "others":
-        verdict += " (--variants=others)"
+    if trial.killer is not None and trial.killer.tier == "integration":
+        verdict += " (--tier=integration)"
     return f"{trial.seconds:6.1f} s  {trial.mutant.name:<36} {verdict}"
 
 

@@ -4,7 +4,7 @@ A hunk is located by its text, not its line numbers. Context lines may differ as
 exactly once, so most edits to a file keep a patch valid. Otherwise the patch is stale, which is an error.
 
     # <what the bug is, and the invariant that it breaks>
-    # killer: tests/unit/...py::test_...    a test in a tier that CI runs
+    # killer: tests/unit/...py::test_...    a test that .ci/run runs
     # simulation: python -m tests.search.simulation ...    optional seeds that also find it
     --- a/blockstore/...
     +++ b/blockstore/...
@@ -36,12 +36,12 @@ class Killer:
     """A check that is expected to fail when the bug is there."""
 
     text: str
-    variants: Literal["default", "others"] | None = None  # pytest's --variants, for tests/api
+    tier: Literal["fast", "integration"] | None = None  # pytest's --tier, which selects API variants
 
     @property
     def in_test(self) -> bool:
         """Whether `make test` runs it."""
-        return self.text.startswith(FAST_TIERS) and self.variants != "others"
+        return self.text.startswith(FAST_TIERS) and self.tier != "integration"
 
     @property
     def is_pytest(self) -> bool:
@@ -121,7 +121,9 @@ def parse(name: str, text: str) -> Mutant:
         )
     for killer in killers:
         if not killer.text.startswith(CI_TIERS):
-            raise StalePatch(f"{name}: CI does not run {killer.text}; name a test in {', '.join(CI_TIERS)}")
+            raise StalePatch(
+                f"{name}: the gate does not run {killer.text}; name a test in {', '.join(CI_TIERS)}"
+            )
     hunks = _hunks(name, lines)
     return Mutant(name, comments[0].removeprefix("# "), killers, simulations, hunks)
 

@@ -72,7 +72,7 @@ def run_check(
         end = output.read().decode(errors="replace")[-2_000:]
     if process.returncode in (0, FAILED):
         return "failed" if process.returncode else "passed", seconds, end
-    if process.returncode == NO_TESTS_SELECTED and killers[0].variants:
+    if process.returncode == NO_TESTS_SELECTED and killers[0].tier:
         return "deselected", seconds, end
     if process.returncode == -signal.SIGKILL:
         end = f"killed, or no end within {SECONDS_MAX} s"
@@ -101,9 +101,10 @@ def _command(killers: Sequence[Killer], seed: int) -> list[str]:
     """Build the command. With the fixed seed, Hypothesis is derandomised as it is in CI."""
     if killers[0].is_pytest:
         options = ["-x", "-q", "--no-header", "--assert=plain", "--tb=native", "-p", "no:cacheprovider"]
+        options += ["-m", "not extended_variant"]  # a kill counts only if the gate would see it
         options += [word for plugin in PLUGINS for word in ("-p", plugin)]
-        if killers[0].variants:
-            options.append(f"--variants={killers[0].variants}")
+        if killers[0].tier:
+            options.append(f"--tier={killers[0].tier}")
         if seed != FIXED_SEED:
             options.append(f"--hypothesis-seed={seed}")
         return [sys.executable, "-m", "pytest", *options, *(killer.text for killer in killers)]
@@ -127,11 +128,11 @@ def check_baseline(batch: Sequence[Killer], copy: SourceCopy, seed: int) -> str:
 
 
 def order_killers(killers: Iterable[Killer]) -> list[Killer]:
-    """Split each API test into its default and other variants, and put what `make test` runs first."""
+    """Split each API test into the variants of its two tiers, and put what `make test` runs first."""
     runs: list[Killer] = []
     for killer in killers:
         if killer.text.startswith("tests/api/"):
-            runs += [replace(killer, variants="default"), replace(killer, variants="others")]
+            runs += [replace(killer, tier="fast"), replace(killer, tier="integration")]
         else:
             runs.append(killer)
     return sorted(runs, key=lambda killer: not killer.in_test)

@@ -24,7 +24,14 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
 
 
 @pytest.fixture(
-    params=[f"{api} {where}" for where in ("embedded", "cluster") for api in ("aio", "blocking", "asyncio")]
+    params=[
+        "blocking embedded",
+        pytest.param("aio embedded", marks=pytest.mark.extended_variant),
+        pytest.param("asyncio embedded", marks=pytest.mark.extended_variant),
+        pytest.param("blocking cluster", marks=pytest.mark.extended_variant),
+        pytest.param("aio cluster", marks=pytest.mark.extended_variant),
+        "asyncio cluster",
+    ]
 )
 def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     """Every API variant, both embedded and on a cluster. Modules may override this with fewer."""
@@ -37,8 +44,8 @@ def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
 
 @pytest.fixture(autouse=True)
 def small_parts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Use tiny pages for the `aio` variant, and the default sizes for the others."""
-    if "way" in request.fixturenames and request.getfixturevalue("way").api == "aio":
+    """Use tiny pages for the async variants, and the default sizes for the blocking one."""
+    if "way" in request.fixturenames and request.getfixturevalue("way").api != "blocking":
         use_small_pages(monkeypatch)
 
 

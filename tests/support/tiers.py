@@ -1,0 +1,25 @@
+"""Which make target runs a test. The folder decides, except for the API variants of a store test."""
+
+from __future__ import annotations
+
+import pytest
+
+TIERS = ("fast", "integration", "extended")
+"""The values of pytest's `--tier`, for `make test`, `make test-integration` and `make test-extended`."""
+
+FAST_FOLDERS = ("unit", "api", "regression", "smoke")
+FAST_VARIANTS = ("blocking", "blocking embedded")
+"""Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
+
+
+def find_tier(item: pytest.Item) -> str:
+    """Return one of `TIERS`, or the folder of a test that belongs to none of them."""
+    folder = item.nodeid.split("/")[1]
+    if folder not in (*FAST_FOLDERS, "integration"):
+        return folder
+    if item.get_closest_marker("extended_variant"):
+        return "extended"
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    if folder == "api" and "way" in parameters and parameters["way"] not in FAST_VARIANTS:
+        return "integration"
+    return "fast" if folder in FAST_FOLDERS else folder
