@@ -75,8 +75,10 @@ CPU_REPORTS := build/cpu
 # Each target lists its failures, its skips and its most expensive files.
 REPORT = -rfEs --cpu-report=$(CPU_REPORTS)/$@.txt
 # Tests that use stores and daemons often wait for I/O, so three workers keep two cores busy.
-WORKERS ?= 3
-PARALLEL := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
+WORKERS := 3
+# Tests of real processes also wait for elections and leases.
+test-integration test-extended: WORKERS := 4
+PARALLEL = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --max-worker-restart 0
 STORE_TIERS := tests/regression tests/smoke tests/api
 
 # Collecting every tier finds broken imports early, and compiles the tests once for all workers. Splitting the
@@ -143,7 +145,7 @@ lowest: $(VENV)-lowest/installed
 	  tests/api/backup/test_s3_cycle.py tests/api/csi/test_server.py \
 	  tests/api/fsspec/test_fsspec.py tests/system/libraries/test_file_objects.py \
 	  tests/api/fsspec/test_fsspec_patterns.py tests/api/fsspec/test_fsspec_moving.py tests/api/fsspec/test_fsspec_metadata.py \
-	  tests/api/fsspec/test_fsspec_safety.py tests/integration/fsspec/test_fsspec_differential.py \
+	  tests/api/fsspec/test_fsspec_safety.py tests/extended/fsspec/test_fsspec_differential.py \
 	  tests/smoke
 
 # conda-forge chooses the version, so a new Python is tested as soon as it is released. Delete the two folders to upgrade.

@@ -19,7 +19,7 @@ import time
 from tests.support.paths import ROOT
 from tests.support.seeds import SEED_VARIABLE
 
-TIERS = ("unit", "api", "regression", "smoke", "integration")
+TIERS = ("unit", "api", "regression", "smoke", "integration", "extended")
 SEEDED_IMPORT = re.compile(r"^(from|import) (hypothesis|tests\.support(\.| import .*)seeds)\b", re.MULTILINE)
 
 

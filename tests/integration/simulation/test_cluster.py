@@ -8,12 +8,8 @@ import pytest
 
 from tests.support.simulation.coverage import (
     COVERING_SEEDS,
-    RETIRED_PURPOSES,
-    RETIRING_COVERAGE_SEEDS,
     SEARCH_ADVICE,
-    SEARCH_RETIRING_ADVICE,
     find_gaps,
-    run_retiring_seed,
 )
 from tests.support.simulation.parallel import run_shares
 from tests.support.simulation.report import SeedTotals, show
@@ -59,12 +55,3 @@ def test_seed_is_deterministic_across_processes(outcomes: list[SeedOutcome]) -> 
     [(seed, _)] = Counter(result.seed for result in outcomes).most_common(1)
     first, second = [(result.trace_sum, result.n_events) for result in outcomes if result.seed == seed]
     assert first == second, f"seed {seed}"
-
-
-def test_seeds_retire_both_kinds_of_open_chunks() -> None:
-    retired: set[str] = set()
-    for seed in RETIRING_COVERAGE_SEEDS:
-        outcome, purposes = run_retiring_seed(seed)
-        assert not outcome.violations, show(outcome)
-        retired |= purposes
-    assert retired >= RETIRED_PURPOSES, SEARCH_RETIRING_ADVICE

@@ -1,1 +1,1 @@
-"""Tests that take too long for CI. Run them with `python -m pytest -s tests/search/long`."""
+"""Tests that take too long for CI. Run them with `make test-long`."""

@@ -8,7 +8,7 @@ import pytest
 
 from blockstore_cli.bench import repair as bench_repair
 from blockstore_cli.bench.command import MB
-from tests.integration.processes.test_bench import bench
+from tests.extended.processes.test_bench import bench
 
 
 def test_space_benchmark_reports_plausible_figures(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -15,10 +15,10 @@ from blockstore import config
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB, TiB
 from blockstore_cli.dev import wait_until_settled
+from tests.extended.store.test_terabyte_object import WRITERS, check_bounds
 from tests.integration.backup.test_large_objects import check_backup_and_restore
 from tests.integration.simulation.test_large_objects import run_model
 from tests.integration.simulation.test_segment_races import run_concurrent_writers
-from tests.integration.store.test_terabyte_object import WRITERS, check_bounds
 from tests.support.backup.fixtures import BackupHarness, bench  # noqa: F401
 from tests.support.processes.release import released
 from tests.support.waiting import wait_until

@@ -31,4 +31,4 @@ def test_every_record_names_mutants_with_direct_killers() -> None:
 def test_seed_replays_are_recognized() -> None:
     assert replays_seeds("tests/regression/test_seeds.py::test_cluster")
     assert replays_seeds("tests/integration/simulation/test_cluster.py")
-    assert replays_seeds("tests/integration/simulation/cores/test_swarm.py")
+    assert replays_seeds("tests/extended/simulation/cores/test_swarm.py")

@@ -1,7 +1,7 @@
 """SIGKILL at random times during backup run, prune, restore, import and verify.
 
 Every version must stay intact, the next run must succeed, and a prune must leave no garbage. For more kills,
-run `BACKUP_KILLS=200 python -m pytest tests/integration/backup/test_kills.py`.
+run `BACKUP_KILLS=200 python -m pytest tests/extended/backup/test_kills.py`.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from blockstore.codec.feature_level import LEVEL
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.integration.processes.test_rolling_upgrade import replace
+from tests.extended.processes.test_rolling_upgrade import replace
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_CLUSTER
 from tests.support.waiting import wait_for, wait_until

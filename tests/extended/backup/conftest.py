@@ -1,0 +1,1 @@
+from tests.support.backup.fixtures import *  # noqa: F403

@@ -1,0 +1,1 @@
+from tests.support.csi_fixtures import *  # noqa: F403

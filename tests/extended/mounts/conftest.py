@@ -1,0 +1,1 @@
+from tests.support.mounts.fixtures import *  # noqa: F403
