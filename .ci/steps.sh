@@ -16,12 +16,17 @@ step() {
   record "make ${1%:*}" $? "$began"
 }
 
-# Run two steps that use about one core each at the same time. The second one's output is printed last.
+steps() {
+  local target
+  for target; do step "$target"; done
+}
+
+# Run two lists of steps that use about one core each at the same time. The second list's output is printed last.
 steps_in_parallel() {
   local log
   log=$(mktemp)
-  step "$2" >"$log" 2>&1 &
-  step "$1"
+  steps $2 >"$log" 2>&1 &
+  steps $1
   wait $!
   cat "$log" && rm "$log"
 }
@@ -65,5 +70,6 @@ run_gate() {
 summarize() {
   echo "== summary"
   cat "$results"
+  echo "total $SECONDS s"
   ! grep -q FAILED "$results"
 }
