@@ -90,7 +90,9 @@ def wait_until_settled(cluster: LocalCluster) -> None:
     """
     deadline = time.monotonic() + SETTLE_SECONDS_MAX
     expected = {node.node for node in cluster.nodes if node.running}
-    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+    with blockstore.connect(
+        cluster.location, credentials=cluster.credentials, timeout=SETTLE_SECONDS_MAX
+    ) as store:
         while True:
             try:
                 reason = _not_ready_reason(store.status(), expected)

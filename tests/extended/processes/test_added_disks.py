@@ -19,7 +19,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.daemon.setup.shared_file_systems import describe_shared_file_systems
 from blockstore.ids import MiB
-from tests.support.waiting import wait_for, wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 
 Mount = Callable[..., Path]
 
@@ -80,11 +80,11 @@ def test_disks_of_a_full_cluster_end_within_ten_points(tmp_path: Path, mount: Mo
         resize(disks, 4 * DISK_MIB)  # Open chunks preallocate space.
         cluster.start()
         for number in range(N_VALUES):  # Each client fills a chunk of its own, which keeps the chunks small.
-            with blockstore.connect(cluster.location) as store:
+            with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
                 store.create_bucket("b", policy="replicated(3)", exist_ok=True).put(str(number), VALUE)
         cluster.stop()  # The next owner seals the chunks.
         cluster.start()
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
             bucket = store.bucket("b")
             bucket.snapshot("s")
             wait_for(lambda: max(shutil.disk_usage(disk).used for disk in disks), lambda n: n < 180 * MiB)

@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import NoSpace
 from blockstore.ids import KiB, MiB
 from blockstore.node.disk.reserved_slots import N_RESERVED, RESERVED_SLOT_BYTES
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 Opened = Callable[[], AbstractContextManager[blockstore.Store]]
 
@@ -75,7 +75,7 @@ def served(path: Path) -> Generator[Opened]:
         def opened() -> Generator[blockstore.Store]:
             cluster.stop()
             cluster.start()
-            with blockstore.connect(cluster.location) as store:
+            with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
                 yield store
 
         yield opened

@@ -11,7 +11,7 @@ from blockstore.errors import Unavailable
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
 from tests.support.sparse_copies import copy_store
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 def wait_for_advice(cluster: LocalCluster, command: str) -> None:
@@ -39,7 +39,9 @@ def write(cluster: LocalCluster, name: str) -> None:
 def check_healed(cluster: LocalCluster, *names: str) -> None:
     cluster.start()
     write(cluster, "healed")
-    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+    with blockstore.connect(
+        cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS
+    ) as store:
         assert store.bucket("b").read_many(list(names)) == [name.encode() for name in names]
 
 

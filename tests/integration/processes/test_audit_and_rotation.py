@@ -16,7 +16,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import PermissionDenied, PreconditionFailed, Unavailable
 from tests.support.command_line import CommandRunner, command  # noqa: F401
 from tests.support.processes.release import released
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 RELEASED_CLIENT = """
 import blockstore
@@ -126,7 +126,9 @@ def test_node_keys_rotate_around_an_offline_peer(configured: LocalCluster, tmp_p
         node.kill()
     for node in (first, third):  # The third node missed the switch, and both are needed for a quorum.
         node.start()
-    with blockstore.connect(configured.location, credentials=configured.credentials) as store:
+    with blockstore.connect(
+        configured.location, credentials=configured.credentials, timeout=LIMIT_SECONDS
+    ) as store:
         store.set_schedule("kept", "daily=1")
         second.start()
         wait_until(lambda: sum("put into use" in event.text for event in store.audit_trail().events) == 2)
@@ -162,7 +164,9 @@ def test_all_nodes_rotate_and_restart_together(tmp_path: Path) -> None:
                     wait_until(lambda node=node: not any(node.directory.glob("*.old")))
             installed = [read_bundle(str(node.directory / "node.pem")).fingerprint for node in cluster.nodes]
             assert installed == fingerprints
-            with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            with blockstore.connect(
+                cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS
+            ) as store:
                 wait_until(lambda n=3 * n_rounds, store=store: count_switches(store) == n)
                 store.bucket("round-1").put("b", b"y")
                 assert store.bucket("round-1").get("a") == b"x"
@@ -195,7 +199,9 @@ def test_rotating_a_copy_locks_no_node_out(tmp_path: Path) -> None:
         installed = [read_bundle(str(path / "node.pem")).fingerprint for path in directories]
         assert installed == [*fingerprints[:2], original[2]]
         assert "keeps its current key" in cluster.nodes[2].log.read_text()
-        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+        with blockstore.connect(
+            cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS
+        ) as store:
             wait_until(lambda: any("withdrawn" in event.text for event in store.audit_trail().events))
             wait_until(lambda: count_switches(store) == 2)
             assert store.bucket("kept").get("a") == b"x"

@@ -11,7 +11,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import Corrupt
 from tests.support.command_line import CommandRunner, command
 from tests.support.processes.rot import flip_stored_byte
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 __all__ = ["command"]
 
@@ -26,12 +26,12 @@ def test_rot_after_a_graceful_stop_is_reported(tmp_path: Path, command: CommandR
             node.stop()
         flip_stored_byte(node.directory, b"the last write")
         node.start()
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
             with pytest.raises(Corrupt):
                 store.bucket("b").get("kept")
             wait_until(lambda: "volume-damaged" in [fact.code for fact in store.status().facts])
         node.stop()
         command("node", "discard-damaged", node.directory, "--yes")
         node.start()
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
             assert store.bucket("b").get("kept") == b"first"

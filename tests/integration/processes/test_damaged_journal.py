@@ -13,6 +13,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from chaos.file_damage import SECTOR_BYTES, read_open_journals
 from tests.support.processes.disk_damage import crash, disk_of, wait_for_full_redundancy
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def test_zeroed_last_sector_of_one_record_log_loses_no_object(tmp_path: Path) -> None:
@@ -35,7 +36,7 @@ def test_zeroed_last_sector_of_one_record_log_loses_no_object(tmp_path: Path) ->
         assert len(journal.read_records()) < n_records
 
         cluster.start()
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
             bucket = store.bucket("b")
             assert {entry.name: bucket.get(entry.name) for entry in bucket.list()} == values
             wait_for_full_redundancy(cluster, store)

@@ -17,7 +17,7 @@ from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
 from blockstore_cli.dev import wait_until_settled
-from tests.support.waiting import wait_for, wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_for, wait_until
 
 SECONDS_MAX = 120.0
 
@@ -50,7 +50,7 @@ def test_empty_external_disk_requires_accept_empty_disks(tmp_path: Path) -> None
     )
     node = LocalNode(NodeId(1), tmp_path / "node", f"127.0.0.1:{port}")
     node.start()
-    with blockstore.connect(f"tcp://{node.address}") as store:
+    with blockstore.connect(f"tcp://{node.address}", timeout=LIMIT_SECONDS) as store:
         store.create_bucket("photos").put("x", b"1" * 100_000)
     node.stop()
     shutil.rmtree(disks[1])
@@ -69,7 +69,7 @@ def test_empty_external_disk_requires_accept_empty_disks(tmp_path: Path) -> None
         assert started.stdin is not None
         assert started.stdout is not None
         assert started.stdout.readline()
-        with blockstore.connect(f"tcp://{node.address}") as store:
+        with blockstore.connect(f"tcp://{node.address}", timeout=LIMIT_SECONDS) as store:
             assert store.bucket("photos").get("x") == b"1" * 100_000
         started.stdin.close()
     assert (disks[1] / "superblock").exists()
@@ -83,7 +83,7 @@ def test_mounted_disk_without_fragment_files_names_the_cause(tmp_path: Path) -> 
     node = LocalNode(NodeId(1), tmp_path / "node", f"127.0.0.1:{port}")
     node.start()
     try:
-        with blockstore.connect(f"tcp://{node.address}") as store:
+        with blockstore.connect(f"tcp://{node.address}", timeout=LIMIT_SECONDS) as store:
             store.create_bucket("photos", timeout=SECONDS_MAX).put("x", b"1", timeout=SECONDS_MAX)
         node.stop()
         node.start()  # This writes the fences, which show that the disk has held fragments.

@@ -21,7 +21,7 @@ from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_p
 from blockstore.daemon.setup import metadata_copies, setup
 from blockstore.errors import AlreadyExists, BlockStoreError
 from blockstore_cli.dev import wait_until_settled
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 BLOCK = 4096
 RULES = [blockstore.Expiry(prefix="tmp/", days=1, id="tmp")]
@@ -116,7 +116,9 @@ def test_recover_after_all_voters_lose_metadata_under_load(tmp_path: Path) -> No
         assert report["done"]
         assert any("'photos'" in entry["text"] for entry in report["statements"])
         cluster.start()
-        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+        with blockstore.connect(
+            cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS
+        ) as store:
             bucket, device = store.bucket("photos"), store.block_device("vm")
             assert bucket.get("old") == b"2"
             assert bucket.at("before").get("old") == b"1"

@@ -11,7 +11,7 @@ import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from tests.regression.released.contents import check
 from tests.regression.released.test_released import read_manifest, unpack, with_each, write_more
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 @with_each("cluster")
@@ -20,7 +20,7 @@ def test_a_cluster_of_a_release_is_started_read_and_written(release: Path, tmp_p
     with its_ports(cluster), cluster:
         for times in range(2):
             cluster.start()
-            with blockstore.connect(cluster.location) as store:
+            with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
                 check(store, read_manifest(release / "cluster.json"))
                 write_more(store, times)
             cluster.stop()

@@ -21,7 +21,7 @@ from blockstore.node.disk.formatting import format_disk
 from blockstore.runtime.disk.real_disk import open_real_disk
 from blockstore_cli import main
 from blockstore_cli.dev import wait_until_settled
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 SECONDS_MAX = 180.0
 
@@ -125,7 +125,7 @@ def test_add_disk_resumes_after_crash(tmp_path, is_in_node_file):
         if is_in_node_file:
             directory.write(replace(node_config, disks=(*node_config.disks, DiskLocation(7, str(new)))))
         node.start()
-        with blockstore.connect(cluster.location) as store:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as store:
             assert store.nodes()[0].disks == (1,)
             added = store.add_disk(1, new).disk
             assert added == (7 if is_in_node_file else 2)

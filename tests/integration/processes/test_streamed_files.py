@@ -19,6 +19,7 @@ from blockstore_cli.dev import wait_until_settled
 from tests.api.store.test_streamed_files import count_hidden
 from tests.support.processes.release import released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
+from tests.support.waiting import LIMIT_SECONDS
 
 DATA = random.Random(1).randbytes(8 * MiB + 7)
 
@@ -36,7 +37,9 @@ def test_file_completes_after_its_owner_is_killed(
         owner.kill()
         return BytesSource(data)
 
-    with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+    with blockstore.connect(
+        cluster.location, credentials=cluster.credentials, timeout=LIMIT_SECONDS
+    ) as store:
         bucket = store.create_bucket("b", policy="replicated(3)")
         with bucket.open("a", "wb", timeout=120) as file:
             file.write(bytes(4) + DATA[4 : 5 * MiB])

@@ -18,7 +18,7 @@ from blockstore_cli.dev import wait_until_settled
 from tests.integration.processes.test_recover import recover
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_CLUSTER
-from tests.support.waiting import wait_until
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
 def test_keys_of_a_plain_cluster_survive_control_plane_loss(tmp_path: Path) -> None:
@@ -33,7 +33,7 @@ def test_keys_of_a_plain_cluster_survive_control_plane_loss(tmp_path: Path) -> N
         shutil.rmtree(node.directory / "control")
         recover(node.directory)
         cluster.start()
-        with blockstore.connect(cluster.location) as after:
+        with blockstore.connect(cluster.location, timeout=LIMIT_SECONDS) as after:
             assert after.access_key("survivor") == key
 
 
