@@ -1,18 +1,28 @@
 # The functions that .ci/run and .ci/full share. A step is a make target with its timeout in minutes, as in `test:20`,
 # so a hanging target does not hide the results of the others.
-results=$(mktemp)
-trap 'rm -f "$results"' EXIT
+results=$(mktemp) || exit
+failed=0
+trap 'rm -f "$results" "$results.log"' EXIT
+
+# Pass an interruption on to the running steps, which `timeout` has put into process groups of their own.
+interrupt() {
+  kill $(jobs -p) 2>/dev/null
+  wait
+  exit 130
+}
+trap interrupt INT TERM
 
 # record NAME STATUS BEGAN: add a line to the summary.
 record() {
   local verdict=passed
-  [ "$2" = 0 ] || verdict=FAILED
+  [ "$2" = 0 ] || verdict=FAILED failed=1
   printf '%s %s in %d s\n' "$1" "$verdict" $((SECONDS - $3)) | tee -a "$results" | sed 's/^/== /'
 }
 
 step() {
   local began=$SECONDS
-  timeout --kill-after=30 "${1#*:}m" make "${1%:*}"
+  timeout --kill-after=30 "${1#*:}m" make "${1%:*}" &
+  wait $!
   record "make ${1%:*}" $? "$began"
 }
 
@@ -23,12 +33,15 @@ steps() {
 
 # Run two lists of steps that use about one core each at the same time. The second list's output is printed last.
 steps_in_parallel() {
-  local log
-  log=$(mktemp)
-  steps $2 >"$log" 2>&1 &
+  local began=$SECONDS
+  (trap interrupt TERM; failed=0; steps $2; exit $failed) >"$results.log" 2>&1 &
+  local background=$!
   steps $1
-  wait $!
-  cat "$log" && rm "$log"
+  wait $background
+  local status=$?
+  cat "$results.log"
+  [ $status = 0 ] || failed=1
+  [ $status -le 1 ] || record "the list $2" $status "$began"
 }
 
 # Install the missing ones of these Debian packages, if this is root on Debian. Tests report a skip for a missing program.
@@ -71,5 +84,5 @@ summarize() {
   echo "== summary"
   cat "$results"
   echo "total $SECONDS s"
-  ! grep -q FAILED "$results"
+  return $failed
 }

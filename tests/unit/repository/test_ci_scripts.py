@@ -11,23 +11,26 @@ from pathlib import Path
 import pytest
 
 from tests.support.paths import ROOT
+from tests.support.tiers import FAST_FOLDERS
 
 PROGRAMS = {
-    "make": 'echo "$1" >>targets; [ "$1" != "$FAILING" ]',
-    "git": '[ "$1" != rev-parse ] || echo c0ffee',
+    "make": 'echo "$1" >>targets; eval "$HOOK"; [ "$1" != "$FAILING" ]',
+    "git": '[ "$1" != rev-parse ] || cat head || echo c0ffee',
     # With these two, the scripts install nothing.
     "id": "echo 1000",
     "weed": "true",
 }
+SHELL_PID = '$(cut -d " " -f 4 /proc/$PPID/stat)'
+"""In a hook, the shell that runs the step. It is the parent of `timeout`."""
 
 
-def run_script(folder: Path, name: str, failing: str) -> tuple[int, list[str]]:
-    """Return the script's exit code and the targets that it ran."""
+def run_script(folder: Path, name: str, failing: str = "", hook: str = "") -> tuple[int, list[str]]:
+    """Return the script's exit code and the targets that it ran. Each target runs the shell code `hook`."""
     shutil.copytree(ROOT / ".ci", folder / ".ci")
     for program, text in PROGRAMS.items():
         (folder / program).write_text(f"#!/bin/sh\n{text}\n")
         (folder / program).chmod(0o755)
-    environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "FAILING": failing}
+    environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "FAILING": failing, "HOOK": hook}
     code = subprocess.call(["bash", folder / ".ci" / name], env=environment)
     return code, (folder / "targets").read_text().split()
 
@@ -52,3 +55,28 @@ def test_full_run_continues_after_a_failure_and_records_its_result(tmp_path: Pat
     assert dict(step.split()[1:3] for step in steps) == {
         target: "FAILED" if target == failing else "passed" for target in targets
     }
+
+
+def test_killed_list_of_steps_fails_the_run(tmp_path: Path) -> None:
+    code, targets = run_script(tmp_path, "full", hook=f'[ "$1" != nfs ] || kill -KILL {SHELL_PID}')
+    assert "programs" not in targets
+    assert code == 1
+
+
+def test_interruption_ends_the_step_and_the_run(tmp_path: Path) -> None:
+    wait_for_timeout = "until grep -q 'State:.S' /proc/$PPID/status; do :; done"  # It must know its child.
+    hook = f"echo $$ >pid; {wait_for_timeout}; kill -INT {SHELL_PID}; exec sleep infinity"
+    assert run_script(tmp_path, "full", hook=hook) == (130, ["test"])
+    assert not Path("/proc", (tmp_path / "pid").read_text().strip()).exists()
+    assert not (tmp_path / "build" / "ci-full.txt").exists()
+
+
+def test_result_does_not_vouch_for_a_commit_that_was_replaced(tmp_path: Path) -> None:
+    run_script(tmp_path, "full", hook="echo decade >head")
+    assert (tmp_path / "build" / "ci-full.txt").read_text().startswith("c0ffee with changes")
+
+
+def test_every_test_file_is_in_a_folder_that_a_target_runs() -> None:
+    folders = (*FAST_FOLDERS, "integration", "extended", "system", "search/long")
+    prefixes = tuple(f"{ROOT}/tests/{folder}/" for folder in folders)
+    assert [path for path in ROOT.glob("tests/**/test_*.py") if not str(path).startswith(prefixes)] == []
