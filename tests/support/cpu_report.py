@@ -37,6 +37,8 @@ class CpuReport:
     """Prints the most expensive files, and writes the times of all files to `path`."""
 
     def __init__(self, path: Path) -> None:
+        if path.suffix != ".txt":  # A test file that follows the option by mistake must not be overwritten.
+            raise pytest.UsageError(f"--cpu-report needs the name of a .txt file, not {path}.")
         self._path = path
         self._counted_seconds = 0.0
         self._is_last_of_file = False

@@ -15,9 +15,7 @@ FAST_VARIANTS = ("blocking", "blocking embedded")
 def find_tier(item: pytest.Item) -> str:
     """Return one of `TIERS`, or the folder of a test that belongs to none of them."""
     folder = item.nodeid.split("/")[1]
-    if folder not in (*FAST_FOLDERS, "integration"):
-        return folder
-    if item.get_closest_marker("extended_variant"):
+    if folder in ("api", "integration") and item.get_closest_marker("extended_variant"):
         return "extended"
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
     if folder == "api" and "way" in parameters and parameters["way"] not in FAST_VARIANTS:

@@ -122,7 +122,7 @@ def parse(name: str, text: str) -> Mutant:
     for killer in killers:
         if not killer.text.startswith(CI_TIERS):
             raise StalePatch(
-                f"{name}: the gate does not run {killer.text}; name a test in {', '.join(CI_TIERS)}"
+                f"{name}: {killer.text} cannot be a killer; name a test in {', '.join(CI_TIERS)}"
             )
     hunks = _hunks(name, lines)
     return Mutant(name, comments[0].removeprefix("# "), killers, simulations, hunks)

@@ -37,7 +37,9 @@ def _exists(killer: Killer) -> bool:
     if killer.is_pytest:
         path, _, name = killer.text.partition("::")
         test = name.partition("[")[0].rpartition("::")[2]
-        return (ROOT / path).is_file() and bool(re.search(rf"{re.escape(test)}\b", (ROOT / path).read_text()))
+        return (ROOT / path).is_file() and bool(
+            re.search(rf"\b{re.escape(test)}\b", (ROOT / path).read_text())
+        )
     python, option, module, *_ = killer.text.split()
     try:
         return (python, option) == ("python", "-m") and find_spec(module) is not None
