@@ -7,7 +7,7 @@ consults the environment and the configuration file.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -17,6 +17,9 @@ from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore_cli.short_help import FullSummaryCommand
 from blockstore_cli.startup_gc import without_collections
 from blockstore_cli.suggestions import SuggestingGroup
+
+if TYPE_CHECKING:  # Python 3.15 resolves `blockstore.Store` in a dataclass field, which imports the client.
+    from blockstore import Store
 
 OptionValue = TypeVar("OptionValue")
 
@@ -32,7 +35,7 @@ class CliSettings:
     credentials: str = ""
     json: bool = False
     read_only: bool = False
-    opened: blockstore.Store | None = None
+    opened: Store | None = None
     """A store that was opened early to dispatch the command.
 
     The next call of `open` takes ownership of it.
