@@ -7,13 +7,15 @@ library, because some system tests run without the virtual environment.
 from __future__ import annotations
 
 import inspect
+import os
 import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 T = TypeVar("T")
 
-LIMIT_SECONDS = 420
+LIMIT_VARIABLE = "BLOCKSTORE_TEST_HANG_SECONDS"
+LIMIT_SECONDS = int(os.environ.get(LIMIT_VARIABLE, "420"))
 """The time after which a wait counts as a hang."""
 
 NEVER_SECONDS = 3_600.0

@@ -26,9 +26,12 @@ from tests.search.mutants.copies import SourceCopy
 from tests.search.mutants.patch import FAST_TIERS, Killer, Mutant, StalePatch, read_source
 from tests.support.pidfd import pidfd_open
 from tests.support.seeds import FIXED_SEED, SEED_VARIABLE
+from tests.support.waiting import LIMIT_VARIABLE
 
 SECONDS_MAX = 600
 """The wall-clock limit for one check, because a mutant can make it hang."""
+UNIT_HANG_SECONDS, HANG_SECONDS = 20, 90
+"""How long a test waits for an event. Many mutants suppress one, so the usual limit would add hours."""
 POLL_SECONDS = 0.1
 TESTS_PER_BATCH = 40
 TEARDOWN_SECONDS = 10
@@ -59,6 +62,8 @@ def run_check(
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join((str(copy.folder), str(copy.folder / "cli")))}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)  # compiling would take longer than most checks
     environment |= {"PYTHONHASHSEED": "0", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    is_unit = all(killer.text.startswith("tests/unit/") for killer in killers)
+    environment.setdefault(LIMIT_VARIABLE, str(UNIT_HANG_SECONDS if is_unit else HANG_SECONDS))
     environment.pop(SEED_VARIABLE, None)
     if seed != FIXED_SEED:
         environment[SEED_VARIABLE] = str(seed)
