@@ -202,7 +202,6 @@ def test_handler_may_use_the_store_and_raise_at_any_point(values, is_admitted, r
     assert values.get("other") == NEW
 
 
-@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_forked_child_shares_the_store_and_takes_over(embedded, values) -> None:
     context = multiprocessing.get_context("fork")
     parent, child = context.Pipe()

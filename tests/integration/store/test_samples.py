@@ -107,7 +107,6 @@ def worker(samples: blockstore.Samples, queue: multiprocessing.Queue[list[str]])
 
 
 @pytest.mark.parametrize("context", [multiprocessing.get_context(name) for name in ["fork", "spawn"]])
-@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
 def test_loader_processes_share_an_epoch(
     snapshot: blockstore.Snapshot, context: ForkContext | SpawnContext
 ) -> None:

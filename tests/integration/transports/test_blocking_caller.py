@@ -28,7 +28,6 @@ from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 WIRE = FrameWire()
 
 # The server runs in a thread. Forking is safe here because children run only our code and exit with `_exit`.
-pytestmark = pytest.mark.filterwarnings("ignore:.*multi-threaded, use of fork:DeprecationWarning")
 
 
 @pytest.fixture(params=REAL_KINDS)
