@@ -42,6 +42,19 @@ def test_members_are_in_distinct_domains(topology: Topology, text: str) -> None:
         assert len({domains[member] for member in group}) == policy.n
 
 
+def test_members_on_one_machine_are_on_distinct_nodes() -> None:
+    """With fewer machines than members, spreading over machines does not imply distinct nodes."""
+    topology = Topology(
+        [
+            TopologyDisk(DiskId(10 * node + number), NodeId(node), ("z",), TiB, machine=f"m{node % 2}")
+            for node in range(1, 5)
+            for number in range(3)
+        ]
+    )
+    for group in groups(topology, Policy.parse("replicated(3,domain=node)"), N_GROUPS):
+        assert len({disk // 10 for disk in group}) == 3
+
+
 def moved(before: tuple[Group, ...], after: tuple[Group, ...]) -> list[tuple[set[DiskId], set[DiskId]]]:
     """For each group that changed, what it lost and what it gained."""
     pairs = [(set(old), set(new)) for old, new in zip(before, after, strict=True)]
