@@ -13,7 +13,7 @@ import trio
 import trio.testing
 
 from blockstore.codec.files.raft_file import decode_snapshot
-from blockstore.config import RAFT_COMMAND_BYTES_MAX
+from blockstore.config import HEARTBEAT_SECONDS, RAFT_COMMAND_BYTES_MAX
 from blockstore.consensus import raft_driver, raft_log
 from blockstore.consensus.raft_driver import RaftNode, bootstrap, bootstrap_joined, is_bootstrapped
 from blockstore.errors import (
@@ -59,6 +59,7 @@ class Member:
     scope: trio.CancelScope
     commands: list[bytes] = field(default_factory=list[bytes])
     led: list[bool] = field(default_factory=list[bool])
+    n_sent: int = 0
 
 
 class RaftNodeGroup:
@@ -80,6 +81,7 @@ class RaftNodeGroup:
 
     async def start(self, node: NodeId, *, is_mute: bool = False) -> Member:
         def send(to: NodeId, body: bytes) -> None:
+            member.n_sent += 1
             if not {node, to} & self.isolated and to in self.members:
                 trio.lowlevel.spawn_system_task(deliver, to, body)
 
@@ -189,6 +191,20 @@ async def test_elected_leader_is_stable(autojump_clock: trio.testing.MockClock) 
             assert elected.led[-1], "others heard of it in time"
             assert elected.node.me == (await group.leader()).node.me
             elected.led.clear()
+
+
+async def test_new_leader_misses_no_heartbeat(autojump_clock: trio.testing.MockClock) -> None:
+    async with group_of(3) as group:
+        for _ in range(5):
+            await trio.sleep(1)
+            before = (await group.leader()).node.me
+            group.stop(before)
+            elected = await group.leader()
+            for _ in range(5):
+                n_sent = elected.n_sent
+                await trio.sleep(HEARTBEAT_SECONDS * 1.01)
+                assert elected.n_sent > n_sent
+            await group.start(before)
 
 
 async def test_single_member_leads_immediately_and_commits_with_one_sync(
