@@ -31,6 +31,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.models.object_history import Change
 from blockstore.placement.policy import Policy
 from tests.api.named_errors import raises_for
+from tests.support.small_pages import use_small_pages
 from tests.support.store.variants import StoreVariant, put_all
 from tests.support.waiting import LIMIT_SECONDS
 
@@ -403,6 +404,19 @@ async def test_a_bucket_is_rolled_back_and_forward(bucket: aio.Bucket) -> None:
     await bucket.rollback(result.safety)
     assert [entry.name async for entry in bucket.list()] == [*names[:50], "new"]
     assert await bucket.get("0000") == b"changed"
+
+
+async def test_rollback_continues_after_pages_without_changes(
+    bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    use_small_pages(monkeypatch)
+    async with bucket.batch() as batch:
+        for index in range(50):
+            batch.put(f"{index:02}", b"old")
+    await bucket.snapshot("before")
+    await bucket.put("49", b"new")
+    await bucket.rollback("before")
+    assert await bucket.get("49") == b"old"
 
 
 async def test_held_snapshot_blocks_snapshot_and_bucket_deletion(
