@@ -102,10 +102,12 @@ def test_manifest_with_fewer_or_more_fields_is_read() -> None:
 
 
 def test_damaged_manifest_is_refused_before_any_chunk_is_loaded() -> None:
-    data, loaded = bytearray(encode_manifest(VOLUME, manifest(10))), list[object]()
-    data[-1] ^= 1
-    with pytest.raises(Corrupt):
-        run_unsliced(decode_manifest_sliced(VOLUME, memoryview(data), loaded.append, loaded.append))
+    loaded = list[object]()
+    for offset in range(-100, 0):  # Some of these flips leave a valid encoding.
+        data = bytearray(encode_manifest(VOLUME, manifest(10)))
+        data[offset] ^= 1
+        with pytest.raises(Corrupt):
+            run_unsliced(decode_manifest_sliced(VOLUME, memoryview(data), loaded.append, loaded.append))
     assert not loaded
 
 
