@@ -6,9 +6,10 @@ import pytest
 import trio
 
 from blockstore.codec.messages import DiskScrub
+from blockstore.volume.journal.writer import Journal
 from tests.support.simulation.control_loss import empty_disk
-from tests.support.simulation.scenario import SimScenario, run
-from tests.support.waiting import async_wait_for
+from tests.support.simulation.scenario import SETTLED_SECONDS, SimScenario, run
+from tests.support.waiting import async_wait_for, async_wait_until
 
 
 def test_scrub_resumes_after_node_restart() -> None:
@@ -60,3 +61,30 @@ def test_failed_repair_is_retried(owner_dies: bool) -> None:
         assert await case.has_all_values()
 
     run("replicated(3)", 3, script)
+
+
+def test_journal_chunk_without_durable_data_is_deleted(monkeypatch) -> None:
+    """A member dies as the chunk opens, so only the others store its first record."""
+    start_chunk, started = Journal.start_chunk, []
+
+    async def script(case: SimScenario) -> None:
+        await case.settled()
+        (volume,) = case.cluster.running[0].control.views.volumes()
+        member = next(node for node in case.cluster.nodes if node is not case.cluster.node(volume.owner))
+
+        def start_and_kill(journal, chunk, *arguments) -> None:
+            start_chunk(journal, chunk, *arguments)
+            if not started:
+                case.cluster.kill(member, power=False)
+            started.append(chunk)
+
+        monkeypatch.setattr(Journal, "start_chunk", start_and_kill)
+        while len(started) < 2:
+            await case.bucket.put("small", bytes(16_000), timeout=20.0)
+        await async_wait_until(
+            lambda: not any(started[0] in held for held in case.watch._stored_fragments().values()),
+            poll_seconds=0.5,
+            simulated_seconds=SETTLED_SECONDS,
+        )
+
+    run("replicated(3)", 3, script, {"INLINE_BYTES_MAX": 16_384})

@@ -24,6 +24,17 @@ def test_directory_lease_of_dead_mount_expires() -> None:
     assert 20 < try_dead_mount() < 45
 
 
+def test_recalled_directory_keeps_the_names_of_its_open_files() -> None:
+    async def work(kernel, tree, *_) -> None:
+        await kernel.make_directory(1, "d")
+        handle = await kernel.create(await kernel.look_up(1, "d"), "lock")
+        with pytest.raises(FileExistsError):
+            await tree.write("/d/lock", b"theirs", exclusive=True)
+        await kernel.close(handle)
+
+    with_mount(work)
+
+
 def test_suspended_mount_resumes_after_losing_its_lease() -> None:
     """Another client writes to the leased directory and thereby breaks the lease."""
 
