@@ -14,7 +14,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
-LIMIT_VARIABLE = "BLOCKSTORE_TEST_HANG_SECONDS"
+LIMIT_VARIABLE = "TEST_HANG_SECONDS"
 LIMIT_SECONDS = int(os.environ.get(LIMIT_VARIABLE, "420"))
 """The time after which a wait counts as a hang."""
 
