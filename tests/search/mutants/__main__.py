@@ -10,8 +10,8 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tests.search.mutants.copies import copies_of
-from tests.search.mutants.patch import PATCHES, StalePatch, load_mutants
+from tests.search.mutants.copies import SourceCopyPool, copies_of
+from tests.search.mutants.patch import PATCHES, Killer, Mutant, StalePatch, load_mutants
 from tests.search.mutants.trial import (
     MutantTrial,
     check_baseline,
@@ -56,12 +56,9 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     if args.simulations:
         chosen = [replace(mutant, killers=mutant.simulations) for mutant in chosen if mutant.simulations]
     with copies_of(root, max(1, min(args.jobs, len(chosen)))) as copies:
-        batches = in_batches(killer for mutant in chosen for killer in mutant.killers)
-        for number, wrong in enumerate(copies.map(partial(check_baseline, seed=args.seed), batches), start=1):
-            if wrong:
-                print(f"A check does not pass on the source as it is:\n{wrong}")
-                return 1
-            print(f"baseline checks passed: batch {number} of {len(batches)}", flush=True)
+        chosen, untried = _split_by_baseline(chosen, copies, args.seed)
+        if not chosen:
+            return 1
         trials: list[MutantTrial] = []
         for trial in copies.map(partial(try_mutant, whole_suite=args.all, seed=args.seed), chosen):
             trials.append(trial)
@@ -70,9 +67,29 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     if args.table:
         print(_table(trials))
     problems = survivors(trials) if args.simulations or args.names else failures(trials)
+    if untried:
+        problems.append(f"Not tried, because a baseline check failed: {' '.join(m.name for m in untried)}")
     for problem in problems:
         print(problem)
     return 1 if problems else 0
+
+
+def _split_by_baseline(
+    mutants: Sequence[Mutant], copies: SourceCopyPool, seed: int
+) -> tuple[list[Mutant], list[Mutant]]:
+    """Return the mutants whose killers are known to pass on the unmodified source, and the others."""
+    batches = in_batches(killer for mutant in mutants for killer in mutant.killers)
+    passed = set[Killer]()
+    for index, wrong in enumerate(copies.map(partial(check_baseline, seed=seed), batches)):
+        if wrong:
+            print(f"A check does not pass on the source as it is:\n{wrong}", flush=True)
+        else:
+            passed.update(batches[index])
+            print(f"baseline checks passed: batch {index + 1} of {len(batches)}", flush=True)
+    return (
+        [mutant for mutant in mutants if passed.issuperset(mutant.killers)],
+        [mutant for mutant in mutants if not passed.issuperset(mutant.killers)],
+    )
 
 
 def _line(trial: MutantTrial) -> str:
