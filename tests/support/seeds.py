@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-SEED_VARIABLE = "BLOCKSTORE_TEST_SEED"
+SEED_VARIABLE = "TEST_SEED"
 FIXED_SEED = 1000
 FIRST_SEED = int(os.environ.get(SEED_VARIABLE, FIXED_SEED))
 
