@@ -4,7 +4,7 @@ A directory's WRITES field is 0, or the ID of the mount that holds its lease. Ev
 or removes the directory is conditional on that field. The mount can therefore defer a file's creation until
 the file is closed, and commit it together with its content.
 
-    l MOUNT DIR    a recall request: another client wants to add entries to DIR
+    l MOUNT DIR    a recall request: another client wants to add entries to DIR, or to see all of them
 
 The mount sees the request through a `Watch`, commits its deferred files and releases the lease. The leases of
 a dead mount end when its lock on the tree (`l MOUNTS MOUNT`) has not been renewed for `EXPIRE_SECONDS`. That
@@ -82,11 +82,11 @@ async def recall_leases(
             if inode.writes == own != expected[home]:
                 await release_leases(session, own, [inode.ino], timeout)
             elif inode.writes not in (0, own):
-                await _recall_lease(session, volume, inode.ino, inode.writes, timeout)
+                await recall_lease(session, volume, inode.ino, inode.writes, timeout)
     return holders
 
 
-async def _recall_lease(
+async def recall_lease(
     session: VolumeSession, volume: VolumeId, directory: int, mount: int, timeout: TimeLimit
 ) -> None:
     """Ask `mount` to release its lease on `directory`, and wait until the lease is gone."""

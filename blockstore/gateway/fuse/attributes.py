@@ -20,10 +20,10 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
-from blockstore.gateway.fuse.files import FileHandlers
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, EXISTENCE_XATTR, MountDescription
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
+from blockstore.gateway.fuse.resizing import truncate
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
@@ -50,8 +50,8 @@ gets EOPNOTSUPP.
 
 
 class AttributeHandlers:
-    def __init__(self, mounted: MountState, files: FileHandlers) -> None:
-        self._state, self._files = mounted, files
+    def __init__(self, mounted: MountState) -> None:
+        self._state = mounted
         self.handlers: HandlerTable = {
             FuseOp.ACCESS: self._check_access, FuseOp.GETATTR: self._get_attributes,
             FuseOp.SETATTR: self._set_attributes, FuseOp.GETXATTR: self._read_xattrs,
@@ -97,7 +97,7 @@ class AttributeHandlers:
                 if valid & p.VALID_MTIME else None,
             )  # fmt: skip
         if valid & p.VALID_SIZE:
-            await self._files.truncate(node, size, now)
+            await truncate(self._state, node, size, now, None if valid & p.VALID_HANDLE else r.pid)
         if updates:
             await self._change_attributes(node, now, updates)
         return self._state.attributes(node, await self._state.inode(node))

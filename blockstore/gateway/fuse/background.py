@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Container, Mapping
 from contextlib import suppress
 
 import trio
@@ -13,6 +13,8 @@ from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
 from blockstore.gateway.fuse.dir_leases_driver import DirectoryLeaseDriver
+from blockstore.gateway.fuse.renamed_files_driver import RenamedFiles
+from blockstore.gateway.fuse.stale_entries_driver import NotifyEntries, StaleEntries
 from blockstore.gateway.fuse.state import MountState
 
 WRITE_BACK_SECONDS = 5.0
@@ -25,6 +27,8 @@ class MountBackgroundTasks:
     def __init__(self, mounted: MountState) -> None:
         self._state = mounted
         self.lease_driver = DirectoryLeaseDriver(mounted)
+        self._stale_entries, self._renamed_files = StaleEntries(mounted.access), RenamedFiles(mounted)
+        mounted.access.locate = mounted.access.locate or self._renamed_files.locate
         self._changed: dict[FuseNode, int] = {}  # files that other clients modified, with the last sequence
         self._has_changed = trio.Event()
 
@@ -81,15 +85,20 @@ class MountBackgroundTasks:
         """Release directory leases and delete unlinked files. All files must be closed and flushed."""
         await self.lease_driver.end()
         for file in self._state.files:
-            if file.node.home.startswith(b"g"):
+            if file.node.home.startswith(b"g") and not file.node.is_unlinked_elsewhere:
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week
                     await reclaim_orphan(self._state.tree._session, file.node.ino, TIMEOUT_SECONDS)
 
-    async def follow(self, forget_names: Callable[[Sequence[tuple[int, bytes]]], Awaitable[None]]) -> None:
+    async def follow(self, forget_names: NotifyEntries) -> None:
         """Watch the owner for changed keys and invalidate the caches accordingly.
 
         `forget_names` invalidates directory entries that the kernel has cached.
         """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._stale_entries.run, forget_names)
+            await self._watch()
+
+    async def _watch(self) -> None:
         memory, since, of_files = self._state.access.inode_cache, 0, self._state.is_alone
         while not self._state.access.at:
             requested_at = self._state.access.now()
@@ -101,9 +110,8 @@ class MountBackgroundTasks:
                 await trio.sleep(WATCH_SECONDS)
                 continue
             since = changed.sequence
-            names = [key for key, last in changed.keys if memory.is_stale_entry(key, last, of_files=of_files)]
+            names = memory.find_stale_entries(changed.keys if changed.is_all else None, of_files=of_files)
             if not changed.is_all:
-                names = memory.names(of_files=of_files)
                 memory.clear(changed.sequence)
             remote_changes = {key: last for key, last in changed.keys if not memory.is_own(last)}
             self._note_changed(remote_changes, names, is_all=changed.is_all)
@@ -115,20 +123,17 @@ class MountBackgroundTasks:
             for key, last in changed.keys:
                 memory.note(key, last)
             memory.last_update_at = requested_at
-            if names:
-                await forget_names([(int.from_bytes(key[1:9], "big"), key[9:]) for key in names])
-            if remote_changes:
-                await self._follow_moved([key for key, _ in changed.keys if key.startswith(b"e")])
+            self._stale_entries.add(names)
+            await self._renamed_files.follow(changed, has_remote_changes=bool(remote_changes))
 
-    def _note_changed(self, changed: Mapping[bytes, int], names: Sequence[bytes], *, is_all: bool) -> None:
+    def _note_changed(self, changed: Mapping[bytes, int], names: Container[bytes], *, is_all: bool) -> None:
         """Queue for refresh the modified files that are open here or that the kernel has cached."""
         for file in self._state.files:
             last = changed.get(file.node.home, 0) if is_all else ANY_SEQUENCE
-            if last > file.version:
-                self._changed[file.node] = last
+            if last > file.version or (file.has_stale_pages and file.is_shared):
+                self._changed[file.node] = max(last, self._changed.get(file.node, 0))
         if self._state.is_alone:
-            homes = set(names)
-            self._changed |= {node: ANY_SEQUENCE for node in self._state.nodes if node.home in homes}
+            self._changed |= {node: ANY_SEQUENCE for node in self._state.nodes if node.home in names}
         if self._changed:
             self._has_changed.set()
 
@@ -139,22 +144,16 @@ class MountBackgroundTasks:
             self._has_changed = trio.Event()
             while self._changed:
                 node, last = self._changed.popitem()
-                if (file := node.file) is not None:
-                    async with file.busy:  # the writer may be this mount
-                        is_current = not file.is_clean or file.version >= last
-                    if is_current:
-                        continue
                 with suppress(OSError, BlockStoreError):  # the next access will report the error
-                    await self._state.refresh(node)
+                    await self._refresh_node(node, last)
 
-    async def _follow_moved(self, changed: Sequence[bytes]) -> None:
-        """Update the inode keys of open files that another mount has renamed."""
-        keys = set(changed)
-        moved = {file.node.ino: file.node for file in self._state.files if file.node.home in keys}
-        if not moved:
-            return
-        with suppress(BlockStoreError):
-            inodes = dict(zip(changed, await self._state.access.fetch(changed), strict=True))
-            for key, seen in inodes.items():
-                if seen is not None and seen.inode.ino in moved and not seen.inode.is_elsewhere:
-                    moved[seen.inode.ino].home = key
+    async def _refresh_node(self, node: FuseNode, last: int) -> None:
+        if (file := node.file) is not None:
+            async with file.busy:  # the writer may be this mount
+                is_current, is_clean = file.version >= last, file.is_clean
+            if is_current or not is_clean:
+                if not is_current:
+                    await file.revalidate()
+                await self._state.drop_stale_pages(file)
+                return
+        await self._state.refresh(node)

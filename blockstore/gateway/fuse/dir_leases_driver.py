@@ -9,7 +9,7 @@ import trio
 
 from blockstore.api.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
 from blockstore.api.trees.locks import fetch_lock_entries
-from blockstore.errors import BlockStoreError
+from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.state import MountState
 
@@ -77,7 +77,10 @@ class DirectoryLeaseDriver:
         for (directory, _), file in list(self._state.deferred.items()):
             if directory in directories:
                 with suppress(OSError, BlockStoreError):  # close() will report the error
-                    await file.flush()
+                    try:
+                        await file.flush()
+                    except NoSpace:
+                        await file.create_empty()
         await self._state.access.batches.drain()
         with suppress(BlockStoreError):
             await release_leases(self._state.tree._session, leases.mount, directories, TIMEOUT_SECONDS)

@@ -1,4 +1,4 @@
-"""FUSE handlers for file contents: open, create, read, write, flush, release and fallocate."""
+"""FUSE handlers for file contents: open, create, read, write, flush and release."""
 
 from __future__ import annotations
 
@@ -11,8 +11,10 @@ from contextlib import suppress
 from functools import partial
 
 from blockstore.api.trees.orphans import reclaim_orphan
+from blockstore.client.batch_read import FetchedVersion
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
@@ -20,6 +22,7 @@ from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, may_buffer, note_write
+from blockstore.gateway.fuse.resizing import allocate, truncate
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
@@ -33,7 +36,6 @@ DIRTY_BYTES_MAX = 64 * MiB
 FILE_DIRTY_BYTES_MAX = 16 * MiB
 """Limit on the buffered writes of one file. Further writes wait for a flush."""
 SYNC_FLAGS = os.O_SYNC | os.O_DSYNC
-KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 1, 2, 16
 CREATE_ATTEMPTS_MAX = 16
 """How often CREATE starts again because other clients create and remove the name."""
 
@@ -57,13 +59,13 @@ class FileHandlers:
         fetch_space: Callable[[], Awaitable[tuple[int, int]]],
     ) -> None:
         """Create the handlers. `fetch_space()` returns the store's total and free bytes."""
-        self._state, self._names, self._locks, self._fetch_space = mounted, names, locks, fetch_space
+        self._state, self._names, self._locks = mounted, names, locks
         self.handlers: HandlerTable = {
             FuseOp.OPEN: self._open, FuseOp.CREATE: self._create, FuseOp.READ: self._read,
             FuseOp.WRITE: self._write,
             FuseOp.FLUSH: partial(locks.close, self._flush), FuseOp.FSYNC: self._flush,
             FuseOp.RELEASE: partial(locks.close, self._release),
-            FuseOp.FALLOCATE: self._allocate,
+            FuseOp.FALLOCATE: partial(allocate, mounted, fetch_space),
         }  # fmt: skip
 
     def read_now(self, r: FuseRequest) -> Reply | None:
@@ -154,34 +156,46 @@ class FileHandlers:
     async def _open(self, r: FuseRequest) -> bytes:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
-        return await self._open_node(self._state.nodes.find(r.node), flags)
+        return await self._open_node(self._state.nodes.find(r.node), flags, r.pid)
 
-    async def _open_node(self, node: FuseNode, flags: int) -> bytes:
+    async def _open_node(self, node: FuseNode, flags: int, pid: int) -> bytes:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
-        await node.access.wait_until_stored(node.home)
-        byte_range = (0, 0) if truncates else (0, SPAN_BYTES)
-        result = None
-        if flags & os.O_ACCMODE == os.O_RDONLY and not node.access.at:
-            result = await self._state.small_files.find(node)
-        result = result or await node.access.find(node, byte_range)
-        if result is not None:
-            looked, seen = result
-            file = self._open_file(node, seen.inode, seen.sequence)
-            file.adopt(seen, None if truncates else looked)
-        elif node.file is not None:  # the file is unlinked or not stored yet
-            file = node.file
-        else:
-            refuse(errno.ESTALE, "it")  # the kernel repeats the lookup
-        if truncates and file.inode.size:
-            async with file.changing():
-                file.truncate(0, time.time_ns())
-        if truncates:
-            self._state.incomplete.note_truncation(node.ino, 0)
+        file, result = node.file, None
+        if file is None or file.deferred_create is None:
+            result = await self._fetch_for_open(node, flags, pid, with_data=not truncates)
+            file = self._open_file(node, *result[1])
+        file.n_open += 1  # a concurrent RELEASE must not drop the file
+        try:
+            if result is not None:
+                await file.catch_up(result[1], None if truncates else result[0])
+            if truncates:
+                await truncate(self._state, node, 0, time.time_ns())
+        except BaseException:
+            if file.n_open == 1 and file.is_clean:
+                self._state.drop_file(file)
+            raise
+        finally:
+            file.n_open -= 1
         if not self._state.seconds(node.access):
             self._state.invalidate_attributes(node.id)
         return self._finish_open(node, file, flags)
+
+    async def _fetch_for_open(
+        self, node: FuseNode, flags: int, pid: int, *, with_data: bool
+    ) -> tuple[FetchedVersion, VersionedInode]:
+        """Fetch the file's current version, or raise ESTALE to make the kernel repeat the lookup."""
+        await node.access.wait_until_stored(node.home)
+        result, is_live = None, not node.access.at
+        if flags & os.O_ACCMODE == os.O_RDONLY and is_live:
+            result = await self._state.small_files.find(node)
+        result = result or await node.access.find(node, (0, SPAN_BYTES if with_data else 0))
+        if result is None:
+            refuse(errno.ESTALE, "it")
+        if is_live:
+            await self._state.cached_lookups.verify(pid, node.ino, node.home)
+        return result
 
     def _finish_open(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> bytes:
         """Create a handle, choose how the kernel may cache the file, and return the OPEN reply."""
@@ -192,11 +206,11 @@ class FileHandlers:
         elif not self._state.lost_writes.is_stale(node) and (
             node.access.at
             or (self._state.is_alone and (self._state.export is None or node.cached is not None))
-            or node.cached == content_stamp(file.inode)
+            or (node.cached == content_stamp(file.inode) and not file.has_stale_pages)
         ):
             mode = p.OPEN_KEEP_CACHE
         else:
-            file.has_moved = False  # the kernel drops its cached pages
+            file.kernel_generation = file.generation  # the kernel drops its cached pages
         node.cached = content_stamp(file.inode)
         return p.OPEN_OUT.pack(self._state.add_handle(FuseFileHandle(node, file, flags)), mode, 0)
 
@@ -207,10 +221,11 @@ class FileHandlers:
         mode = stat.S_IFREG | (mode & 0o7777)
         is_overwrite = flags & os.O_TRUNC and not flags & (os.O_EXCL | os.O_APPEND)
         is_continued = not flags & (os.O_TRUNC | os.O_EXCL)
-        may_defer = self._state.is_alone or is_overwrite or self._state.access.leases.is_leased(r.node)
+        may_defer = self._state.is_alone or self._state.access.leases.is_leased(r.node)
         # Only a stored file can inherit the mark of a missing one, because the checks fetch its entry.
         if may_defer and not (is_continued and self._state.incomplete.missing):
-            created = await self._create_deferred(r, name, mode, flags, may_exist=bool(is_overwrite))
+            may_exist = bool(is_overwrite) and self._state.is_alone
+            created = await self._create_deferred(r, name, mode, flags, may_exist=may_exist)
             if created is not None:
                 return created
         for _ in range(CREATE_ATTEMPTS_MAX):
@@ -231,17 +246,18 @@ class FileHandlers:
     async def _open_existing(self, r: FuseRequest, name: bytes, flags: int) -> bytes | None:
         """Reply to CREATE with the file that another client created first, or return None if it is gone.
 
-        The kernel neither checks the permissions of a created file nor truncates it. If that matters, ESTALE
-        makes it repeat the lookup, which it does only once.
+        The kernel does not check the permissions of a created file. If that matters, ESTALE makes it repeat
+        the lookup, which it does only once.
         """
         access, nodes = self._state.access, self._state.nodes
         if (entry := await access.fetch_entry(r.node, name)) is None:
             return None
-        if flags & os.O_TRUNC or not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
+        if not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
             refuse(errno.ESTALE, "it")
         node = nodes.note(access, entry.inode, entry.home)
         try:
-            opened = await self._open_node(node, flags)
+            self._state.cached_lookups.forget(r.pid, node.ino)
+            opened = await self._open_node(node, flags, r.pid)
         except BaseException as error:
             nodes.forget(node.id, 1)
             if isinstance(error, OSError) and error.errno == errno.ESTALE:
@@ -256,20 +272,19 @@ class FileHandlers:
         """Create a file locally, and defer its creation at the owner until it is flushed.
 
         The name and the content then take one change instead of two. With `may_exist`, a file of the same
-        name that another mount creates meanwhile receives the content. Without it, return None unless this
-        mount is still the only one that can add the name.
+        name that an API client creates meanwhile receives the content. Return None unless this mount is still
+        the only one that can add the name.
         """
         parent, access = self._state.writable(r.node), self._state.access
         number = await self._state.tree._new_number(TIMEOUT_SECONDS)
         spot = await access.resolve(parent.ino, name, refresh=False, is_new=True)
         inode = rules.new_inode(spot, PosixUser(r.uid, r.gid), number, mode, time.time_ns())
-        if not (may_exist or self._state.is_alone or access.leases.is_leased(parent.ino)):
+        if not (self._state.is_alone or access.leases.is_leased(parent.ino)):
             return None
         access.leases.use(parent.ino, access.now())
         node = self._state.nodes.note(access, inode, spot.key)
         file = self._open_file(node, inode, 0)
         file.dirty_since = access.now()
-        is_reserved = self._state.is_alone or access.leases.is_leased(parent.ino)
         guards = access.guards if flags & os.O_EXCL else []
 
         async def be_born(inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
@@ -302,8 +317,7 @@ class FileHandlers:
                 node.ino, node.home = existing.ino, spot.inode_key
                 return change
 
-            may_batch = is_reserved and not is_refused
-            sequence = await access.change(judge, lambda: file.guards, may_batch=may_batch)
+            sequence = await access.change(judge, lambda: file.guards, may_batch=not is_refused)
             self._state.deferred.pop((parent.ino, name), None)
             self._state.invalidate_attributes(parent.id)
             return created[0], sequence
@@ -380,6 +394,7 @@ class FileHandlers:
         # An unlinked file ends with the mount, so it is worth storing only for a server's successor.
         is_for_successor = r.op == FuseOp.FSYNC and self._state.export is not None
         must_store = is_for_successor or not file.node.home.startswith(b"g")
+        will_commit = must_store and not file.is_clean and not file.busy.locked()
         if must_store and (not file.is_clean or file.busy.locked()):
             try:
                 await file.flush()
@@ -393,12 +408,16 @@ class FileHandlers:
                             await file.create_empty()
                 self._state.invalidate_attributes(file.node.id)  # RELEASE may change the size
                 raise
-            is_cache_valid = file.inode.size <= SPAN_BYTES and not file.has_moved
+            is_cache_valid = file.inode.size <= SPAN_BYTES and not file.has_stale_pages
             file.node.cached = content_stamp(file.inode) if is_cache_valid else None
         if r.op == FuseOp.FLUSH:
             await self._locks.release_process_locks(file.node, p.FLUSH_IN.unpack_from(r.body)[3])
         else:
             await self._state.access.sync()
+            if file.is_shared:
+                if not will_commit:  # a commit has seen the current version
+                    await file.revalidate()
+                await self._state.drop_stale_pages(file)
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)
@@ -439,46 +458,9 @@ class FileHandlers:
         await self._locks.release(number)
         if not file.n_open:  # the file was not reopened meanwhile
             self._state.drop_file(file)
-            if not has_name:
+            if not has_name and not node.is_unlinked_elsewhere:
                 await reclaim_orphan(node.access.session, node.ino, TIMEOUT_SECONDS)
         return b""
 
     def _was_last_writer(self, handle: FuseFileHandle) -> bool:
         return handle.is_writable and not self._state.find_writers(handle.file)
-
-    async def _allocate(self, r: FuseRequest) -> bytes:
-        """Handle FALLOCATE by zeroing a range or growing the file; no space is reserved."""
-        number, start, length, mode, _ = p.FALLOCATE_IN.unpack_from(r.body)
-        file, end = self._state.handle(number).file, start + length
-        if mode & ~(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE):
-            refuse(errno.EOPNOTSUPP, "it")
-        keeps_size = bool(mode & KEEP_SIZE)
-        if not mode & PUNCH_HOLE and end > file.inode.size:
-            _, free = await self._fetch_space()  # only a check; no space is reserved
-            if end - file.inode.size > free:
-                refuse(errno.ENOSPC, "it")
-        if mode & (PUNCH_HOLE | ZERO_RANGE):
-            last = min(end, file.inode.size)
-            if last - start > MiB:
-                await file.punch(start, last, time.time_ns())
-            elif start < last:
-                async with file.changing():
-                    file.write(start, bytes(last - start), time.time_ns())
-        if not keeps_size and end > file.inode.size:
-            async with file.changing():
-                file.truncate(end, time.time_ns())
-        return b""
-
-    async def truncate(self, node: FuseNode, size: int, now: int) -> None:
-        """Set the file's size, and flush immediately if the file is not open."""
-        file = node.file
-        if file is None:
-            result = await self._state.access.find(node)
-            if result is None:
-                refuse(errno.ESTALE, "it")
-            file = OpenFile(self._state.access, node, *result[1])
-        async with file.changing():
-            file.truncate(size, now)
-        if not file.n_open:
-            await file.flush()
-        self._state.incomplete.note_truncation(node.ino, size)

@@ -114,6 +114,7 @@ class ListingHandlers:
         if not listing.is_begun:
             listing.names = await self._list_dots(node)
             if not (node.access.at or node.is_snapshot_list):
+                await node.access.reveal_deferred(node.ino)
                 listing.deferred = self._state.deferred_in(node.ino)
                 listing.names += [
                     (name, file.inode, file.node.home) for name, file in listing.deferred.items()
@@ -139,6 +140,8 @@ class ListingHandlers:
         numbered: list[tuple[int, ListedEntry]] = []
         start: bytes | None = b""
         if cookie < cookies.FIRST_NAME_COOKIE:
+            if not node.is_snapshot_list and flags != KERNEL_SEARCH_FLAGS:
+                await node.access.reveal_deferred(node.ino)
             numbered += zip(
                 (cookies.AFTER_DOT, cookies.AFTER_DOT_DOT), await self._list_dots(node), strict=True
             )

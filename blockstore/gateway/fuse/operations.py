@@ -48,7 +48,7 @@ class FuseDispatcher:
         self.locks = locks or LockHandlers(mounted)
         self._wal_guard = WalGuard(mounted)
         self._files = FileHandlers(mounted, names, self.locks, self._fetch_space)
-        self._attributes = AttributeHandlers(mounted, self._files)
+        self._attributes = AttributeHandlers(mounted)
         self._listings = ListingHandlers(mounted, snapshots)
         self._handlers: HandlerTable = {
             FuseOp.INIT: self._begin, FuseOp.DESTROY: self._no_op, FuseOp.FSYNCDIR: self._sync_directory,
@@ -102,6 +102,8 @@ class FuseDispatcher:
                 return p.encode_entry(deferred.inode, deferred.node.id, 0)
             entry = parent.access.find_cached_entry(parent.ino, name)
             if entry is not None:
+                if not parent.access.at:
+                    self._state.cached_lookups.note(r.pid, parent.ino, name, entry.inode)
                 return self._state.entry(parent.access, entry, parent.via)
             is_plain = name != SNAPSHOTS and len(name) <= NAME_BYTES_MAX
             if is_plain and parent.access.leases.is_absent(parent.ino, name):

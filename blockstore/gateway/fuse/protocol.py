@@ -107,6 +107,7 @@ STATFS_OUT = Struct(
 XATTR_OUT = Struct("=II")  # size, padding
 LOCK_OUT = Struct("=QQII")  # start, end, type, pid
 LSEEK_OUT = Struct("=Q")
+EXPIRE_ONLY = 1
 NAME_NOTICE = Struct("=QII")  # directory, name length, flags
 DATA_NOTICE = Struct("=Qqq")  # node, offset, length (0 means all)
 FORGET_DATA, FORGET_NAME = 2, 3
@@ -160,8 +161,8 @@ def encode_error(unique: int, code: int) -> list[bytes | memoryview]:
 
 
 def encode_entry_invalidation(parent: int, name: bytes) -> list[bytes | memoryview]:
-    """Encode a notification that invalidates a cached directory entry."""
-    body = NAME_NOTICE.pack(parent, len(name), 0) + name + b"\0"
+    """Encode a notification that expires a cached directory entry. Before Linux 6.2, it removes it."""
+    body = NAME_NOTICE.pack(parent, len(name), EXPIRE_ONLY) + name + b"\0"
     return [OUT_HEADER.pack(OUT_HEADER.size + len(body), FORGET_NAME, 0), body]
 
 

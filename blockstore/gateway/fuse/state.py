@@ -15,6 +15,7 @@ from blockstore.api.file_tree import FileTree
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
+from blockstore.gateway.fuse.cache.cached_lookups import CachedLookups
 from blockstore.gateway.fuse.cache.nodes import FuseNode, FuseNodeTable, SnapshotRoot, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialReadDetector
@@ -92,6 +93,7 @@ class MountState:
         self.wal_indexes = WalIndexes()
         self.read_ahead = FileReadAhead()
         self.small_files = SmallFileReadAhead(self.access)
+        self.cached_lookups = CachedLookups(self.access)
         self.deferred: dict[tuple[int, bytes], OpenFile[FuseNode]] = {}
         """Files whose creation is deferred until their first flush, by directory and name."""
         self.handles: dict[int, FuseFileHandle] = {}
@@ -176,16 +178,27 @@ class MountState:
         """Refetch an inode and invalidate the kernel's cache, to expose other clients' writes."""
         result = await node.access.find(node)
         seen = None if result is None else result[1]
-        if seen is not None and (file := node.file) is not None:
-            file.adopt(seen)
-            if file.is_clean and file.version < seen.sequence:  # another task had the file locked
-                async with file.busy:
-                    await file.reload()
-        if seen is None or content_stamp(seen.inode) != node.cached:
-            await self.invalidate_data(node.id)  # also invalidates the attributes
+        if seen is not None and node.file is not None:
+            await node.file.catch_up(seen)
+        has_stale_pages = node.file is not None and node.file.has_stale_pages
+        if seen is None or content_stamp(seen.inode) != node.cached or has_stale_pages:
+            await self.drop_pages(node)
             node.cached = None if seen is None else content_stamp(seen.inode)
         else:
             self.invalidate_attributes(node.id)
+
+    async def drop_pages(self, node: FuseNode) -> None:
+        """Invalidate the kernel's pages and attributes of a file. The caller must not hold its lock."""
+        file = node.file
+        generation = 0 if file is None else file.generation
+        await self.invalidate_data(node.id)
+        if file is not None:
+            file.kernel_generation = max(file.kernel_generation, generation)
+
+    async def drop_stale_pages(self, file: OpenFile[FuseNode]) -> None:
+        """Invalidate the kernel's pages if they lack other clients' changes that the file has seen."""
+        if file.has_stale_pages:
+            await self.drop_pages(file.node)
 
     def drop_file(self, file: OpenFile[FuseNode]) -> None:
         """Drop the state of a file that is closed and has nothing left to flush."""

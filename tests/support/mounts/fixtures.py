@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -52,9 +52,10 @@ class MountProcess:
         *options: str,
         program: str = "blockstore_cli.main",
         stderr: int | None = None,
+        prefix: Sequence[str] = (),
     ) -> None:
         self.directory = directory
-        command = [sys.executable, "-m", program, "mount", tree, directory, "--store", store]
+        command = [*prefix, sys.executable, "-m", program, "mount", tree, directory, "--store", store]
         self.process = subprocess.Popen(
             [*command, *options], stdout=subprocess.PIPE, stderr=stderr, text=True
         )
@@ -74,10 +75,10 @@ def mount(namespace: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     """A function that mounts a file tree until the module's tests end."""
     mounts: list[MountProcess] = []
 
-    def begin(store: str, tree: str, *options: str, stderr: int | None = None) -> MountProcess:
+    def begin(store: str, tree: str, *options: str, **settings) -> MountProcess:
         directory = tmp_path_factory.mktemp("mount") / "m"
         directory.mkdir()
-        mounts.append(MountProcess(store, tree, directory, *options, stderr=stderr))
+        mounts.append(MountProcess(store, tree, directory, *options, **settings))
         return mounts[-1]
 
     yield begin

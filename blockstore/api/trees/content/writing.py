@@ -91,9 +91,12 @@ class FileWriteCache:
 
     def note(self, sequence: int, written: tree_blocks.PreparedWrite, plans: Sequence[SpanPlan]) -> None:
         """Update the cache after a successful commit."""
-        if self.home is None or not self.is_alone or len(self.heads) > HEADS_MAX:
+        if self.home is None or not self.is_alone:
             self.forget()  # Another client may have changed the inode.
             return
+        if len(self.heads) > HEADS_MAX:
+            self.heads.clear()
+            self.blocks.clear()
         self.home = InodeLocation(self.home.key, written.inode, sequence)
         for span, head in written.heads.items():
             self.heads[span] = head._replace(sequence=sequence) if head.sequence == ANY else head
@@ -284,6 +287,16 @@ async def truncate_file(
     except QuotaExceeded:  # Rewriting the last span would have filled its holes.
         place = place._replace(in_place=True)
         return await run_unless_conflict(_truncate(session, place, size, now, timeout))
+
+
+async def extend_file(
+    session: VolumeSession, place: OpenFileLocation, size: int, now: int, timeout: TimeLimit
+) -> bool:
+    """Make the file at least `size` bytes long. Return False after a conflict."""
+    [looked] = await session.look_up_many([place.home], [(0, 0)], 0, timeout, 1, want_meta=True)
+    home, change = decode_home(place, looked), TreeTransaction(bounds=[*place.guards])
+    change.take(home.key, home.key, (), home.sequence, _resized(home.inode, size, now))
+    return size <= home.inode.size or bool(await try_commit(session, change, timeout))
 
 
 async def _truncate(

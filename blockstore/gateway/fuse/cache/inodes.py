@@ -99,21 +99,23 @@ class InodeCache:
         """Return True if `sequence` is recorded as a change made by this mount."""
         return sequence in self._own
 
-    def is_stale_entry(self, key: bytes, last: int, *, of_files: bool) -> bool:
-        """Return True if `key` is a cached directory entry that is older than the sequence `last`.
+    def find_stale_entries(
+        self, changed: Iterable[tuple[bytes, int]] | None, *, of_files: bool
+    ) -> dict[bytes, int]:
+        """Return the inode numbers of the cached directory entries that these changes have outdated, by key.
 
-        Only entries of subdirectories count, unless `of_files` is set.
+        If the changes are unknown, pass None. Only entries of subdirectories count, unless `of_files` is set.
         """
-        seen = self._seen.get(key) if key.startswith(b"e") else None
-        return seen is not None and seen.sequence < last and (of_files or seen.inode.is_directory)
-
-    def names(self, *, of_files: bool) -> list[bytes]:
-        """Return the keys of the cached entries of subdirectories and, with `of_files`, of files."""
-        return [
-            key
-            for key, seen in self._seen.items()
+        stale: Iterable[tuple[bytes, VersionedInode]] = self._seen.items()
+        if changed is not None:
+            stale = [
+                (key, seen) for key, last in changed if (seen := self._seen.get(key)) and seen.sequence < last
+            ]
+        return {
+            key: seen.inode.ino
+            for key, seen in stale
             if key.startswith(b"e") and (of_files or seen.inode.is_directory)
-        ]
+        }
 
     def clear(self, sequence: int = 0) -> None:
         """Drop all cached inodes and invalidate the fetches in progress, after changes up to `sequence`."""

@@ -59,6 +59,7 @@ class FuseNode:
         "id",
         "ino",
         "is_snapshot_list",
+        "is_unlinked_elsewhere",
         "n_lookups",
         "removed_inode",
         "via",
@@ -71,6 +72,7 @@ class FuseNode:
         self.is_snapshot_list = is_list  # this is the `.snapshots` of the directory `ino`
         self.via: SnapshotRoot | None = None  # set only for directories below a `.snapshots`
         self.n_lookups = 0
+        self.is_unlinked_elsewhere = False
         self.cached: tuple[int, int] | None = None  # the `content_stamp` of the kernel's cached pages
         self.file: OpenFile[FuseNode] | None = None
         self.removed_inode: Inode | None = None  # the last inode of a directory that this mount removed
@@ -178,7 +180,7 @@ class FuseNodeTable:
         """Record that an inode is now stored at the key `home`."""
         node = self._nodes.get(ino)
         if node is not None:
-            node.home = home
+            node.home, node.is_unlinked_elsewhere = home, False
 
     def removed(self, directory: Inode) -> None:
         """Record that a directory was removed. It may still be the working directory of a process."""

@@ -4,7 +4,7 @@ Data and attributes are flushed on close and sync, when the buffer is large, and
 file is rewritten in one change. For a larger file only the written ranges are stored, so several mounts can
 write to one file. Concurrent writes of other clients survive, except where they overlap this mount's.
 Appended data goes after whatever other clients have appended by then, so its offset is provisional until it
-is flushed.
+is flushed. A change of size is buffered only if no other mount can write to the file.
 
 A flush holds the lock `busy`, and modifications wait for it.
 """
@@ -25,6 +25,7 @@ from blockstore.api.trees.content.writing import (
     FileWriteCache,
     OpenFileLocation,
     decode_head,
+    extend_file,
     punch_hole,
     truncate_file,
     write_runs,
@@ -80,8 +81,10 @@ class OpenFile(Generic[NodeT]):
         self._dirty = DirtyRanges()
         self._writer = FileWriteCache()
         self._appended: BufferedAppend | None = None  # if set, `_dirty` holds only appended data
-        self.has_moved = False
-        """True if the kernel's pages are wrong, because a flush met another client's writes or appends."""
+        self.generation = 0
+        """Increases whenever the content changes in a way that the kernel has not seen."""
+        self.kernel_generation = 0
+        """The generation at which the kernel last dropped its pages."""
         self._truncated_to: int | None = None  # smallest truncation size since the last flush
         self._size: int | None = None  # required size after an explicit truncation
         self._attributes: dict[str, Any] = {}  # attributes set since the last flush
@@ -102,6 +105,17 @@ class OpenFile(Generic[NodeT]):
         return (
             not self._dirty and not self._attributes and self._size is None and self.deferred_create is None
         )
+
+    @property
+    def is_shared(self) -> bool:
+        """True if other mounts may open and change the file."""
+        is_private = self.deferred_create is not None and self.node.home.startswith(b"g")
+        return not (self._access.is_alone or self._access.at or is_private)
+
+    @property
+    def has_stale_pages(self) -> bool:
+        """True if the kernel's pages may lack other clients' changes that this object has seen."""
+        return self.kernel_generation < self.generation
 
     @property
     def version(self) -> int:
@@ -143,8 +157,26 @@ class OpenFile(Generic[NodeT]):
                     looked.data,
                     looked if looked.data is None else None,
                 )
-            self.inode = self._stored = seen.inode
-            self._version = seen.sequence
+            self._note_fetched(seen.inode)
+            self.inode, self._version = seen.inode, seen.sequence
+
+    async def catch_up(self, seen: VersionedInode, looked: FetchedVersion | None = None) -> None:
+        """Adopt an inode from the owner unless it is older, and keep buffered changes on top of it."""
+        self.adopt(seen, looked)
+        if seen.sequence > self._version:
+            async with self.busy:
+                if seen.sequence > self._version and self.deferred_create is None:
+                    self._merge(*seen)
+
+    async def revalidate(self) -> None:
+        """Catch up with the owner's current version, if the file exists there."""
+        if self.deferred_create is None and (result := await self._access.find(self.node)) is not None:
+            await self.catch_up(result[1])
+
+    def _note_fetched(self, inode: Inode) -> None:
+        if (inode.writes, inode.mtime) != (self._stored.writes, self._stored.mtime):
+            self.generation += 1
+        self._stored = inode
 
     def resolve_version(self) -> None:
         """Replace a provisional version whose change is no longer pending."""
@@ -194,8 +226,6 @@ class OpenFile(Generic[NodeT]):
 
     def _is_compatible(self, *, by_appending: bool) -> bool:
         """Return True if this kind of write can be combined with the buffered changes."""
-        if self.deferred_create is not None:
-            return True
         if not by_appending:
             return self._appended is None
         if self._appended is not None:
@@ -216,7 +246,7 @@ class OpenFile(Generic[NodeT]):
         """Buffer data for wherever the file ends when it is flushed. Requires `may_change` or `changing`."""
         start = self.inode.size
         check_size(start + len(data), "it")
-        if self.deferred_create is None and self._appended is None:
+        if self._appended is None:
             self._appended = BufferedAppend(start)
         self._dirty.write(start, data)
         self._note_written(start + len(data), now)
@@ -237,6 +267,33 @@ class OpenFile(Generic[NodeT]):
         self._truncated_to = size if self._truncated_to is None else min(size, self._truncated_to)
         self._size = size
         self._note_written(size, now)
+
+    async def resize(self, size: int, now: int, *, may_shrink: bool = True) -> None:
+        """Change the file's size. If the file is shared, store that change, but not the buffered writes."""
+        check_size(size, "it")
+        async with self.changing():
+            if not self.is_shared:
+                if may_shrink or size > self.inode.size:
+                    self.truncate(size, now)
+            elif self.deferred_create is not None and size == self.inode.size <= SPAN_BYTES:
+                self._note_written(size, now)
+            elif may_shrink or size > self._stored.size:
+                await self._store_size(size, now, may_shrink=may_shrink)
+
+    async def _store_size(self, size: int, now: int, *, may_shrink: bool) -> None:
+        await self._create_empty()
+        await self._access.store_pending()
+        store = truncate_file if may_shrink else extend_file
+        await self._retry(lambda: store(self._session, self._location(), size, now, TIMEOUT_SECONDS))
+        if may_shrink:
+            self._dirty.cut(size)
+        self._attributes.pop("mtime", None)
+        # With the expected result in place, the reload counts only other clients' changes.
+        self._stored = self._stored._replace(writes=self._stored.writes + 1, mtime=now)
+        self.inode = self.inode._replace(writes=self._stored.writes, mtime=now, ctime=now)
+        await self.reload()
+        if self.is_clean:
+            self.dirty_since, self.reported_error = float("inf"), None
 
     def _note_written(self, size: int, now: int) -> None:
         """Update the local size, times and mode after a write, and mark the file dirty."""
@@ -266,9 +323,13 @@ class OpenFile(Generic[NodeT]):
     async def create_empty(self) -> None:
         """Create a deferred file whose content was refused. The content stays buffered."""
         async with self.busy:
-            if self.deferred_create is not None and self.inode.size:
-                created = await self.deferred_create(self.inode._replace(size=0), b"", is_refused=True)
-                (self._stored, self._version), self._first_span, self.deferred_create = created, b"", None
+            if self.inode.size:
+                await self._create_empty()
+
+    async def _create_empty(self) -> None:
+        if self.deferred_create is not None:
+            created = await self.deferred_create(self.inode._replace(size=0), b"", is_refused=True)
+            (self._stored, self._version), self._first_span, self.deferred_create = created, b"", None
 
     async def write_through(self, put: Callable[[], None]) -> None:
         """Buffer a write with `put` and store it. If there is no space, only that write is dropped."""
@@ -344,7 +405,13 @@ class OpenFile(Generic[NodeT]):
     async def _retry(self, attempt: Callable[[], Awaitable[bool]]) -> None:
         """Retry `attempt` until it succeeds, reloading the file after each conflict with another client."""
         retry = ConflictRetry(self._session.cluster, "A file", TIMEOUT_SECONDS)
-        while not await attempt():
+        while True:
+            try:
+                if await attempt():
+                    return
+            except OSError as error:
+                if error.errno != errno.ESTALE:  # the reload finds a file that was only renamed
+                    raise
             retry.check()
             await self._access.check_guards(lambda: self.guards)
             await retry.pause()
@@ -356,17 +423,25 @@ class OpenFile(Generic[NodeT]):
         if result is None:
             refuse(errno.ESTALE, "it")
         looked, (inode, sequence) = result
-        self._stored, self._version, self._first_span = inode, sequence, None
+        self._merge(inode, sequence)
+        if inode.size <= SPAN_BYTES and not inode.has_blocks:
+            with suppress(PreconditionFailed):  # the file was modified since the lookup
+                [first] = await fetch_values(self._session, [looked], self._access.at, TIMEOUT_SECONDS)
+                if sequence == self._version:
+                    self._first_span = first
+
+    def _merge(self, inode: Inode, sequence: int) -> None:
+        """Put the buffered changes on top of a version from the owner."""
+        self._note_fetched(inode)
+        self._version, self._first_span = sequence, None
         if self._dirty and inode.writes != self.inode.writes and inode.ctime != self.inode.mtime:
             # The result includes another client's writes, so it needs times that no cache has seen.
-            now, self.has_moved = time.time_ns(), True
+            now = time.time_ns()
             self.inode = self.inode._replace(writes=inode.writes, mtime=now, ctime=now)
         if self._appended is not None:
             self._rebase_append(self._appended)
         elif self._size is None:
             self.inode = self.inode._replace(size=max(inode.size, self._dirty.end))
-        if inode.size <= SPAN_BYTES and not inode.has_blocks:
-            [self._first_span] = await fetch_values(self._session, [looked], self._access.at, TIMEOUT_SECONDS)
         if self.is_clean:
             self.inode = inode
 
@@ -376,8 +451,6 @@ class OpenFile(Generic[NodeT]):
         data = bytes(part)
         if appended.tried == (size, self._stored.mtime):  # stored, but not acknowledged
             data = data[size - appended.start :]
-        elif appended.start != size:
-            self.has_moved = True
         self._dirty, self._appended = DirtyRanges(), None
         if data:
             self._dirty.write(size, data)
@@ -495,7 +568,7 @@ class OpenFile(Generic[NodeT]):
         As long as no other client modifies the file, its new state is known without a lookup.
         """
         writer, cache = self._writer, self._access.inode_cache
-        if writer.home is None or writer.home.sequence != self._version:
+        if writer.home is None or (writer.home.key, writer.home.sequence) != (self.node.home, self._version):
             writer.forget()
             writer.is_alone = writer.is_alone or self._appended is not None
             if writer.is_alone:
@@ -563,7 +636,8 @@ class OpenFile(Generic[NodeT]):
                 result = await self._access.find(self.node)
                 if result is None:
                     refuse(errno.ESTALE, "it")
-                self._stored, home = result[1].inode, self.node.home
+                self._note_fetched(result[1].inode)
+                home = self.node.home
                 continue
             finally:
                 cache.end(load, seen)

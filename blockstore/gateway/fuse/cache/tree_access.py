@@ -13,13 +13,22 @@ from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
 from blockstore.api.file_tree import FileTree
-from blockstore.api.trees.dir_leases import recall_leases
+from blockstore.api.trees.dir_leases import recall_lease, recall_leases
 from blockstore.api.trees.orphans import reclaim_removed_files
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
-from blockstore.errors import Busy, NotFound, PreconditionFailed, QuorumLost, Unavailable
+from blockstore.errors import (
+    Busy,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    PreconditionFailed,
+    QuorumLost,
+    ReadOnlyVolume,
+    Unavailable,
+)
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent, SharedDirectories
 from blockstore.gateway.fuse.cache.batch_driver import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
@@ -69,10 +78,17 @@ class InodeHandle(Protocol):
     ino: int
     home: bytes
     """The key at which the inode was last seen. `TreeAccess.find` updates it."""
+    is_unlinked_elsewhere: bool
+    """Whether the file is an orphan of another mount, which deletes it when it has closed the file."""
 
     @property
     def file(self) -> object:
         """The open file, or None. Only an open file can outlive its last name."""
+
+
+def _note_home(node: InodeHandle, home: bytes) -> None:
+    if home != node.home:
+        node.home, node.is_unlinked_elsewhere = home, home.startswith(b"g")
 
 
 async def _nothing() -> None:
@@ -95,7 +111,7 @@ class TreeAccess:
         self.settle_locks: Callable[[], Awaitable[None]] = _nothing
         """Waits until this mount's lock changes in progress have finished."""
         self.locate: Callable[[InodeHandle], Awaitable[bytes | None]] | None = None
-        """Searches for the key of a file that another client has renamed. Only exported mounts can."""
+        """Finds the key of a file that another client has renamed. Without `--export`, it must be open."""
         self.stored_by_fsync = stored_by_fsync
         self.batches = BatchDriver(
             self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache.directory_entries
@@ -128,22 +144,45 @@ class TreeAccess:
         pending = self.batches.pending.inodes
         return pending[home] if home in pending else self.inode_cache.find(home, self.now())
 
-    async def fetch_entry(self, directory: int, name: bytes) -> ResolvedEntry | None:
+    async def fetch_entry(
+        self, directory: int, name: bytes, *, recalls: bool = False
+    ) -> ResolvedEntry | None:
         """Fetch a directory entry from the owner, or return None if the name does not exist.
 
-        The directory's inode is fetched in the same request. If the directory is gone, raise ESTALE.
+        The directory's inode is fetched in the same request. If the directory is gone, raise ESTALE. With
+        `recalls`, also find a file whose creation another mount has deferred.
         """
         key = entry_key(directory, name)
         [entry, folder] = await self.fetch([key, inode_key(directory)])
         if folder is None:
             refuse(errno.ESTALE, "it")
         if entry is None:
-            return None
+            has_recalled = recalls and await self._recall_foreign_lease(folder.inode)
+            return await self.fetch_entry(directory, name) if has_recalled else None
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
         home = inode_key(entry.inode.ino)
         [seen] = await self.fetch([home])
         return None if seen is None else ResolvedEntry(seen.inode, home, seen.sequence, entry.sequence)
+
+    async def reveal_deferred(self, directory: int) -> None:
+        """Make another mount store the files whose creation it has deferred in a directory."""
+        if self.leases.mount and not self.leases.is_leased(directory):
+            [folder] = await self.fetch([inode_key(directory)])
+            if folder is not None:
+                await self._recall_foreign_lease(folder.inode)
+
+    async def _recall_foreign_lease(self, folder: Inode) -> bool:
+        """Recall another mount's lease. Return False if there is none or this mount cannot write."""
+        if not self.leases.mount or folder.writes in (0, self.leases.mount):
+            return False
+        try:
+            await recall_lease(
+                self.session, self.tree.view.volume, folder.ino, folder.writes, TIMEOUT_SECONDS
+            )
+        except (NoSpace, PermissionDenied, ReadOnlyVolume):
+            return False
+        return True
 
     async def fetch(self, keys: Sequence[bytes]) -> list[VersionedInode | None]:
         """Fetch the inodes at these keys, with None for each missing key. Pending changes take precedence."""
@@ -172,7 +211,7 @@ class TreeAccess:
             await self.wait_until_stored(home)
             [result] = await self.fetch_with_data([home], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, home):
-                node.home = home
+                _note_home(node, home)
                 return result
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             if self.locate is None or (moved_to := await self.locate(node)) is None:
@@ -180,7 +219,7 @@ class TreeAccess:
             await self.wait_until_stored(moved_to)
             [result] = await self.fetch_with_data([moved_to], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, moved_to):
-                node.home = moved_to
+                _note_home(node, moved_to)
                 return result
         return None
 

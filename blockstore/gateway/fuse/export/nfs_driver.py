@@ -31,6 +31,7 @@ class NfsConsistency:
     def __init__(self, mounted: MountState) -> None:
         self._state = mounted
         self._callers: BoundedDict[int, tuple[bool, float]] = BoundedDict(CALLERS_MAX)
+        mounted.cached_lookups.uses_handles = self._is_nfsd
 
     def must_revalidate(self, r: FuseRequest) -> bool:
         """Return True for a GETATTR of nfsd whose result another client may have changed."""
@@ -64,7 +65,7 @@ class NfsConsistency:
         file.adopt(result[1])
         inode = file.inode  # a later version may be adopted before its pages are dropped
         if content_stamp(inode) != node.cached:
-            await self._state.invalidate_data(node.id)
+            await self._state.drop_pages(node)
             node.cached = content_stamp(inode)
         return inode
 

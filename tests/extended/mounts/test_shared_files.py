@@ -1,0 +1,64 @@
+"""Random calls on two and three mounts, in every mode that allows a second mount."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.mounts.fixtures import NUMBERS
+from tests.support.mounts.shared_files import Mismatch, SharedFiles
+from tests.support.processes.release import released
+from tests.support.seeds import seeds
+
+MODES = {
+    "default": [],
+    "allow-other": ["--allow-other"],
+    "sync": ["-o", "sync"],
+    "stored-by-fsync": ["--stored-by-fsync"],
+    "export": ["--export", "{}"],
+    "export-stored-by-fsync": ["--export", "{}", "--stored-by-fsync"],
+}
+OPERATIONS_BY_FAULT = {
+    "buffered truncation": ("open", "overwrite", "truncate", "allocate", "write", "fsync", "close"),
+    "invisible file": ("create", "open", "write", "fsync", "close"),
+    "stale open file": ("open", "write", "fsync", "read"),
+}
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_mounts_agree_with_a_local_directory(store, place, mount, tmp_path, mode) -> None:
+    tree = store.create_file_tree(mode)
+    mounts = [
+        mount(place, mode, *(option.format(tmp_path / f"state{number}") for option in MODES[mode]))
+        for number in range(3)
+    ]
+    for seed in seeds(10):
+        roots = [mounted.directory for mounted in mounts[: 2 + seed % 2]]
+        SharedFiles(roots, tmp_path / str(seed), seed, is_batched="fsync" in mode).run(100)
+    assert [mounted.end() for mounted in mounts] == [0, 0, 0]
+    assert tree.check() == ([], 0)
+
+
+@pytest.fixture(scope="module")
+def released_roots(store, place, mount):
+    store.create_file_tree("released")
+    return [mount(place, "released", prefix=released("1756af66")).directory for _ in range(2)]
+
+
+@pytest.fixture(scope="module")
+def current_roots(home, place, mount):
+    return [home.directory, mount(place, "home").directory]
+
+
+@pytest.mark.parametrize("fault", OPERATIONS_BY_FAULT)
+def test_sequences_find_the_faults_of_release_0_3_0(released_roots, current_roots, tmp_path, fault) -> None:
+    """Each set of operations can reach only one of the faults."""
+    for seed in seeds(50):
+        SharedFiles(current_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(60, OPERATIONS_BY_FAULT[fault])
+        try:
+            SharedFiles(released_roots, tmp_path / f"s{next(NUMBERS)}", seed).run(
+                60, OPERATIONS_BY_FAULT[fault]
+            )
+        except Mismatch as mismatch:
+            print(mismatch)
+            return
+    pytest.fail("No sequence found the fault.")
