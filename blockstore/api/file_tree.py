@@ -659,6 +659,7 @@ class FileTree(QuotaVolume["FileTree"]):
         *,
         repair: bool = False,
         offline: bool = False,
+        ignore_deleted: bool = False,
         on_checked: OnChecked = ignore_progress,
         timeout: TimeLimit = OPERATION_SECONDS,
         mend: bool = False,
@@ -672,6 +673,8 @@ class FileTree(QuotaVolume["FileTree"]):
             repair: Correct wrong link counts and directory entry counts.
             offline: Together with `repair`, also delete data left behind by killed processes. Use this only
                 while no other client writes to the tree.
+            ignore_deleted: Neither report nor repair deleted files that still use space. They are not damage:
+                their space is reclaimed when they are closed, or after a week if their client has died.
             on_checked: A progress callback that receives a count of checked records.
             timeout: The time limit in seconds for every 1,000 entries.
             mend: An older name for `repair`.
@@ -681,7 +684,12 @@ class FileTree(QuotaVolume["FileTree"]):
             A list with a description of each problem, and the number of problems that were repaired.
         """
         return await check_and_repair(
-            self, timeout, repair=repair or mend, offline=offline or nobody_writes, on_checked=on_checked
+            self,
+            timeout,
+            repair=repair or mend,
+            offline=offline or nobody_writes,
+            ignore_deleted=ignore_deleted,
+            on_checked=on_checked,
         )
 
     async def upgrade(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:

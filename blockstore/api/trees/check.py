@@ -65,6 +65,8 @@ class TreeProblem(NamedTuple):
     """Files that need a number of their own."""
     unused_after_renumbering: tuple[Inode, ...] = ()
     """Files whose old data keys belong to no file once all of `sharing` have new numbers."""
+    orphan: Inode | None = None
+    """A deleted file that shares no number with another file. Clients reclaim it without a repair."""
 
 
 NUMBERS_AHEAD = TreeProblem(
@@ -83,7 +85,7 @@ class TreeCheck:
         self._folders: Counter[int] = Counter()
         self._links: Counter[int] = Counter()  # References to each `i` key.
         self._inodes: dict[int, Inode] = {}
-        self._orphans: list[bytes] = []
+        self._orphans: dict[bytes, Inode] = {}
         self._parents: dict[int, tuple[int, bytes]] = {}  # The parent and name of each directory.
         self._leftovers: list[tuple[int, bytes]] = []
         self._numbers: set[int] = set()
@@ -131,7 +133,7 @@ class TreeCheck:
                 self._links[inode.ino] += 1
                 return
         elif kind == b"g":
-            self._orphans.append(key)
+            self._orphans[key] = inode
         else:
             self._inodes[inode.ino] = inode
         numbers = numbers_of(inode)
@@ -162,9 +164,14 @@ class TreeCheck:
                     f"{self._names[folder]:,} entries belong to a directory that no longer exists.", b""
                 )
             )
-        problems += [TreeProblem("A deleted file still uses space.", key) for key in self._orphans]
+        for key, inode in self._orphans.items():
+            orphan = None if numbers_of(inode) & self.shared_numbers else inode
+            problems.append(TreeProblem("A deleted file still uses space.", key, orphan=orphan))
+        deleted_data = {inode.data for inode in self._orphans.values()}
         for data, spans in self._spans.items():
             if data in self.shared_numbers:  # The owner of these keys cannot be determined.
+                continue
+            if data in deleted_data:  # Reclaiming takes several commits, so any of these keys may be gone.
                 continue
             owner = self._owners.get(data)
             for number, span in spans.items():
@@ -326,6 +333,8 @@ async def repair_problems(
             change = TreeTransaction()
             change.take(item.key, item.key, item.numbers)
             n_repaired += await try_commit(session, change, timeout)  # Fails if the key was deleted.
+    if nobody_writes:  # An orphan's key is deleted last, so that an interrupted repair leaks nothing.
+        await drop_spans(session, [item.orphan for item in problems if item.orphan is not None], timeout)
     garbage = [item.key for item in problems if item.key and not item.numbers] if nobody_writes else []
     for first in range(0, len(garbage), BATCH_KEYS_MAX):
         batch = garbage[first : first + BATCH_KEYS_MAX]
@@ -335,7 +344,13 @@ async def repair_problems(
 
 
 async def check_and_repair(
-    tree: TreeContext, timeout: TimeLimit, *, repair: bool, offline: bool, on_checked: OnChecked
+    tree: TreeContext,
+    timeout: TimeLimit,
+    *,
+    repair: bool,
+    offline: bool,
+    ignore_deleted: bool,
+    on_checked: OnChecked,
 ) -> tuple[list[str], int]:
     """Check a temporary snapshot, and return the problems and the number that were repaired."""
     name = f"checking-{tree._session.cluster.rng.getrandbits(64):016x}"
@@ -346,6 +361,8 @@ async def check_and_repair(
         with tree._session.cluster.caller.shield(UNDO_SECONDS):
             await tree._session.request(SnapshotDelete(name), timeout)
     problems, n_repaired = checked.finish(), 0
+    if ignore_deleted:
+        problems = [problem for problem in problems if problem.orphan is None]
     if repair:
         check_writable(tree)
         await repair_sequence(tree._session, checked, timeout)

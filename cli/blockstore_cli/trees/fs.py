@@ -60,7 +60,8 @@ def create(name: str, policy: str, durability: str | None, exist_ok: bool) -> No
 def check(name: str, repair: bool, offline: bool, mend: bool, nobody_writes: bool) -> None:
     """Check a file tree for inconsistencies.
 
-    The exit code is 74 if any problem remains unrepaired.
+    The exit code is 74 if any problem remains unrepaired. Deleted files that still use space are not damage,
+    because clients reclaim them. Only --repair --offline lists them, and reclaims them immediately.
     """
     repair, offline = repair or mend, offline or nobody_writes
     if offline and not repair:
@@ -68,7 +69,10 @@ def check(name: str, repair: bool, offline: bool, mend: bool, nobody_writes: boo
     checked = ProgressLine("checked", 0, 0)
     with settings().open() as store:
         problems, n_repaired = store.file_tree(name).check(
-            repair=repair, offline=offline, on_checked=lambda n_keys: checked.advance(n_keys, 0)
+            repair=repair,
+            offline=offline,
+            ignore_deleted=not offline,
+            on_checked=lambda n_keys: checked.advance(n_keys, 0),
         )
     checked.end()
     n_unrepaired = len(problems) - n_repaired

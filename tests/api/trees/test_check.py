@@ -11,9 +11,18 @@ import pytest
 from blockstore.api.trees import context
 from blockstore.api.trees.atomic_write import NewTreeEntry
 from blockstore.api.trees.storage import commit
-from blockstore.codec.messages import ADD
+from blockstore.codec.messages import ADD, ListKeys
 from blockstore.errors import DeadlineExceeded
-from blockstore.models.tree import LINKS, SIZE, Inode, inode_key, orphan_key, span_key
+from blockstore.models.tree import (
+    LINKS,
+    SIZE,
+    Inode,
+    block_key,
+    decode_inode,
+    inode_key,
+    orphan_key,
+    span_key,
+)
 from blockstore.models.tree_rules import TreeTransaction
 from tests.support.waiting import LIMIT_SECONDS
 
@@ -83,6 +92,42 @@ def test_orphaned_file_is_reclaimed_after_a_week(tree) -> None:
     tree.unlink("/large")
     (problem,) = tree.check()[0]
     assert "deleted file" in problem
+
+
+def test_partly_reclaimed_orphan_is_not_damage(tree) -> None:
+    damage(
+        tree,
+        lambda change: change.put(orphan_key(77), Inode(77, 0o100644, size=2 * MIB, data=78)),
+        lambda change: change.put(block_key(78, 1, 5), Inode(77, 0), b"a block without its head"),
+    )
+    assert tree.check(ignore_deleted=True) == ([], 0)
+    damage(tree, lambda change: change.put(span_key(79, 1), Inode(79, 0), b"lost"))
+    assert len(tree.check(ignore_deleted=True)[0]) == 1
+    assert tree.check(repair=True, offline=True)[1] == 2
+    assert tree.check() == ([], 0)
+
+
+def test_only_an_offline_repair_reclaims_an_open_deleted_file(tree) -> None:
+    tree.write("/f", b"1" * 2 * MIB)
+    with tree.open("/f", "rb") as file:
+        tree.unlink("/f")
+        assert tree.check(repair=True)[1] == 0
+        assert file.read() == b"1" * 2 * MIB
+        assert tree.check(repair=True, offline=True)[1] == 1
+        assert tree.check() == ([], 0)
+
+
+def test_repair_keeps_data_that_an_orphan_shares_with_a_file(tree) -> None:
+    with tree.open("/f", "wb") as file:
+        file.write(b"1" * 2 * MIB)
+    tree.link("/f", "/g")  # A repair does not copy a hard-linked file to a new number.
+    key = inode_key(tree.stat("/f").st_ino)
+    page = tree._run(lambda async_tree: async_tree.session.fetch_page(ListKeys(prefix=key), LIMIT_SECONDS))
+    data = decode_inode(page.entries[0].meta, "/f").data
+    damage(tree, lambda change: change.put(orphan_key(77), Inode(77, 0o100644, size=2 * MIB, data=data)))
+    tree.check(repair=True, offline=True)
+    assert tree.read("/f") == b"1" * 2 * MIB
+    assert tree.check() == ([], 0)
 
 
 def test_repair_keeps_replaced_large_file(tree) -> None:
