@@ -1,7 +1,8 @@
 # Creates, expands, snapshots and deletes volumes for claims. Apply csi.yaml first. See docs/guides/kubernetes.md.
 #
-# Not tested with the sidecars. Copy these images of the Kubernetes project to your registry:
-#   sig-storage/csi-provisioner:v5.2.0, sig-storage/csi-resizer:v1.13.2, sig-storage/csi-snapshotter:v8.2.0
+# Copy these images of the Kubernetes project to your registry:
+#   sig-storage/csi-provisioner:v5.2.0, sig-storage/csi-resizer:v1.13.2, sig-storage/csi-snapshotter:v8.6.0
+# Snapshotter 8.2.0 stalls a deletion for 15 minutes after an outage of the store.
 apiVersion: v1
 kind: ServiceAccount
 metadata: { name: blockstore-csi-controller, namespace: blockstore-csi }
@@ -101,7 +102,7 @@ spec:
           volumeMounts:
             - { name: socket, mountPath: /csi }
         - name: snapshotter  # remove it if the cluster lacks the VolumeSnapshot resources
-          image: registry.invalid/csi-snapshotter:v8.2.0  # replace with the image in your registry
+          image: registry.invalid/csi-snapshotter:v8.6.0  # replace with the image in your registry
           args: [--csi-address=/csi/csi.sock, --leader-election, --timeout=120s]
           securityContext: *restricted
           volumeMounts:

@@ -1,5 +1,5 @@
 # Needs csi-controller.yaml, and the custom resource definitions and the snapshot controller of the Kubernetes
-# project's external-snapshotter. Not tested with them.
+# project's external-snapshotter.
 apiVersion: snapshot.storage.k8s.io/v1
 kind: VolumeSnapshotClass
 metadata:

@@ -248,7 +248,7 @@ class CsiLifecycle:
             if tree.volume != record.volume:
                 raise CsiError(StatusCode.NOT_FOUND, f"The volume {source} was deleted and created again.")
             snapshot = self._store.take_snapshot(tree, handle.snapshot)
-            size_bytes = self._store.fetch_used_bytes(tree)
+            size_bytes = rules.restore_size(self._store.fetch_quota(tree), self._store.fetch_used_bytes(tree))
             # A deletion marks the volume and then lists its snapshots. This call works in the opposite
             # order, so at least one of the two sees the other.
             self.require_volume(source)

@@ -72,6 +72,14 @@ def choose_capacity(capacity: CapacityRange | None) -> int:
     return required or limit
 
 
+def restore_size(quota_bytes: int | None, used_bytes: int) -> int:
+    """Return the size to report for a snapshot, at which Kubernetes tools restore it.
+
+    It is the source's capacity, or more if the source exceeds that. Without a quota it is 0, for unknown.
+    """
+    return 0 if quota_bytes is None else max(quota_bytes, used_bytes)
+
+
 def satisfies(quota_bytes: int, capacity: CapacityRange | None) -> bool:
     """Return True if a quota, where 0 means unlimited, lies in the range."""
     if capacity is None:

@@ -240,7 +240,7 @@ def test_snapshot_is_taken_once_and_its_name_is_unique(embedded: Store, sidecars
     snapshot = sidecars.snapshot("snapshot", volume)
     embedded.file_tree(volume).write("/file", b"later")
     assert sidecars.snapshot("snapshot", volume) == snapshot
-    assert (snapshot.source_volume_id, snapshot.ready_to_use, snapshot.size_bytes) == (volume, True, 100_000)
+    assert (snapshot.source_volume_id, snapshot.ready_to_use, snapshot.size_bytes) == (volume, True, MiB)
     assert snapshot.creation_time is not None
     assert began <= snapshot.creation_time.seconds + snapshot.creation_time.nanos / 1e9 <= time.time()
     assert sidecars.client.call(messages.LIST_SNAPSHOTS).entries == (messages.SnapshotEntry(snapshot),)
@@ -250,6 +250,27 @@ def test_snapshot_is_taken_once_and_its_name_is_unique(embedded: Store, sidecars
     for _ in range(2):
         sidecars.delete_snapshot(snapshot.snapshot_id)
     assert snapshot_names(embedded, volume) == sidecars.snapshot_ids() == []
+
+
+def test_snapshot_can_be_restored_at_its_reported_size(embedded: Store, sidecars: Sidecars) -> None:
+    volume = sidecars.create("claim").volume_id
+    sidecars.expand(volume, 2 * MiB)
+    source = embedded.file_tree(volume)
+    source.write("/file", b"x" * 100_000)
+    sidecars.before_step = lambda step: step == "fetch_used_bytes" and source.write("/file", b"shrunk")
+    snapshot = sidecars.snapshot("snapshot", volume)
+    assert snapshot.size_bytes == 2 * MiB
+    restored = sidecars.create("restored", snapshot.size_bytes, snapshot=snapshot.snapshot_id).volume_id
+    embedded.file_tree(restored).write("/more", b"x" * MiB)
+    assert embedded.file_tree(restored).read("/file") == b"x" * 100_000
+
+
+def test_snapshot_size_without_a_quota_and_above_it(embedded: Store, sidecars: Sidecars) -> None:
+    tree = embedded.create_file_tree("static")
+    tree.write("/file", b"x" * 100_000)
+    assert sidecars.snapshot("unlimited", "static").size_bytes == 0
+    tree.set_quota(bytes=50_000)
+    assert sidecars.snapshot("overfull", "static").size_bytes == 100_000
 
 
 @pytest.mark.parametrize("kind", ["snapshot", "volume"])
