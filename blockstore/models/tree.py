@@ -37,6 +37,8 @@ KIND: Final = "tree"
 ROOT: Final = 1
 MOUNTS: Final = 2
 """A reserved inode number that every writable mount holds a lock on."""
+WRITING_NODE: Final = 3
+"""A reserved inode number that the writing node of a `ReadWriteOnce` volume holds an exclusive lock on."""
 TREE_NUMBERS: Final = struct.Struct("<2q")  # the format's version, and the watermark
 WATERMARK: Final = 1
 HAS_WATERMARK: Final = 1 << 62

@@ -113,16 +113,17 @@ class PodProcess:
 
 
 class CsiNode:
-    def __init__(self, directory: Path, store_options: Sequence[str]) -> None:
+    def __init__(self, directory: Path, store_options: Sequence[str], release: Sequence[str] = ()) -> None:
         self.kubelet, self.state = directory / "kubelet", directory / "state"
         self.socket, self.registration_socket = directory / "plugin" / "csi.sock", directory / "reg.sock"
         self.pods: list[PodProcess] = []
         self.mounter = DriverProcess(
-            ["setpriv", "--bounding-set=-all", *COMMAND, "mounter", "--state", self.state, *store_options],
+            [*release, "setpriv", "--bounding-set=-all", *COMMAND, "mounter", "--state", self.state,
+             *store_options],
             directory / "mounter.log",
-        )
+        )  # fmt: skip
         self.plugin = DriverProcess(
-            ["unshare", "--mount", "--propagation=unchanged", *COMMAND, "node", "--node=worker-1",
+            [*release, "unshare", "--mount", "--propagation=unchanged", *COMMAND, "node", "--node=worker-1",
              "--socket", self.socket, "--registration-socket", self.registration_socket,
              "--state", self.state],
             directory / "plugin.log",
@@ -199,14 +200,14 @@ def _capability(volume_id: str, mode: int | None, **mount: Any) -> messages.Volu
 
 
 @contextmanager
-def running_node(store_options: Sequence[str]) -> Generator[CsiNode]:
+def running_node(store_options: Sequence[str], release: Sequence[str] = ()) -> Generator[CsiNode]:
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory(prefix="csi-")))  # Socket paths are short.
         kubelet = directory / "kubelet"
         kubelet.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "--make-shared", "kubelet", kubelet], check=True)
         stack.callback(subprocess.run, ["umount", "--lazy", kubelet], check=True)
-        node = CsiNode(directory, store_options)
+        node = CsiNode(directory, store_options, release)
         try:
             with node.client:
                 node.plugin.wait_for_log("peer_connected")

@@ -47,6 +47,7 @@ class ConnectionRecord(TakeoverRecord, frozen=True, tag="connection"):
     is_fixed: bool
     lock_owner_salt: int
     generation: int  # the number of servers that have started
+    node_lock: int = 0  # the number under which the mount has acquired its node's lock, even if that is lost
 
 
 class RequestRecord(TakeoverRecord, frozen=True, tag="request"):

@@ -31,6 +31,8 @@ _KUBERNETES_CONTEXT: Final = ("csi.storage.k8s.io/", "storage.kubernetes.io/")
 _ONE_TARGET_MODES: Final = frozenset(
     {AccessMode.SINGLE_NODE_WRITER, AccessMode.SINGLE_NODE_READER_ONLY, AccessMode.SINGLE_NODE_SINGLE_WRITER}
 )
+_ONE_NODE_MODES: Final = frozenset({AccessMode.SINGLE_NODE_WRITER, AccessMode.SINGLE_NODE_MULTI_WRITER})
+"""The modes as which a kubelet passes `ReadWriteOnce`."""
 _PATH_BYTES_MAX: Final = 4095
 _GROUP_MAX: Final = 2**32 - 2
 
@@ -55,6 +57,7 @@ class VolumeUse:
     handle: VolumeHandle
     is_alone: bool
     has_one_target: bool
+    needs_node_lock: bool
     attributes: int
     group: int | None
     """The group that must be able to write in the root directory."""
@@ -87,6 +90,7 @@ def plan_use(
         handle,
         is_alone=mode == AccessMode.SINGLE_NODE_SINGLE_WRITER,
         has_one_target=mode in _ONE_TARGET_MODES,
+        needs_node_lock=mode in _ONE_NODE_MODES and not attributes & READ_ONLY,
         attributes=attributes,
         group=int(group) if group and not attributes & READ_ONLY else None,
     )

@@ -4,8 +4,9 @@ The plugin stores nothing. Each call derives its work from the mount table and t
 that was interrupted can be repeated.
 
 - A pod's path is only ever bound to a mount that a server has answered, never to a directory of the node.
-- A live mount is replaced only if the store has confirmed that its volume was deleted. Its pods keep it, so
-  several live mounts can belong to one staging path.
+- A live mount is replaced only if the store has confirmed that its volume was deleted, or that it has lost
+  the node's lock. Its pods keep it, so several live mounts can belong to one staging path.
+- A new writer of a `ReadWriteOnce` volume is bound only after its mount has acquired the node's lock.
 - Only mounts of the requested volume are unmounted, and only an empty target directory is removed.
 """
 
@@ -47,7 +48,9 @@ from blockstore.gateway.fuse.mounting import unmount
 STATS_SECONDS: Final = 5.0
 GROUP_SECONDS: Final = 20.0
 VERIFY_SECONDS: Final = 20.0
+LOCK_SECONDS: Final = 20.0
 _ADVICE: Final = {
+    errno.ENOLCK: "Another node has taken this ReadWriteOnce volume. Recreate the pods that use it.",
     errno.ENOTCONN: "Recreate the pods that use it.",
     errno.ESTALE: "Its tree or snapshot was deleted. Recreate the pods that use it.",
 }
@@ -109,6 +112,10 @@ class NodeService:
                 raise _failed_precondition(
                     f"The access mode allows one pod, and {binds[0].path} uses the volume."
                 )
+            if use.needs_node_lock and existing and is_published:
+                self._lock_node_for_running_pod(existing)
+            elif use.needs_node_lock:
+                self._lock_node(staged)
             if use.group is not None:
                 self._assign_group(staged, use.group)
             if not is_published:
@@ -190,11 +197,11 @@ class NodeService:
         return self._mount(use, staging_path, replaces_stale=staged is not None)
 
     def _is_stale(self, staged: NodeMount) -> bool:
-        """Return True if the mount's tree or snapshot was deleted. Raise UNAVAILABLE if that is unknown."""
+        """Return True if the mount is fenced or its volume is gone. Raise UNAVAILABLE if that is unknown."""
         try:
             self._roots.check_existence(staged, VERIFY_SECONDS)
         except OSError as error:
-            if error.errno == errno.ESTALE:
+            if error.errno in (errno.ESTALE, errno.ENOLCK):
                 return True
             raise CsiError(
                 StatusCode.UNAVAILABLE,
@@ -248,6 +255,35 @@ class NodeService:
             mount.attach(staging_path, FORCED_ATTRIBUTES)
         log.info("volume_staged volume=%s path=%r", volume_id, staging_path)
         return NodeMount(staging_path, device, volume_id, True, FORCED_ATTRIBUTES)
+
+    def _lock_node(self, entry: NodeMount) -> None:
+        """Make this node the only one that writes to a `ReadWriteOnce` volume, or raise UNAVAILABLE."""
+        mount = self._mounter.find_live_mounts().get(entry.device)
+        if mount is None:
+            raise CsiError(StatusCode.UNAVAILABLE, f"The mount of {entry.volume_id} has ended. Try again.")
+        try:
+            self._roots.lock_node(entry, mount.mount_id, LOCK_SECONDS)
+        except BlockingIOError:
+            raise CsiError(
+                StatusCode.UNAVAILABLE,
+                f"The ReadWriteOnce volume {entry.volume_id} is locked by another node, or by a mount that "
+                "has died. Stop its pods there, or wait for a dead mount's lock to expire.",
+            ) from None
+        except OSError as error:
+            if error.errno != errno.ENODATA:
+                raise CsiError(
+                    StatusCode.UNAVAILABLE,
+                    f"Cannot lock {entry.volume_id} for this node: {error.strerror}. "
+                    "Check the mounter and the store.",
+                ) from error
+            log.warning("node_not_locked volume=%s why='the mounter runs release 0.3.0'", entry.volume_id)
+
+    def _lock_node_for_running_pod(self, published: NodeMount) -> None:
+        """Try to lock a volume that release 0.3.0 may have published, possibly on several nodes."""
+        try:
+            self._lock_node(published)
+        except CsiError as error:
+            log.warning("node_not_locked volume=%s why=%r", published.volume_id, str(error))
 
     def _assign_group(self, staged: NodeMount, group: int) -> None:
         """Let `group` write in the root directory. The first group keeps it, as its pods may be running."""

@@ -27,7 +27,7 @@ from typing import Final
 
 from blockstore.gateway.csi.node import ALL_ATTRIBUTES, NodeMount, parse_mount_table
 from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
-from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR
+from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR, NODE_LOCK_XATTR_PREFIX
 from blockstore.gateway.fuse.mounting import set_read_ahead
 
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
@@ -41,6 +41,9 @@ _STATX_DEVICE: Final = struct.Struct("136xII112x")
 
 _CHECK_EXISTENCE: Final = f"""
 os.getxattr(root, {EXISTENCE_XATTR!r})
+"""
+_LOCK_NODE: Final = f"""
+os.getxattr(root, {NODE_LOCK_XATTR_PREFIX!r} + sys.argv[2].encode())
 """
 _MEASURE: Final = f"""{_CHECK_EXISTENCE}
 space, has_lost_writes = os.fstatvfs(root), False
@@ -126,7 +129,8 @@ def clone_mount(entry: NodeMount) -> Iterator[DetachedMount]:
 class RootDirectories:
     """Calls on the root directory of a mount.
 
-    They raise OSError: ETIMEDOUT if it does not respond, and ESTALE if its tree or snapshot was deleted.
+    They raise OSError: ETIMEDOUT if it does not respond, ESTALE if its tree or snapshot was deleted, and
+    ENOLCK if it has lost the node's lock.
     """
 
     def __init__(self) -> None:
@@ -137,6 +141,10 @@ class RootDirectories:
     def check_existence(self, entry: NodeMount, timeout_seconds: float) -> None:
         """Return when the store has confirmed that the mount's tree or snapshot exists."""
         self._run(entry, _CHECK_EXISTENCE, timeout_seconds)
+
+    def lock_node(self, entry: NodeMount, mount_id: str, timeout_seconds: float) -> None:
+        """Acquire the node's lock. Raise EAGAIN if another node has it, and ENODATA for an older server."""
+        self._run(entry, _LOCK_NODE, timeout_seconds, mount_id)
 
     def fetch_space(self, entry: NodeMount, timeout_seconds: float) -> tuple[int, int, bool]:
         """Return the total bytes, the available bytes, and whether the mount has lost written data."""

@@ -9,7 +9,14 @@ DESCRIPTION_XATTR = b"system.blockstore.mount"
 EXISTENCE_XATTR = b"system.blockstore.exists"
 """An unlisted, empty attribute. Reading it asks the store whether the mounted tree or snapshot still exists.
 
-Only a deletion gives ESTALE, even if the name is in use again. An unreachable store gives EIO.
+Only a deletion gives ESTALE, even if the name is in use again. An unreachable store gives EIO. A
+mount that has lost its node's lock gives ENOLCK.
+"""
+NODE_LOCK_XATTR_PREFIX = b"system.blockstore.node_lock."
+"""Followed by a CSI mount's random ID, which pods do not know, this names an unlisted, empty attribute.
+
+Reading it acquires the node's lock, or fails with EAGAIN. A server of release 0.3.0 gives ENODATA. Setting an
+attribute instead would block the root directory until the store has responded.
 """
 
 

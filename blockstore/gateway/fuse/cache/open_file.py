@@ -555,7 +555,7 @@ class OpenFile(Generic[NodeT]):
         """Return the file's key, inode number and guards as an `OpenFileLocation`."""
         may_have_blocks = self._stored.has_blocks or bool(self._access.tree.names.may_have_blocks)
         in_place = self._access.quota.is_near_limit
-        guards = self._access.guards if self._access.is_alone else self.guards
+        guards = self._access.guards if self._access.is_alone else self.guards + self._access.node_guards
         return OpenFileLocation(self.node.home, self.node.ino, "it", guards, may_have_blocks, in_place)
 
     async def _cut(self, size: int) -> bool:

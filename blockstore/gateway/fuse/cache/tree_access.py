@@ -104,6 +104,8 @@ class TreeAccess:
         self.leases = DirectoryLeases()
         self.guards: list[Guard] = []
         """Conditions added to every change. They require this mount's lock on the tree."""
+        self.node_guards: list[Guard] = []
+        """The part of `guards` that requires the node's lock on a `ReadWriteOnce` volume."""
         self.reacquire_lock: Callable[[], Awaitable[None]] = _nothing
         """Reacquires the mount's lock after it was lost, or raises Unavailable or EIO."""
         self.is_alone = is_alone

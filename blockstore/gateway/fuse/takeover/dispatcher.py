@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
@@ -19,6 +20,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
 from blockstore.gateway.fuse.locks import UNLOCK
+from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR, NODE_LOCK_XATTR_PREFIX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply
 from blockstore.gateway.fuse.takeover.recorded_files_driver import CRASH_ERROR, RecordedFiles
@@ -67,6 +69,16 @@ def _find_handles(r: FuseRequest) -> tuple[int, ...]:
     return p.HANDLE_IN.unpack_from(r.body) if r.op in _WITH_FILE_HANDLE else ()
 
 
+def _reads_xattr(r: FuseRequest, name: bytes | None) -> bool:
+    return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == name
+
+
+def _find_node_lock_xattr(mounted: MountState) -> bytes | None:
+    """Return the attribute that acquires the node's lock. A CSI mount's ID names its state directory."""
+    mount_id = os.fsencode(mounted.export.name) if mounted.export else b""
+    return NODE_LOCK_XATTR_PREFIX + mount_id if re.fullmatch(b"[0-9a-f]{32}", mount_id) else None
+
+
 class RecordingDispatcher(ExportDispatcher):
     def __init__(
         self,
@@ -77,12 +89,27 @@ class RecordingDispatcher(ExportDispatcher):
     ) -> None:
         super().__init__(mounted, space, locks)
         self._recorded_locks, self._recorded_files = locks, files
+        self._node_lock_xattr = _find_node_lock_xattr(mounted)
+        self._get_ordinary_xattr = self._handlers[FuseOp.GETXATTR]
+        self._handlers[FuseOp.GETXATTR] = self._get_xattr
+
+    async def _get_xattr(self, r: FuseRequest) -> Reply:
+        """Handle GETXATTR, through which the CSI node plugin acquires and checks the node's lock."""
+        node_lock = self._recorded_locks.mount_lock.node_lock
+        if _reads_xattr(r, self._node_lock_xattr):
+            await node_lock.acquire()
+            await node_lock.check()
+            return b"" if p.GETXATTR_IN.unpack_from(r.body)[0] else p.XATTR_OUT.pack(0, 0)
+        reply = await self._get_ordinary_xattr(r)
+        if _reads_xattr(r, EXISTENCE_XATTR):
+            await node_lock.check()
+        return reply
 
     def handle_now(self, r: FuseRequest) -> Reply | None:
         files = self._recorded_files
         if r.op not in _WITH_FILE_HANDLE:
             has_failed = files.failed and not files.failed.keys().isdisjoint(_find_handles(r))
-            return None if has_failed else super().handle_now(r)
+            return None if has_failed or _reads_xattr(r, self._node_lock_xattr) else super().handle_now(r)
         [number] = p.HANDLE_IN.unpack_from(r.body)
         handle = self._state.handles.get(number)
         if handle is None or number in files.failed or self._is_write_after_loss(r):

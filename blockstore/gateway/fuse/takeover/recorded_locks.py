@@ -7,6 +7,7 @@ as it does after a suspend.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 
@@ -28,10 +29,11 @@ from blockstore.gateway.fuse.locks import FuseLockHolder, LockHandlers
 from blockstore.gateway.fuse.mount_lock_driver import MountLock
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.state import MountState
+from blockstore.gateway.fuse.takeover.node_lock_driver import NodeLock
 from blockstore.gateway.fuse.takeover.rules import choose_locks
 from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
 from blockstore.models.tree import MOUNTS
-from blockstore.models.tree_rules import TreeTransaction
+from blockstore.models.tree_rules import TreeTransaction, refuse
 
 
 async def delete_recorded_locks(session: VolumeSession, records: Iterable[TakeoverRecord]) -> None:
@@ -62,6 +64,7 @@ class RecordedMountLock(MountLock):
     def __init__(self, mounted: MountState, records: TakeoverLog) -> None:
         super().__init__(mounted)
         self._records = records
+        self.node_lock = NodeLock(mounted, records)
 
     async def take_over(self) -> None:
         """Atomically replace the predecessor's lock on the tree, or else acquire a new one.
@@ -69,6 +72,10 @@ class RecordedMountLock(MountLock):
         The new key ends the predecessor's directory leases, and fails its changes that are still in transit.
         """
         tree = self._state.tree
+        await self.node_lock.take_over()
+        if await self.node_lock.fetch_is_lost():
+            await delete_recorded_locks(tree._session, self._records.find_all(MountLockRecord))
+            return
         for record in self._records.find_all(MountLockRecord):
             lock, change = await self._new_lock(), _build_deletion(_mount_key(record))
             meta = LOCK.pack(0, 0, END_OF_FILE, self._state.is_alone)
@@ -84,6 +91,24 @@ class RecordedMountLock(MountLock):
         else:
             await self.enter()
 
+    async def reacquire(self) -> None:
+        """Reacquire the mount's lock, or raise EIO if the node's lock is lost.
+
+        A fenced mount must not obstruct the next node. It gives up its own lock, and with it its directory
+        leases. The error also ends the renewal of its file locks.
+        """
+        if await self.node_lock.fetch_is_lost():
+            access = self._state.access
+            access.guards = [*access.node_guards]
+            access.leases.begin(0)
+            await super().exit()
+            refuse(errno.EIO, "it")
+        await super().reacquire()
+
+    async def exit(self) -> None:
+        await super().exit()
+        await self.node_lock.release()
+
     async def _new_lock(self) -> HeldLock:
         lock = await super()._new_lock()
         self._records.put(MountLockRecord((lock.holder,)))
@@ -91,6 +116,7 @@ class RecordedMountLock(MountLock):
 
     def _use_lock(self, lock: HeldLock) -> None:
         super()._use_lock(lock)
+        self._state.access.guards.extend(self._state.access.node_guards)
         for record in self._records.find_all(MountLockRecord):
             if record.key != (lock.holder,):
                 self._records.remove(MountLockRecord, *record.key)
@@ -115,7 +141,7 @@ class RecordedLocks(LockHandlers):
                 if handle in open_handles:
                     self._handles.setdefault(handle, set()).add(holder)
             self._record_locks(holder, [RangeLock(*lock) for lock in choose_locks(record, stored)])
-        if self._held:
+        if self._held and not self.mount_lock.node_lock.is_lost:
             with suppress(ReadOnlyVolume):  # the tree was demoted
                 await self._renew_all()  # servers that die young would otherwise never renew
 
@@ -128,6 +154,8 @@ class RecordedLocks(LockHandlers):
     async def _request_change(
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None
     ) -> list[RangeLock] | None:
+        if exclusive is not None and self.mount_lock.node_lock.is_lost:
+            refuse(errno.EIO, "it")
         updated = await super()._request_change(holder, held, start, end, exclusive)
         if updated is None:
             self._note_proposal(holder, None)
