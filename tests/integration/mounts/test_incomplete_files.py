@@ -14,12 +14,16 @@ from pathlib import Path
 
 import pytest
 
+from blockstore.api.trees.storage import commit
+from blockstore.codec.messages import SET
 from blockstore.gateway.fuse.mount_sync_driver import sync_mount
 from blockstore.ids import KiB, MiB
+from blockstore.models.tree import WRITES, inode_key
+from blockstore.models.tree_rules import TreeTransaction
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.mounts.takeover import exchange
-from tests.support.waiting import wait_for
+from tests.support.waiting import LIMIT_SECONDS, wait_for
 
 DATA = b"x" * 64 * KiB
 PROGRAM = "import os, sys; os.write(1, b'x' * int(sys.argv[1])); os.write(2, b'written\\n'); input()"
@@ -31,6 +35,7 @@ class Site:
     def __init__(self, tree, mounted: MountProcess, log: Path) -> None:
         self.tree, self.name, self._log = tree, f"d{next(NUMBERS)}", log
         self.path = mounted.directory / self.name
+        self.name_taken_code = errno.EISDIR if tree.name.endswith("alone") else errno.EEXIST
         (self.path / "out.tmp/sub").mkdir(parents=True)
         (self.path / "doc").write_bytes(b"precious")
 
@@ -76,7 +81,7 @@ class Site:
         """Lose a write after the `stored` content, or the file's creation if that is None."""
         if stored is None:
             with self.uncreatable(name) as file:
-                assert errno_of(os.close, file) == errno.EISDIR
+                assert errno_of(os.close, file) == self.name_taken_code
             return
         (self.path / name).write_bytes(stored)
         file = self.write(name, 0, len(stored))
@@ -85,9 +90,11 @@ class Site:
 
     def write_unreserved(self, name: str) -> int:
         """Return a descriptor of a new file whose name another client can still take."""
-        self.tree.write(f"{self.name}/{name}.other", b"")  # recalls the directory's lease
-        self.tree.unlink(f"{self.name}/{name}.other")
-        return self.write(name, os.O_TRUNC)
+        file, directory = self.write(name, os.O_TRUNC), (self.path / name).parent.stat().st_ino
+        change = TreeTransaction()  # ends the directory's lease, as its expiry would
+        change.take(inode_key(directory), inode_key(directory), ((WRITES, SET, 0),))
+        self.tree._run(lambda tree: commit(tree.session, change, LIMIT_SECONDS))
+        return file
 
     @contextmanager
     def uncreatable(self, name: str) -> Generator[int]:
@@ -195,7 +202,10 @@ def test_overwriting_does_not_repair_a_lost_truncation(site) -> None:
     with (site.path / "doc").open("r+b", buffering=0) as reopened:
         reopened.truncate(16)
         os.pwrite(reopened.fileno(), DATA, 16)
-    assert site.rename("doc", "free") == errno.EIO
+    if site.tree.name.endswith("alone"):
+        assert site.rename("doc", "free") == errno.EIO
+    else:  # the truncation was stored, so only the write was lost
+        assert (site.rename("doc", "free"), site.stored("free")) == (0, bytes(16) + DATA)
 
 
 def test_loss_that_fsync_has_reported_fails_a_later_fsync_only_for_nfs(site) -> None:
@@ -364,5 +374,5 @@ def test_file_that_a_crash_has_lost_is_logged_and_accepted(site) -> None:
 
 def test_missing_file_that_fsync_has_reported_does_not_block_its_directory(site) -> None:
     with site.uncreatable("out.tmp/a") as file:
-        assert errno_of(os.fsync, file) == errno_of(os.close, file) == errno.EISDIR
+        assert errno_of(os.fsync, file) == errno_of(os.close, file) == site.name_taken_code
     assert site.rename("out.tmp", "out") == 0

@@ -196,11 +196,12 @@ def test_renames_on_other_mount_become_visible(two: tuple[Path, Path]) -> None:
         (mount_a / "z" / "b" / "new").write_text("")
 
 
-def test_removed_parent_fails_only_the_pending_file(two: tuple[Path, Path]) -> None:
+def test_directory_with_a_new_open_file_is_not_empty(two: tuple[Path, Path]) -> None:
     mount_a, mount_b = two
     (mount_b / "gone").mkdir()
     file = os.open(mount_a / "gone" / "f", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
-    (mount_b / "gone").rmdir()
+    with pytest.raises(OSError, match="not empty"):
+        (mount_b / "gone").rmdir()
     (mount_a / "empty").mkdir()
     (mount_a / "full").mkdir()
     with (mount_a / "full" / "f").open("x"):
@@ -211,8 +212,8 @@ def test_removed_parent_fails_only_the_pending_file(two: tuple[Path, Path]) -> N
             (mount_a / "moved").rename(mount_a / "full")
         (mount_a / "moved").rmdir()
     os.write(file, b"1")
-    with pytest.raises(FileNotFoundError):
-        os.close(file)
+    os.close(file)
+    assert (mount_b / "gone" / "f").read_bytes() == b"1"
     assert os.listdir(mount_a / "full") == ["f"]
 
 
@@ -457,12 +458,15 @@ def test_file_hard_linked_elsewhere_is_readable_under_lock(two: tuple[Path, Path
         assert file.read() == b"content"
 
 
-def test_overwritten_data_does_not_reappear_after_extend(two: tuple[Path, Path]) -> None:
-    with (two[0] / "both at once").open("wb") as file:
-        (two[1] / "both at once").write_bytes(b"x" * 3_000_000)
+def test_overwritten_data_does_not_reappear_after_extend(store, place, mount) -> None:
+    """With `--alone`, a deferred creation replaces what an API client has written meanwhile."""
+    tree = store.create_file_tree("replacing")
+    path = mount(place, tree.name, "--alone").directory / "f"
+    with path.open("wb") as file:
+        tree.write("f", b"x" * 3_000_000)
         file.write(b"mine")
-    os.truncate(two[0] / "both at once", 3_000_000)
-    assert (two[1] / "both at once").read_bytes() == b"mine" + bytes(2_999_996)
+    os.truncate(path, 3_000_000)
+    assert tree.read("f") == b"mine" + bytes(2_999_996)
 
 
 def test_deleted_file_does_not_block_flush_of_others(

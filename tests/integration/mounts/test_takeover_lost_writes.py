@@ -168,17 +168,27 @@ def test_rename_stores_buffered_data_first(begin, options) -> None:
     assert (held.stored("doc"), held.close_file(writer)) == (b"new", 0)
 
 
-@pytest.mark.parametrize("flags", [NEW, NEW | os.O_TRUNC])
-def test_synced_unlinked_file_survives_a_crash(held, flags) -> None:
-    file = held.open("a", flags)
-    (held.path / "a").unlink()
+@pytest.mark.parametrize("name", ["stored", "leased/deferred"])
+def test_synced_unlinked_file_survives_a_crash(held, name) -> None:
+    (held.path / "leased").mkdir()
+    file = held.open(name)
+    (held.path / name).unlink()
     os.write(file, b"synced")
     os.fsync(file)
     held.crash()
     assert (os.pread(file, 100, 0), held.close_file(file)) == (b"synced", 0)
 
 
-def test_lost_creation_and_truncation_fail_their_writers(held) -> None:
+def test_creation_and_truncation_survive_on_a_shared_mount(held) -> None:
+    (held.path / "old").write_bytes(b"old")
+    created, truncated = held.open("new", NEW | os.O_TRUNC), held.open("old", NEW | os.O_TRUNC)
+    held.crash()
+    assert [held.close_file(file) for file in (created, truncated)] == [0, 0]
+    assert held.stored("new") == held.stored("old") == b""
+
+
+def test_lost_creation_and_truncation_fail_their_writers(begin) -> None:
+    held = begin("--alone")
     (held.path / "old").write_bytes(b"old")
     created, truncated = held.open("new", NEW | os.O_TRUNC), held.open("old", NEW | os.O_TRUNC)
     held.crash()

@@ -206,7 +206,7 @@ async def _suspend(machines: list[SimMachine], rng: random.Random, locks: NameHo
 
 
 async def _no_space() -> tuple[int, int]:
-    return 0, 0
+    return 1 << 30, 1 << 30
 
 
 async def _forget(names: object) -> None:
