@@ -101,9 +101,9 @@ def test_allocation_does_not_shrink_a_file_that_grows_during_the_call() -> None:
 def test_truncating_an_empty_file_updates_its_time(is_alone) -> None:
     async def work(kernel, tree, *_) -> None:
         await tree.write("/stamp", b"")
-        await tree.utime("/stamp", (1, 1))
+        before = await tree.stat("/stamp")
         await kernel.close(await open_name(kernel, "stamp", os.O_TRUNC))
-        assert (await tree.stat("/stamp")).st_mtime > 1
+        assert (await tree.stat("/stamp")).st_mtime_ns > before.st_mtime_ns
 
     with_mount(work, is_alone=is_alone)
 
@@ -147,7 +147,9 @@ def test_open_file_shows_other_clients_writes(event, has_writes, monkeypatch) ->
 
         await tree.write("/f", b"....old")
         handle, invalidated = await open_name(kernel, "f"), []
-        await (trio.sleep(1) if event == "report" else delay_reports(kernel, monkeypatch))
+        await trio.sleep(1)
+        if event != "report":
+            await delay_reports(kernel, monkeypatch)
         kernel._operations._state.invalidate_data = invalidate
         if has_writes:
             await kernel.write(handle, b"mine")

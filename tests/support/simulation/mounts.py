@@ -149,7 +149,7 @@ async def mounted_tree(
 ) -> AsyncGenerator[SimKernel]:
     tree = await store.file_tree("t", timeout=60.0)
     mounted = MountState(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
-    background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _no_space)
+    background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _fetch_space)
     await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(background.follow, _forget)
@@ -205,7 +205,7 @@ async def _suspend(machines: list[SimMachine], rng: random.Random, locks: NameHo
         machines[number].thaw()
 
 
-async def _no_space() -> tuple[int, int]:
+async def _fetch_space() -> tuple[int, int]:
     return 1 << 30, 1 << 30
 
 
@@ -319,7 +319,7 @@ def try_dead_mount() -> float:
         async def mount() -> None:
             async with case.cluster.open_store(machine) as store:
                 mounted = MountState(await store.file_tree("t", timeout=60.0))
-                operations = FuseDispatcher(mounted, _no_space)
+                operations = FuseDispatcher(mounted, _fetch_space)
                 await operations.locks.mount_lock.enter()
                 await SimKernel(operations, mounted.tree.session).make_directory(1, "kept")
                 machine.kill()
