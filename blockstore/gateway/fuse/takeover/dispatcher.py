@@ -70,7 +70,7 @@ def _find_handles(r: FuseRequest) -> tuple[int, ...]:
 
 
 def _reads_xattr(r: FuseRequest, name: bytes | None) -> bool:
-    return r.op == FuseOp.GETXATTR and r.body[p.GETXATTR_IN.size : -1] == name
+    return r.op == FuseOp.GETXATTR and bytes(r.body[p.GETXATTR_IN.size : -1]) == name
 
 
 def _find_node_lock_xattr(mounted: MountState) -> bytes | None:
