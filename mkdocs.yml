@@ -67,6 +67,7 @@ nav:
       - guides/fsspec.md
       - guides/file-trees.md
       - guides/mounts.md
+      - guides/acls.md
       - guides/shares.md
       - guides/kubernetes.md
       - guides/block-devices.md

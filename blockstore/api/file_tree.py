@@ -17,6 +17,7 @@ from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, raise_on
 from blockstore.api.sync.tree_sync import download_directory, upload_directory
 from blockstore.api.sync.worker_thread import copy_in_thread
 from blockstore.api.trees import file_io, metadata, namespace
+from blockstore.api.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
 from blockstore.api.trees.atomic_write import (
     NewTreeEntry,
     StagedContent,
@@ -59,6 +60,7 @@ from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.models.object_history import Restored
 from blockstore.models.tree import AnyPath, path_text
+from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import SUPERUSER, PosixUser
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import background_tasks, task_id
@@ -171,7 +173,8 @@ class FileTree(QuotaVolume["FileTree"]):
         self, path: AnyPath, *, follow_symlinks: bool = True, timeout: TimeLimit = OPERATION_SECONDS
     ) -> Mapping[str, bytes]:
         """Return all extended attributes of a file or directory."""
-        return dict((await resolve_existing(self, path, timeout, follow=follow_symlinks))[1].xattrs)
+        _, inode = await resolve_existing(self, path, timeout, follow=follow_symlinks)
+        return dict(effective_xattrs(inode))
 
     async def setxattrs(
         self,
@@ -183,15 +186,31 @@ class FileTree(QuotaVolume["FileTree"]):
     ) -> None:
         """Set or remove extended attributes atomically.
 
+        As on Linux, setting `system.posix_acl_access` also sets the permission bits of the mode.
+
         Args:
             path: The file or directory.
             changes: The new value of each attribute. `None` removes the attribute.
             follow_symlinks: If `path` is a symbolic link, change its target instead of the link.
 
         Raises:
-            OSError: An attribute to remove does not exist (`ENODATA`). Nothing was changed.
+            OSError: An attribute to remove does not exist (`ENODATA`), or an ACL is malformed (`EINVAL`).
+                Nothing was changed.
         """
         await metadata.set_xattrs(self, path, changes, timeout, follow_symlinks=follow_symlinks)
+
+    async def acl_enforcement(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
+        """Return whether mounts for several users enforce POSIX ACLs. Snapshots follow the live tree."""
+        return await fetch_acl_enforcement(self._session, timeout)
+
+    async def set_acl_enforcement(self, enabled: bool, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Set whether mounts for several users enforce POSIX ACLs. Running mounts keep their setting.
+
+        Args:
+            enabled: The new setting. It is initially on, except in trees created before release 0.4.0.
+        """
+        check_writable(self)
+        await change_acl_enforcement(self._session, timeout, enabled=bool(enabled))
 
     # --- File contents
 

@@ -61,6 +61,8 @@ FORMAT_VERSION: Final = 1
 VERSION_WITH_BLOCKS: Final = 2
 """The version of an inode with block overlays, and of a tree that may contain such inodes."""
 TREE_KEY: Final = b"t"
+ENFORCES_ACLS: Final = 1
+"""The DATA of the root directory if mounts enforce ACLs. Otherwise, it is 0."""
 
 INO, MODE, UID, GID, SIZE, LINKS, MTIME, CTIME, ATIME, WRITES, DATA, PARENT = range(12)
 """The indices of an inode's integers.

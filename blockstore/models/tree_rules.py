@@ -35,6 +35,7 @@ from blockstore.models.tree import (
     orphan_key,
     reference_entry,
 )
+from blockstore.models.tree_acls import ACL_NAMES, inherit_acls, with_acl
 
 READ, WRITE, SEARCH = 4, 2, 1
 
@@ -181,14 +182,19 @@ def _check_new(resolved: ResolvedPath, user: PosixUser, slash: int = 0) -> None:
 # --- creation
 
 
-def new_inode(resolved: ResolvedPath, user: PosixUser, ino: int, mode: int, now: int) -> Inode:
-    """Return a new inode, which inherits the group of a setgid parent directory."""
+def new_inode(
+    resolved: ResolvedPath, user: PosixUser, ino: int, mode: int, now: int, umask: int = 0
+) -> Inode:
+    """Return a new inode, which inherits its directory's default ACL and, with setgid, its group."""
     gid = user.gid
     if resolved.directory.mode & stat.S_ISGID:
         gid = resolved.directory.gid
         if stat.S_ISDIR(mode):
             mode |= stat.S_ISGID
-    return Inode(ino, mode, user.uid, gid, 0, 1, now, now, now, 0, ino)
+    inode = Inode(ino, mode, user.uid, gid, 0, 1, now, now, now, 0, ino)
+    inode = inherit_acls(inode, resolved.directory.xattrs, umask)
+    check_xattrs(inode.xattrs, resolved.path)
+    return inode
 
 
 def create(resolved: ResolvedPath, user: PosixUser, inode: Inode, value: bytes, now: int) -> TreeTransaction:
@@ -448,13 +454,25 @@ def check_xattrs(xattrs: Mapping[str, bytes], path: str) -> None:
 
 
 def change_xattrs(
-    resolved: ResolvedPath, user: PosixUser, xattrs: Mapping[str, bytes], now: int
+    resolved: ResolvedPath, user: PosixUser, changes: Mapping[str, bytes | None], now: int
 ) -> TreeTransaction:
-    """Check write access and return the transaction that replaces the extended attributes."""
+    """Return the transaction that sets extended attributes, and removes those whose value is None."""
     if resolved.inode is None:
         refuse(errno.ENOENT, resolved.path)
     check_access(resolved.inode, user, WRITE, resolved.path)
-    return _with_inode(resolved, resolved.inode._replace(xattrs=xattrs, ctime=now))
+    inode = resolved.inode
+    for name, value in changes.items():
+        if value is None and name not in inode.xattrs:
+            refuse(errno.ENODATA, resolved.path)
+        if name in ACL_NAMES:
+            _check_owner(inode, user, resolved.path)
+            inode = with_acl(inode, name, bytes(value or b""), resolved.path)
+        elif value is None:
+            inode = inode._replace(xattrs={key: old for key, old in inode.xattrs.items() if key != name})
+        else:
+            inode = inode._replace(xattrs={**inode.xattrs, name: bytes(value)})
+    check_xattrs(inode.xattrs, resolved.path)
+    return _with_inode(resolved, inode._replace(ctime=now))
 
 
 def _with_inode(resolved: ResolvedPath, inode: Inode) -> TreeTransaction:

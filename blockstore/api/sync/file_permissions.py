@@ -8,7 +8,7 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
-ACCESS_ACL = "system.posix_acl_access"
+from blockstore.models.tree_acls import ACCESS_ACL
 
 
 def stat_regular_file(name: str, folder_fd: int) -> os.stat_result | None:

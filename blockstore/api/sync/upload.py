@@ -38,6 +38,7 @@ from blockstore.api.trees.metadata import TreeEntry
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
+from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
 
 BATCH_FILES_MAX = 300
@@ -70,6 +71,8 @@ class UploadTarget(Protocol):
     def unlink(self, path: str) -> None: ...
 
     def rename(self, source: str, target: str) -> None: ...
+
+    def getxattrs(self, path: str) -> Mapping[str, bytes]: ...
 
     def setxattrs(
         self, path: str, changes: Mapping[str, bytes | None], *, follow_symlinks: bool = True
@@ -266,7 +269,8 @@ class _TreeUpload:
         stored, xattrs = existing.stat(), _xattrs(entry.path)
         if existing.xattrs != xattrs:
             removed = dict.fromkeys(existing.xattrs.keys() - xattrs.keys())
-            self._tree.setxattrs(path, {**xattrs, **removed}, follow_symlinks=False)
+            changes = plan_xattr_copy(status.st_mode, xattrs, existing.xattrs)
+            self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
         if (stored.st_mode, stored.st_uid, stored.st_gid) != (status.st_mode, status.st_uid, status.st_gid):
             self._tree.set_attributes(
                 path, mode=None if entry.is_symlink() else status.st_mode, uid=status.st_uid,
@@ -428,8 +432,8 @@ def _has_attributes(existing: TreeEntry, source: str) -> bool:
 def upload_attributes(tree: UploadTarget, source: str, target: str, on_left_out: OnSkipped) -> None:
     """Copy the attributes of the local directory `source` to the tree directory `target`."""
     new = _build_entry(source, source, os.stat(source), b"", on_left_out)
-    if new.xattrs:
-        tree.setxattrs(target, dict(new.xattrs))
+    if changes := plan_xattr_copy(new.mode, new.xattrs, tree.getxattrs(target)):
+        tree.setxattrs(target, changes)
     tree.set_attributes(target, mode=new.mode, uid=new.uid, gid=new.gid, ns=(new.atime, new.mtime))
 
 

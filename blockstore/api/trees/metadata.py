@@ -14,6 +14,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import AnyPath, Inode, decode_inode, directory_prefix, inode_key, path_text
+from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import READ, TreeTransaction, check_access, refuse
 from blockstore.public import public
 
@@ -58,7 +59,7 @@ class TreeEntry:
     @property
     def xattrs(self) -> Mapping[str, bytes]:
         """The extended attributes of the entry."""
-        return self._inode.xattrs
+        return effective_xattrs(self._inode)
 
     def __repr__(self) -> str:
         return f"<TreeEntry {self.path!r}>"
@@ -194,15 +195,6 @@ async def set_xattrs(
 
     async def judge() -> TreeTransaction:
         spot = await resolve_path(tree, path, timeout, follow=follow_symlinks)
-        xattrs = dict[str, bytes]() if spot.inode is None else dict(spot.inode.xattrs)
-        for name, value in changes.items():
-            if value is None and name not in xattrs:
-                refuse(errno.ENODATA, path)
-            if value is None:
-                del xattrs[name]
-            else:
-                xattrs[name] = bytes(value)
-        rules.check_xattrs(xattrs, path)
-        return rules.change_xattrs(spot, tree._who, xattrs, time.time_ns())
+        return rules.change_xattrs(spot, tree._who, changes, time.time_ns())
 
     await apply_change(tree, judge, timeout)

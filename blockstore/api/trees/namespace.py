@@ -22,6 +22,7 @@ from blockstore.codec.messages import ABSENT, KeyMutation
 from blockstore.errors import PreconditionFailed
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
+    ENFORCES_ACLS,
     HAS_WATERMARK,
     ROOT,
     TREE_KEY,
@@ -186,4 +187,6 @@ async def make_root(session: VolumeSession, timeout: TimeLimit) -> bool:
 def new_root_inode(now: int) -> Inode:
     """Return the root directory inode for a new tree."""
     mode = stat.S_IFDIR | DIRECTORY_MODE
-    return Inode(ROOT, mode, links=2, mtime=now, ctime=now, atime=now, parent=ROOT, has_blocks=True)
+    return Inode(
+        ROOT, mode, links=2, mtime=now, ctime=now, atime=now, data=ENFORCES_ACLS, parent=ROOT, has_blocks=True
+    )

@@ -33,6 +33,7 @@ from blockstore.models.tree import (
     entry_key,
     inode_key,
 )
+from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 ENTRIES_PER_REQUEST = 200
@@ -100,7 +101,7 @@ class PathRestore:
             original = (await walk_path(self._snapshot, path, timeout)).spot.inode
             assert original is not None, "something was in it"
             await self._prepare_parent(os.path.dirname(path.rstrip("/")), recreate=True)
-            await make_directory(live, path, DIRECTORY_MODE, timeout)
+            await self._create_directory(original, path)
             await set_attributes(live, path, timeout, mode=original.mode, uid=original.uid, gid=original.gid)
             self._count(1)
         directory = (await walk_path(live, path, timeout)).spot.inode
@@ -110,13 +111,21 @@ class PathRestore:
             refuse(errno.ENOTDIR, path)
         return directory
 
+    async def _create_directory(self, original: Inode, path: str) -> Inode:
+        """Create an empty directory with the extended attributes of `original`, instead of inherited ACLs."""
+        live, timeout = self._live, self._timeout
+        await make_directory(live, path, DIRECTORY_MODE, timeout)
+        created = (await walk_path(live, path, timeout)).spot.inode
+        assert created is not None
+        if changes := plan_xattr_copy(original.mode, original.xattrs, created.xattrs):
+            await set_xattrs(live, path, changes, timeout)
+        return created
+
     async def _restore_directory(self, inode: Inode, target: str) -> None:
         """Recreate a snapshot's directory at `target` with its contents and attributes."""
         live, timeout = self._live, self._timeout
-        await make_directory(live, target, DIRECTORY_MODE, timeout)
+        created = await self._create_directory(inode, target)
         self._count(1)
-        created = (await walk_path(live, target, timeout)).spot.inode
-        assert created is not None
         prefix, start = directory_prefix(inode.ino), b""
         while True:
             page = await live._session.fetch_page(
@@ -126,8 +135,6 @@ class PathRestore:
             if not page.more:
                 break
             start = page.next
-        if inode.xattrs:
-            await set_xattrs(live, target, dict(inode.xattrs), timeout)
         await set_attributes(
             live,
             target,

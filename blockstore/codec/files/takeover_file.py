@@ -12,6 +12,7 @@ synced, because it is needed only while the kernel runs. Only its last record ca
 from __future__ import annotations
 
 import struct
+from collections.abc import Sequence
 
 import msgspec
 
@@ -19,6 +20,8 @@ from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, UnknownFormat
 
 VERSION = 1
+VERSION_WITH_ACLS = 2
+"""Marks a connection on which the server must apply umasks, so that release 0.3.0 refuses to take it over."""
 _MAGIC = b"BSTTAKEO"
 _HEADER = struct.Struct("<8sI")
 _FRAME = struct.Struct("<II")
@@ -48,6 +51,7 @@ class ConnectionRecord(TakeoverRecord, frozen=True, tag="connection"):
     lock_owner_salt: int
     generation: int  # the number of servers that have started
     node_lock: int = 0  # the number under which the mount has acquired its node's lock, even if that is lost
+    tree_enforces_acls: bool = False  # when the connection began
 
 
 class RequestRecord(TakeoverRecord, frozen=True, tag="request"):
@@ -138,6 +142,12 @@ def encode_record(record: TakeoverRecord) -> bytes:
     return _FRAME.pack(len(payload), crc32c(payload)) + payload
 
 
+def encode_takeover_log(records: Sequence[TakeoverRecord]) -> bytes:
+    has_acls = any(isinstance(record, ConnectionRecord) and record.tree_enforces_acls for record in records)
+    header = _HEADER.pack(_MAGIC, VERSION_WITH_ACLS) if has_acls else HEADER
+    return b"".join([header, *map(encode_record, records)])
+
+
 def decode_takeover_log(content: bytes) -> list[TakeoverRecord]:
     """Return the records that have been neither replaced nor removed.
 
@@ -148,8 +158,8 @@ def decode_takeover_log(content: bytes) -> list[TakeoverRecord]:
     if len(content) < _HEADER.size or not content.startswith(_MAGIC):
         raise Corrupt(_DESCRIPTION, "it has no header")
     _, version = _HEADER.unpack_from(content)
-    if version != VERSION:
-        raise UnknownFormat(_DESCRIPTION, version, VERSION)
+    if version not in (VERSION, VERSION_WITH_ACLS):
+        raise UnknownFormat(_DESCRIPTION, version, VERSION_WITH_ACLS)
     records: dict[tuple[str, RecordKey], TakeoverRecord] = {}
     start = _HEADER.size
     while start + _FRAME.size <= len(content):

@@ -24,6 +24,8 @@ from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, Range, RawReadFile
 from blockstore.ids import KiB, MiB
+from blockstore.models.tree import Inode
+from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
 
 BUFFER_BYTES = 256 * KiB
@@ -224,8 +226,10 @@ class TreeFiles:
         try:
             attributes = self.fetch_attributes(content.name)._replace(mtime=now, atime=now)
         except FileNotFoundError:
+            parent_xattrs = self._tree.getxattrs(f"/{content.name.rpartition('/')[0]}")
+            new = inherit_acls(Inode(0, stat.S_IFREG | FILE_MODE), parent_xattrs)
             attributes = NewTreeEntry(
-                "", stat.S_IFREG | FILE_MODE, os.geteuid(), os.getegid(), now, now, {}, 0, b""
+                "", new.mode, os.geteuid(), os.getegid(), now, now, dict(new.xattrs), 0, b""
             )
         return attributes._replace(xattrs=attributes.xattrs | to_xattrs(content.metadata))
 
@@ -295,8 +299,8 @@ class TreeFiles:
         mode = stat.S_IMODE(attributes.mode)
         self._tree.mkdir(path, mode, parents=True)
         self._tree.set_attributes(path, mode=mode, uid=attributes.uid, gid=attributes.gid)
-        if attributes.xattrs:
-            self._tree.setxattrs(path, attributes.xattrs)
+        if changes := plan_xattr_copy(attributes.mode, attributes.xattrs, self._tree.getxattrs(path)):
+            self._tree.setxattrs(path, changes)
 
     def remove_directory(self, name: str) -> None:
         self._tree.rmdir(f"/{name}")

@@ -1,4 +1,4 @@
-"""FUSE handlers for file attributes: mode, owner, times, size and extended attributes."""
+"""FUSE handlers for file attributes: mode, owner, times, size, ACLs and extended attributes."""
 
 from __future__ import annotations
 
@@ -36,16 +36,16 @@ from blockstore.models.tree import (
     UID,
     Inode,
 )
+from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES, effective_xattrs, with_acl
 from blockstore.models.tree_rules import TreeTransaction, refuse
 
 XATTR_CREATE, XATTR_REPLACE = 1, 2
 EXISTENCE_SECONDS = 10.0
 
-UNSUPPORTED_XATTRS = (b"system.posix_acl_", b"security.selinux")
+UNSUPPORTED_XATTRS = (b"security.selinux",)
 """Extended attributes that are reported as unsupported.
 
-There are no ACLs, and the kernel handles SELinux labels itself. `ls -l` requests both for every file until it
-gets EOPNOTSUPP.
+The kernel handles SELinux labels itself. `ls -l` requests them for every file until it gets EOPNOTSUPP.
 """
 
 
@@ -194,22 +194,74 @@ class AttributeHandlers:
             stored_by_fsync=state.access.stored_by_fsync,
             is_root=node.ino == ROOT,
             is_in_snapshots=node.is_snapshot_list or node.access is not state.access,
+            enforces_acls=state.permissions.enforces_acls,
         )
         return _fit_xattr_reply(msgspec.json.encode(description), p.GETXATTR_IN.unpack_from(r.body)[0])
 
     async def _set_xattr(self, r: FuseRequest) -> bytes:
-        n_bytes, flags = p.SETXATTR_IN.unpack_from(r.body)
-        rest = bytes(r.body[p.SETXATTR_IN.size :])
-        name, _, value = rest.partition(b"\0")
-        assert len(value) == n_bytes
-        await self._change_xattr(self._state.writable(r.node), os.fsdecode(name), value, flags)
+        encoded_name, value, flags, more_flags = p.parse_setxattr(r.body)
+        if (name := os.fsdecode(encoded_name)) in ACL_NAMES:
+            await self._change_acl(r, name, value, clears_sgid=bool(more_flags & p.SETXATTR_CLEARS_SGID))
+        else:
+            await self._change_xattr(self._state.writable(r.node), name, value, flags)
         return b""
 
     async def _remove_xattr(self, r: FuseRequest) -> bytes:
-        await self._change_xattr(
-            self._state.writable(r.node), os.fsdecode(bytes(r.body[:-1])), None, XATTR_REPLACE
-        )
+        node, name = self._state.writable(r.node), os.fsdecode(bytes(r.body[:-1]))
+        if name not in ACL_NAMES:
+            await self._change_xattr(node, name, None, XATTR_REPLACE)
+        elif node.file is not None or not await self._lacks_xattr(node, name):
+            await self._change_acl(r, name, b"")
         return b""
+
+    async def _lacks_xattr(self, node: FuseNode, name: str) -> bool:
+        """Return True if the owner confirms it. This saves `cp -a` a commit for each directory."""
+        [seen] = await self._state.access.fetch([node.home])
+        if seen is None or not is_stored_at(seen.inode, node.ino, node.home):
+            return False
+        return name not in seen.inode.xattrs
+
+    async def _change_acl(
+        self, r: FuseRequest, name: str, value: bytes, *, clears_sgid: bool = False
+    ) -> None:
+        """Set an ACL together with the mode, or remove it if `value` is empty."""
+        node = self._state.writable(r.node)
+
+        def transform(inode: Inode) -> Inode:
+            if not self._state.permissions.may_change_acl(r.uid, inode.uid):
+                refuse(errno.EPERM, "it")
+            new = with_acl(inode, name, value, "it")
+            rules.check_xattrs(new.xattrs, "it")
+            cleared = stat.S_ISGID if clears_sgid and name == ACCESS_ACL else 0
+            return new._replace(mode=new.mode & ~cleared, ctime=time.time_ns())
+
+        if not await self._try_buffer_acl(node, transform):
+            if node.file is not None:
+                await self._state.settle(node.file)
+            stored = await self._change_inode(node, transform)
+            if (file := node.file) is not None and file.inode != stored:
+                async with file.busy:  # buffered writes have kept it from adopting the stored inode
+                    if file.is_clean:
+                        await file.reload()
+                    else:
+                        new = file.inode._replace(mode=stored.mode, xattrs=stored.xattrs)
+                        file.set_attributes(new, {"mode"})
+        if not self._state.permissions.enforces_acls:  # the kernel does not expect a new mode
+            self._state.invalidate_attributes(node.id)
+
+    async def _try_buffer_acl(self, node: FuseNode, transform: Callable[[Inode], Inode]) -> bool:
+        """Add a change to the file's buffered writes if it is only a chmod, or if the file is not stored yet.
+
+        `cp -a` sets an ACL on every file before it closes it, which must not cost a second commit.
+        """
+        if (file := node.file) is None or file.is_clean:
+            return False
+        async with file.busy:
+            new = transform(file.inode)
+            if file.deferred_create is None and (file.is_clean or new.xattrs != file.inode.xattrs):
+                return False
+            file.set_attributes(new, {"mode"})
+        return True
 
     async def _change_xattr(self, node: FuseNode, name: str, value: bytes | None, flags: int) -> None:
         """Set an extended attribute, or remove it if `value` is None."""
@@ -270,10 +322,11 @@ def _update_directory(home: bytes, old: Inode, new: Inode) -> TreeTransaction:
 def _encode_xattrs(r: FuseRequest, inode: Inode) -> bytes:
     """Encode one attribute's value for GETXATTR, or all names for LISTXATTR."""
     n_bytes, _ = p.GETXATTR_IN.unpack_from(r.body)
+    xattrs = effective_xattrs(inode)
     if r.op == FuseOp.LISTXATTR:
-        return _fit_xattr_reply(b"".join(os.fsencode(name) + b"\0" for name in inode.xattrs), n_bytes)
+        return _fit_xattr_reply(b"".join(os.fsencode(name) + b"\0" for name in xattrs), n_bytes)
     [name] = p.parse_names(r.body, p.GETXATTR_IN.size)
-    value = inode.xattrs.get(os.fsdecode(name))
+    value = xattrs.get(os.fsdecode(name))
     if value is None:
         refuse(errno.EOPNOTSUPP if name.startswith(UNSUPPORTED_XATTRS) else errno.ENODATA, "it")
     return _fit_xattr_reply(value, n_bytes)

@@ -30,6 +30,7 @@ from blockstore.models.tree import (
     SPAN_BYTES,
     Inode,
 )
+from blockstore.models.tree_acls import ACCESS_ACL
 from blockstore.models.tree_rules import PosixUser, TreeTransaction, refuse
 
 DIRTY_BYTES_MAX = 64 * MiB
@@ -45,6 +46,8 @@ def _is_surely_permitted(inode: Inode, uid: int, gid: int, flags: int) -> bool:
     needed = {os.O_RDONLY: 0o4, os.O_WRONLY: 0o2}.get(flags & os.O_ACCMODE, 0o6)
     if uid == inode.uid:
         granted = inode.mode >> 6
+    elif ACCESS_ACL in inode.xattrs:  # an entry for the caller or one of its groups may deny access
+        return False
     else:
         granted = inode.mode >> 3 if gid == inode.gid else inode.mode >> 3 & inode.mode
     return stat.S_ISREG(inode.mode) and granted & needed == needed
@@ -278,7 +281,7 @@ class FileHandlers:
         parent, access = self._state.writable(r.node), self._state.access
         number = await self._state.tree._new_number(TIMEOUT_SECONDS)
         spot = await access.resolve(parent.ino, name, refresh=False, is_new=True)
-        inode = rules.new_inode(spot, PosixUser(r.uid, r.gid), number, mode, time.time_ns())
+        inode = rules.new_inode(spot, PosixUser(r.uid, r.gid), number, mode, time.time_ns(), p.parse_umask(r))
         if not (self._state.is_alone or access.leases.is_leased(parent.ino)):
             return None
         access.leases.use(parent.ino, access.now())

@@ -32,6 +32,7 @@ class MountDescription(msgspec.Struct, frozen=True):
         stored_by_fsync: The mount has `--stored-by-fsync`.
         is_root: The place is the root directory of the tree.
         is_in_snapshots: The place is a `.snapshots` directory or is below one.
+        enforces_acls: The kernel checks POSIX ACLs in this mount.
     """
 
     tree: str
@@ -42,3 +43,4 @@ class MountDescription(msgspec.Struct, frozen=True):
     stored_by_fsync: bool
     is_root: bool
     is_in_snapshots: bool
+    enforces_acls: bool = False

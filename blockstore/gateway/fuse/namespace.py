@@ -66,7 +66,7 @@ class NamespaceHandlers:
         async def judge(refresh: bool) -> TreeTransaction:
             spot = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
             now = time.time_ns()
-            inode = rules.new_inode(spot, self._user_of(r), number, mode, now)
+            inode = rules.new_inode(spot, self._user_of(r), number, mode, now, p.parse_umask(r))
             if device:
                 inode = inode._replace(parent=device)
             created[:] = [inode._replace(size=len(value))]
@@ -107,7 +107,7 @@ class NamespaceHandlers:
 
     async def _make_directory(self, r: FuseRequest) -> bytes:
         """Handle MKDIR by creating a directory that is leased to this mount."""
-        mode, _ = p.MKDIR_IN.unpack_from(r.body)
+        mode, umask = p.MKDIR_IN.unpack_from(r.body)
         [name] = p.parse_names(r.body, p.MKDIR_IN.size)
         parent, leases = self._state.writable(r.node), self._state.access.leases
         number = await self._state.tree._new_number(TIMEOUT_SECONDS)
@@ -117,7 +117,9 @@ class NamespaceHandlers:
             spot = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
             spot = spot._replace(directories=await self._state.access.ancestors(parent.ino))
             now = time.time_ns()
-            inode = rules.new_inode(spot, self._user_of(r), number, stat.S_IFDIR | (mode & 0o7777), now)
+            inode = rules.new_inode(
+                spot, self._user_of(r), number, stat.S_IFDIR | (mode & 0o7777), now, umask
+            )
             created[:] = [inode._replace(links=2, parent=parent.ino, writes=leases.mount)]
             return rules.make_directory(spot, rules.SUPERUSER, created[0], now)
 

@@ -1,8 +1,8 @@
 """Dispatch of FUSE requests to their handlers, and the INIT and STATFS handlers.
 
 `handle_now` replies from memory or returns None, in which case `respond` handles the request with the owner.
-The kernel checks permissions against the reported modes and owners. In a single-user mount, only execute
-permission is checked.
+The kernel checks permissions against the reported modes, owners and ACLs. In a single-user mount, only
+execute permission is checked.
 """
 
 from __future__ import annotations
@@ -171,6 +171,7 @@ class FuseDispatcher:
         features = (
             p.ASYNC_READ | p.ATOMIC_O_TRUNC | p.BIG_WRITES | p.READDIRPLUS | p.READDIRPLUS_AUTO
             | p.PARALLEL_DIROPS | p.MAX_PAGES | p.HANDLE_KILLPRIV_V2 | p.ASYNC_DIO
+            | self._state.permissions.init_flags
         )  # fmt: skip
         if self._state.export is not None:
             features |= p.EXPORT_SUPPORT
@@ -181,7 +182,10 @@ class FuseDispatcher:
         extended_features = 0
         if flags & p.INIT_EXT:
             features |= p.INIT_EXT
-            extended_features = p.INIT_MORE_IN.unpack_from(r.body, p.INIT_IN.size)[0] & p.DIRECT_IO_ALLOW_MMAP
+            [offered] = p.INIT_MORE_IN.unpack_from(r.body, p.INIT_IN.size)
+            extended_features = offered & (
+                p.DIRECT_IO_ALLOW_MMAP | self._state.permissions.extended_init_flags
+            )
         return p.INIT_OUT.pack(
             *p.VERSION,
             p.WRITE_BYTES_MAX,  # maximum read-ahead

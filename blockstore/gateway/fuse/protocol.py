@@ -72,6 +72,8 @@ FLUSH_IN = Struct("=QIIQ")  # handle, padding, padding, lock owner
 FSYNC_IN = Struct("=QII")  # handle, flags, padding
 FSYNC_DATA_ONLY = 1
 SETXATTR_IN = Struct("=II")  # size, flags
+SETXATTR_MORE_IN = Struct("=II")  # more flags, padding; only with SETXATTR_EXT
+SETXATTR_CLEARS_SGID = 1
 GETXATTR_IN = Struct("=II")  # size, padding
 LOCK_IN = Struct("=QQQQIIII")  # handle, owner, start, end, type, pid, flags, padding
 FALLOCATE_IN = Struct("=QQQII")  # handle, offset, length, mode, padding
@@ -118,6 +120,11 @@ READDIRPLUS, READDIRPLUS_AUTO, ASYNC_DIO, PARALLEL_DIROPS = 1 << 13, 1 << 14, 1 
 EXPORT_SUPPORT, INIT_EXT = 1 << 4, 1 << 30
 DIRECT_IO_ALLOW_MMAP = 1 << 4
 """An extended flag (Linux 6.6) that lets processes map files that they opened for appending."""
+DONT_MASK, POSIX_ACL, SETXATTR_EXT = 1 << 6, 1 << 20, 1 << 29
+ALLOW_IDMAP = 1 << 8
+"""An extended flag (Linux 6.12) that permits idmapped mounts."""
+UNKNOWN_ID = 0xFFFF_FFFF
+"""With `ALLOW_IDMAP`, the uid and gid of every request that does not create an inode."""
 MAX_PAGES, CACHE_SYMLINKS, HANDLE_KILLPRIV_V2 = 1 << 22, 1 << 23, 1 << 28
 
 VALID_MODE, VALID_UID, VALID_GID, VALID_SIZE, VALID_ATIME, VALID_MTIME = (1 << bit for bit in range(6))
@@ -149,6 +156,29 @@ def parse_request(data: memoryview) -> FuseRequest:
 def parse_names(body: memoryview, start: int = 0) -> list[bytes]:
     """Return the NUL-terminated names that begin at offset `start` of a request's body."""
     return bytes(body[start:]).split(b"\0")[:-1]
+
+
+def parse_setxattr(body: memoryview) -> tuple[bytes, bytes, int, int]:
+    """Return the name, the value, the flags of setxattr(2) and the additional flags of a SETXATTR request.
+
+    Another server may have negotiated the layout. The longer one is recognized by its padding, because a name
+    contains no NUL.
+    """
+    n_bytes, flags = SETXATTR_IN.unpack_from(body)
+    value_start = len(body) - n_bytes
+    name, more_flags = bytes(body[SETXATTR_IN.size : value_start - 1]), 0
+    if b"\0" in name:
+        name, more_flags = name[SETXATTR_MORE_IN.size :], SETXATTR_MORE_IN.unpack_from(name)[0]
+    return name, bytes(body[value_start:]), flags, more_flags
+
+
+def parse_umask(request: FuseRequest) -> int:
+    """Return the umask of a request that creates an inode. The kernel may have applied it already."""
+    if request.op == FuseOp.SYMLINK:
+        return 0
+    if request.op == FuseOp.MKDIR:
+        return int(MKDIR_IN.unpack_from(request.body)[1])
+    return int((CREATE_IN if request.op == FuseOp.CREATE else MKNOD_IN).unpack_from(request.body)[2])
 
 
 def encode_reply(unique: int, *parts: bytes | memoryview) -> list[bytes | memoryview]:

@@ -23,6 +23,7 @@ from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
 from blockstore.gateway.fuse.mounting import OwnMount
 from blockstore.gateway.fuse.operations import FuseDispatcher
+from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.state import MountState
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
 
@@ -140,6 +141,7 @@ async def serve(
     is_alone &= not is_mirror  # publications change a mirror like another writer
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
     mounted.has_local_locks |= is_mirror
+    mounted.permissions = MountPermissions(allow_other, await tree.acl_enforcement())
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, follow_space(store, mounted))
     own_mount = OwnMount(directory)

@@ -23,6 +23,7 @@ from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
+from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
 from blockstore.models.tree import (
@@ -82,6 +83,7 @@ class MountState:
         """
         self.tree, self.is_alone, self.is_fixed = tree, is_alone, is_fixed
         self.export = export
+        self.permissions = MountPermissions()
         self.has_local_locks = is_alone
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)

@@ -81,7 +81,7 @@ def _choose_parameters(directory: SharedDirectory) -> dict[str, dict[str, str]]:
             "path": directory.path,
             "read only": "yes" if directory.is_read_only else "no",
             "vfs objects": "shadow_copy2 " * has_versions + "streams_xattr acl_xattr",
-            "acl_xattr:ignore system acls": "yes",
+            "acl_xattr:ignore system acls": "no" if directory.mount.enforces_acls else "yes",
         },
         "Refuse clients while the tree is not mounted.": {
             "root preexec": shlex.join(check),

@@ -91,6 +91,27 @@ def check(name: str, repair: bool, offline: bool, mend: bool, nobody_writes: boo
         click.get_current_context().exit(Corrupt.exit_code)
 
 
+@fs.command("enforce-acls", epilog=example("blockstore fs enforce-acls home on"))
+@click.argument("name")
+@click.argument("state", type=click.Choice(["on", "off"]), required=False)
+def enforce_acls(name: str, state: str | None) -> None:
+    """Show or set whether mounts enforce POSIX ACLs.
+
+    The setting applies to mounts with --allow-other and to Kubernetes volumes, when they are next mounted. It
+    is initially on, except in trees created before release 0.4.0.
+    """
+    with settings().open() as store:
+        tree = store.file_tree(name)
+        if state is not None:
+            tree.set_acl_enforcement(state == "on")
+        is_on = tree.acl_enforcement()
+    advice = " Unmount the tree and mount it again wherever it is mounted." if state else ""
+    print_result(
+        {"name": name, "enforce_acls": is_on},
+        f"ACL enforcement is {'on' if is_on else 'off'} for file tree {name}.{advice}",
+    )
+
+
 @fs.command("upgrade", epilog=example("blockstore fs upgrade home"))
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -243,7 +243,7 @@ async def _serve_descriptor(
             await serve_descriptor(
                 store, await _open_tree(store, options), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
-                on_ready=on_ready,
+                allow_other=options.allow_other, on_ready=on_ready,
             )  # fmt: skip
         except NotFound:
             check_same_store(store, file, state_dir)

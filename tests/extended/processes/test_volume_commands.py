@@ -24,7 +24,7 @@ OWN = {
     "block": {"attach", "detach", "diff", "discard", "read", "resize", "write"},
     "fs": {
         "cat", "check", "cp", "diff", "du", "find", "log", "log-deletes", "ls", "mkdir", "mv", "restore",
-        "rm", "set-quota", "upgrade",
+        "rm", "set-quota", "upgrade", "enforce-acls",
     },
 }  # fmt: skip
 """The commands that only one kind of volume has."""

@@ -105,10 +105,10 @@ def test_execution_requires_execute_bit(here: Path, tmp_path: Path) -> None:
         assert os.access(folder / "closed", os.R_OK | os.W_OK | os.X_OK)
 
 
-def test_acls_and_security_labels_are_unsupported(here: Path) -> None:
+def test_security_labels_are_unsupported(here: Path) -> None:
     (here / "f").write_text("1")
     for name, code in (
-        ("system.posix_acl_access", errno.ENOTSUP),
+        ("system.posix_acl_access", errno.ENODATA),
         ("security.selinux", errno.ENOTSUP),
         ("security.capability", errno.ENODATA),
         ("user.none", errno.ENODATA),

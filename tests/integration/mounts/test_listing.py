@@ -15,7 +15,7 @@ N_FILES = 300
 
 
 def test_long_listing_needs_few_requests_per_file(namespace: None, tmp_path: Path) -> None:
-    """`ls -l` looks up each file's ACLs and labels unless the mount reports them as unsupported."""
+    """`ls -l` reads the ACL of each file, and also its label unless the mount reports it as unsupported."""
     place, directory = str(tmp_path / "store"), tmp_path / "m"
     directory.mkdir()
     with blockstore.open(place) as store:

@@ -16,6 +16,7 @@ from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.ids import MiB
 from blockstore.volume.serving import watch
 from tests.integration.simulation.test_small_writes import REAL_SIZES
+from tests.support.acls import ACCESS, PROJECT, acl
 from tests.support.simulation.mounts import SimKernel, with_mount
 
 N_FILES = 40
@@ -56,6 +57,29 @@ def test_creating_and_unlinking_cost_little_more_than_the_change(monkeypatch) ->
             await kernel.unlink(directory, str(number))
         assert requests["ChangeKeys"] == N_FILES
         assert requests.total() <= 1.3 * N_FILES, requests
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("value", [acl("u::7 g::7 o::0"), PROJECT], ids=["trivial", "extended"])
+def test_acl_of_a_new_file_needs_no_request(monkeypatch, value) -> None:
+    monkeypatch.setattr(watch, "OWN_CHANGES_SECONDS", 0.2)
+
+    async def work(kernel, tree, *_) -> None:
+        await kernel.make_directory(1, "d")
+        directory, name = await kernel.look_up(1, "d"), ACCESS.encode() + b"\0"
+        requests = count_requests(kernel, monkeypatch)
+        for number in range(N_FILES):
+            handle = await kernel.create(directory, str(number))
+            node = await kernel.look_up(directory, str(number))
+            await kernel.write(handle, b"data")
+            await kernel.request(FuseOp.SETXATTR, node, p.SETXATTR_IN.pack(len(value), 0), name, value)
+            await kernel.close(handle)
+            await kernel.request(FuseOp.LISTXATTR, node, p.GETXATTR_IN.pack(0, 0))
+        assert requests["ChangeKeys"] == N_FILES
+        assert requests.total() <= 1.3 * N_FILES, requests
+        assert (await tree.stat("/d/0")).st_mode == 0o100770
+        assert await tree.getxattrs("/d/0") == ({ACCESS: value} if value == PROJECT else {})
 
     with_mount(work)
 

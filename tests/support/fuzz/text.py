@@ -24,6 +24,7 @@ from blockstore.formatting import parse_size
 from blockstore.gateway.s3.conditions import _parse_date
 from blockstore.gateway.web.security import parse_basic_auth
 from blockstore.models import bucket, expiry_rules, expiry_undo, tree
+from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_blocks import decode_bits, encode_bits
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import parse_target
@@ -35,6 +36,7 @@ from blockstore_cli.quantities import parse_duration
 from blockstore_cli.timestamps import parse_snapshot_or_time
 from blockstore_cli.trees.paths import parse_tree_path
 from blockstore_cli.volumes.kinds import parse_source
+from tests.support.acls import ACCESS, PROJECT
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.mutator import TEXT
 
@@ -161,8 +163,10 @@ def _names() -> FuzzTarget:
 
 
 def _tree() -> FuzzTarget:
-    inode = tree.Inode(5, 0o100644, size=7, xattrs={"user.a": b"1"})
-    return FuzzTarget(lambda data: tree.decode_inode(data, "here"), [tree.encode_inode(inode)])
+    inode = tree.Inode(5, 0o100644, size=7, xattrs={"user.a": b"1", ACCESS: PROJECT})
+    return FuzzTarget(
+        lambda data: effective_xattrs(tree.decode_inode(data, "here")), [tree.encode_inode(inode)]
+    )
 
 
 def _tree_bits() -> FuzzTarget:

@@ -57,7 +57,7 @@ class HeldMount:
             str(self.state),
             *options,
         ]
-        file = mount(self.path, tree, FORCED_FLAGS, allow_other=False)
+        file = mount(self.path, tree, FORCED_FLAGS, allow_other="--allow-other" in options)
         self._keeper = subprocess.Popen(
             [sys.executable, "-m", STEERED, str(file)],
             stdin=subprocess.PIPE, stdout=subprocess.PIPE, pass_fds=[file], text=True,

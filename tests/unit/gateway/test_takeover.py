@@ -45,7 +45,7 @@ def test_damaged_record_and_unknown_version_are_refused() -> None:
     with pytest.raises(Corrupt):
         decode_takeover_log(HEADER + encode_record(FIRST)[:-1] + b"\x02")
     with pytest.raises(UnknownFormat):
-        decode_takeover_log(b"BSTTAKEO\x02\0\0\0")
+        decode_takeover_log(b"BSTTAKEO\x03\0\0\0")
 
 
 def test_log_stays_small_and_keeps_its_records(tmp_path) -> None:

@@ -36,6 +36,8 @@ _FUZZED_ELSEWHERE = {
     "daemon/setup/admin_recovery.py:_decode_views": "passes the bytes to the two decode_snapshot functions",
     "gateway/fuse/protocol.py:parse_request": "unpacks a fixed-size header that the kernel wrote",
     "gateway/fuse/protocol.py:parse_names": "splits bytes from the kernel at NUL; every input is valid",
+    "gateway/fuse/protocol.py:parse_setxattr": "slices a request by the lengths that the kernel wrote",
+    "gateway/fuse/protocol.py:parse_umask": "unpacks a fixed-size structure that the kernel wrote",
     "models/bucket.py:_decode_error": "runs only on invalid input, which the bucket-meta target generates",
     "files/filter_options.py:parse_filter_options": "orders options and reads files for fuzzed parsers",
 }

@@ -29,6 +29,7 @@ from blockstore.codec.files.takeover_file import (
 )
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.background import MountBackgroundTasks
+from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import IN_HEADER
 from blockstore.gateway.fuse.publishing_driver import fetch_directory_names
 from blockstore.gateway.fuse.server import (
@@ -95,6 +96,7 @@ async def serve_descriptor(
     *,
     is_read_only: bool = False,
     is_alone: bool = False,
+    allow_other: bool = False,
     stored_by_fsync: bool = False,
     on_ready: Callable[[], None] = lambda: None,
 ) -> None:
@@ -109,12 +111,13 @@ async def serve_descriptor(
         Unavailable: Acknowledged changes could not be stored.
     """
     is_mirror = await fetch_is_mirror(tree)
+    tree_enforces_acls = await tree.acl_enforcement()
     rng = tree._session.cluster.rng
     identity = ConnectionRecord(
         (), token=rng.getrandbits(62) + 1, cluster_id=tree._session.cluster.cluster_id,
         volume=tree.view.volume, snapshot=tree._at, is_alone=is_alone and not is_mirror,
         is_fixed=bool(tree._at or is_read_only or is_mirror), lock_owner_salt=rng.getrandbits(63) + 1,
-        generation=0,
+        generation=0, tree_enforces_acls=tree_enforces_acls,
     )  # fmt: skip
     try:
         buffer = map_request_buffer(state_dir)
@@ -128,6 +131,9 @@ async def serve_descriptor(
         export=state_dir, first_handle=identity.generation << HANDLE_BITS,
     )  # fmt: skip
     mounted.has_local_locks |= is_mirror
+    mounted.permissions = MountPermissions(allow_other, identity.tree_enforces_acls)
+    if allow_other and tree_enforces_acls and not identity.tree_enforces_acls:
+        log.warning("acls_not_enforced tree=%s", tree.name)
     tree.names._client_id = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
     await _DescriptorServer(store, mounted, file, buffer, records).run(on_ready)
 

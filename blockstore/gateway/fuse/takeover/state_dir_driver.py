@@ -16,12 +16,12 @@ from pathlib import Path
 from typing import TypeVar, cast
 
 from blockstore.codec.files.takeover_file import (
-    HEADER,
     RecordKey,
     Removal,
     TakeoverRecord,
     decode_takeover_log,
     encode_record,
+    encode_takeover_log,
     kind_of,
 )
 from blockstore.errors import (
@@ -169,7 +169,7 @@ class TakeoverLog:
 
     def _rewrite(self) -> int:
         records = [record for table in self._tables.values() for record in table.values()]
-        content = b"".join([HEADER, *map(encode_record, records)])
+        content = encode_takeover_log(records)
         self._n_free_bytes = len(content) + GARBAGE_BYTES_MAX
         return _replace_file(self._path, content)
 
