@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb nfs kubernetes clean
+.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -21,7 +21,7 @@ help:
 	@echo "make test-integration  Test with real processes, mounts and simulations"
 	@echo "make test-extended  Run the slower of those tests, the tests of tools and the remaining API variants"
 	@echo "make test-all     Run test, test-integration and test-extended"
-	@echo "make test-system  Run lowest, newcomer, machines, programs, containers, smb, nfs and kubernetes (root on Debian)"
+	@echo "make test-system  Run lowest, newcomer, machines, programs, containers, smb, mpi, nfs and kubernetes (root on Debian)"
 	@echo "make test-long    Run the tests at full scale, which take hours (root)"
 	@echo "make coverage     Measure line and branch coverage of test-all"
 	@echo "make lint         Run ruff's linter and format check"
@@ -35,6 +35,7 @@ help:
 	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
 	@echo "make containers   Test the container image with runc (root)"
 	@echo "make smb          Test SMB shares with Samba and smbtorture (root)"
+	@echo "make mpi          Test MPI-IO and parallel HDF5 on three mounts (root, micromamba)"
 	@echo "make nfs          Test NFS shares with Debian's kernel under qemu (Debian for amd64)"
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
@@ -113,7 +114,7 @@ coverage: $(VENV)/installed-dev
 	  $(BIN)/coverage combine --quiet && $(BIN)/coverage html --quiet && $(BIN)/coverage report && \
 	  echo "open build/coverage/html/index.html" && exit $$status
 
-test-system: lowest newcomer machines programs containers smb nfs kubernetes
+test-system: lowest newcomer machines programs containers smb mpi nfs kubernetes
 
 lint: $(VENV)/installed-dev
 	@echo "== ruff check"
@@ -162,11 +163,15 @@ install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(sh
 
 programs: install-programs docs
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
-	@$(PYTEST) --numprocesses 2 --dist loadfile $(REPORT) --ignore tests/system/smb tests/system
+	@$(PYTEST) --numprocesses 2 --dist loadfile $(REPORT) --ignore tests/system/smb --ignore tests/system/mpi tests/system
 
 smb: $(VENV)/installed-dev
 	@echo "== pytest with Samba"
 	@$(PYTEST) $(REPORT) tests/system/smb
+
+mpi: $(VENV)/installed-dev .venv-mpi/installed
+	@echo "== pytest with MPI-IO and parallel HDF5"
+	@$(PYTEST) $(REPORT) tests/system/mpi
 
 newcomer: | $(BIN)/python
 	@$(BIN)/python -m tests.system.newcomer
@@ -257,6 +262,15 @@ $(VENV)-conda-python/bin/python3:
 	@echo "== installing the newest Python into $(VENV)-conda-python"
 	@micromamba create --quiet --yes --prefix $(abspath $(VENV)-conda-python) --override-channels --channel conda-forge \
 	  python >/dev/null
+
+# The ranks have their own Python, so this folder does not depend on VENV.
+.venv-mpi/installed:
+	@command -v micromamba >/dev/null || { echo "This target needs micromamba on the PATH." >&2; exit 1; }
+	@echo "== installing MPICH, mpi4py and h5py into $(@D)"
+	@rm -rf $(@D)
+	@micromamba create --quiet --yes --prefix $(abspath $(@D)) --override-channels --channel conda-forge \
+	  'mpich>=5' mpi4py 'h5py=*=mpi_mpich*' >/dev/null
+	@touch $@
 
 $(BIN)/python:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
