@@ -19,6 +19,7 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
 from blockstore.gateway.fuse.locks import LockHandlers
+from blockstore.gateway.fuse.mpi_ranks_driver import is_parallel_writer
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, may_buffer, note_write
@@ -97,6 +98,7 @@ class FileHandlers:
         assert isinstance(handle, FuseFileHandle)
         file = handle.file
         appends = bool(flags & os.O_APPEND)
+        flags |= handle.flags & SYNC_FLAGS
         note_write(self._state, handle)
         if flags & SYNC_FLAGS or not file.may_change(by_appending=appends) or self._is_buffer_full(file):
             return None
@@ -159,7 +161,13 @@ class FileHandlers:
     async def _open(self, r: FuseRequest) -> bytes:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
-        return await self._open_node(self._state.nodes.find(r.node), flags, r.pid)
+        node = self._state.nodes.find(r.node)
+        return await self._open_node(node, await self._choose_flags(r.pid, flags, node.home), r.pid)
+
+    async def _choose_flags(self, pid: int, flags: int, name: bytes) -> int:
+        """Return the flags of a new handle, which is synchronous if other machines write with it."""
+        is_parallel = not self._state.is_alone and await is_parallel_writer(pid, flags, name)
+        return flags | os.O_DSYNC if is_parallel else flags
 
     async def _open_node(self, node: FuseNode, flags: int, pid: int) -> bytes:
         if flags & os.O_ACCMODE != os.O_RDONLY:
@@ -222,6 +230,7 @@ class FileHandlers:
         flags, mode, _, _ = p.CREATE_IN.unpack_from(r.body)
         [name] = p.parse_names(r.body, p.CREATE_IN.size)
         mode = stat.S_IFREG | (mode & 0o7777)
+        flags = await self._choose_flags(r.pid, flags, name)
         is_overwrite = flags & os.O_TRUNC and not flags & (os.O_EXCL | os.O_APPEND)
         is_continued = not flags & (os.O_TRUNC | os.O_EXCL)
         may_defer = self._state.is_alone or self._state.access.leases.is_leased(r.node)
@@ -357,6 +366,7 @@ class FileHandlers:
         """Buffer the data of a WRITE, and store it for a synchronous handle or near the quota."""
         number, start, n_bytes, _, _, flags, _ = p.WRITE_IN.unpack_from(r.body)
         file, data = self._state.handle(number).file, r.body[p.WRITE_IN.size :]
+        flags |= self._state.handle(number).flags & SYNC_FLAGS
         if self._is_buffer_full(file):
             await self._free_buffer(file)
         appends = bool(flags & os.O_APPEND)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 
 import pytest
 
@@ -42,3 +43,16 @@ def test_cleared_cache_keeps_nested_mounts_and_working_directories(store, place,
         assert nested.is_mount()
     finally:
         subprocess.run(["umount", nested], check=False)
+
+
+def test_writes_of_an_mpi_rank_are_not_buffered(store, here) -> None:
+    program = "import os; os.write(os.open('f', os.O_RDWR | os.O_CREAT), input().encode()); print(); input()"
+    for content in (b"created", b"overwritten"):
+        with subprocess.Popen(
+            [sys.executable, "-uISc", program], cwd=here, env={**os.environ, "PMI_RANK": "0"}, bufsize=0,
+            stdin=subprocess.PIPE, stdout=subprocess.PIPE,
+        ) as rank:  # fmt: skip
+            rank.stdin.write(content + b"\n")
+            rank.stdout.readline()
+            assert store.file_tree("home").read(f"{here.name}/f") == content
+            rank.stdin.write(b"\n")

@@ -213,3 +213,13 @@ def test_only_the_unlinking_mount_deletes_an_open_file() -> None:
         assert await read(kernel, ours) == b"content\0"
 
     with_mount(work)
+
+
+@pytest.mark.parametrize(("name", "stored"), [("run.h5", b"mine"), ("run.db", b"")])
+def test_caller_in_another_pid_namespace_writes_hdf5_files_synchronously(name, stored) -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write(name, b"")
+        await kernel.write(await open_name(kernel, name), b"mine")
+        assert await tree.read(name) == stored
+
+    with_mount(work)

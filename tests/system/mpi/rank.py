@@ -13,7 +13,6 @@ import os
 import sys
 import traceback
 from collections.abc import Callable
-from functools import partial
 from pathlib import Path
 
 import h5py
@@ -50,16 +49,15 @@ def verify_mpi_io(path: Path, rows: np.ndarray) -> None:
     np.testing.assert_array_equal(content.view(rows.dtype), np.append(rows, rows.T))
 
 
-def write_hdf5(path: Path, rows: np.ndarray, midway: Callable[[], None], fill_time: str = "never") -> None:
+def write_hdf5(path: Path, rows: np.ndarray, midway: Callable[[], None]) -> None:
     """Write a contiguous dataset independently, and then a chunked one collectively.
 
-    Unless `fill_time` is "never", one rank fills a chunk and another one overwrites it. HDF5 does not sync
-    in between, so that needs synchronous mounts.
+    One rank fills a chunk and another one overwrites it, and HDF5 does not sync in between.
     """
     file = h5py.File(path, "w", driver="mpio", comm=WORLD, info=HINTS)
     file.create_dataset("rows", rows.shape, rows.dtype)[RANK] = rows[RANK]
     midway()
-    columns = file.create_dataset("columns", rows.T.shape, rows.dtype, chunks=True, fill_time=fill_time)
+    columns = file.create_dataset("columns", rows.T.shape, rows.dtype, chunks=True, fillvalue=7)
     with columns.collective:
         columns[:, RANK] = rows[RANK]
     file.close()
@@ -75,7 +73,6 @@ def verify_hdf5(path: Path, rows: np.ndarray) -> None:
 LIBRARIES = {
     "mpi-io": (write_mpi_io, verify_mpi_io),
     "hdf5": (write_hdf5, verify_hdf5),
-    "hdf5-filled": (partial(write_hdf5, fill_time="ifset"), verify_hdf5),
 }
 
 

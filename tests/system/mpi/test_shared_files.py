@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import subprocess
 from pathlib import Path
 
 import pytest
@@ -74,26 +73,3 @@ def test_every_creation_and_overwrite_is_correct(
                 assert responses == [last_digests[name]] * len(mounts), (name, step)
     assert {name: fetch_digest(name) for name in last_digests} == last_digests
     assert tree.check(timeout=LIMIT_SECONDS) == ([], 0)
-
-
-def test_fill_values_do_not_replace_data_on_synchronous_mounts(mounts: list[Path]) -> None:
-    def remount(option: str) -> None:
-        for directory in mounts:
-            subprocess.run(["mount", "-i", "-o", f"remount,{option}", directory], check=True)
-
-    remount("sync")
-    try:
-        with run_job(mounts) as job:
-            for seed in range(5):
-                # With this length, the ranks fill other ranges than they write.
-                digests = job.request(
-                    library="hdf5-filled",
-                    name="filled",
-                    seed=seed,
-                    row_length=701,
-                    mkdir_rank=None,
-                    pauses=False,
-                )
-                assert len(set(digests)) == 1
-    finally:
-        remount("async")
