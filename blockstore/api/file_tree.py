@@ -14,7 +14,6 @@ from functools import partial
 
 from blockstore.api.sync import download
 from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, raise_on_skipped
-from blockstore.api.sync.tree_sync import download_directory, upload_directory
 from blockstore.api.sync.worker_thread import copy_in_thread
 from blockstore.api.trees import file_io, metadata, namespace
 from blockstore.api.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
@@ -422,6 +421,8 @@ class FileTree(QuotaVolume["FileTree"]):
             FileExistsError: A file exists in the target with different contents, and `replace` is false.
             NotFound: `delete` is true and there is nothing to copy.
         """
+        from blockstore.api.sync.tree_sync import upload_directory  # A lazy import keeps startup fast.
+
         return await copy_in_thread(
             upload_directory, self, source, target, on_progress, on_left_out, rules, names, replace, delete
         )
@@ -457,6 +458,8 @@ class FileTree(QuotaVolume["FileTree"]):
                 time are not read.
             delete: Also delete target entries that are missing from the source, unless `rules` exclude them.
         """
+        from blockstore.api.sync.tree_sync import download_directory
+
         return await copy_in_thread(
             download_directory, self, source, target, on_progress, on_left_out, rules, names, replace, delete
         )
