@@ -17,7 +17,7 @@ from blockstore.node import scrub_driver
 from blockstore.node.scrub_driver import Scrubber
 from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.loop.real_clock import RealClock
-from tests.support.waiting import async_wait_for
+from tests.support.waiting import LIMIT_SECONDS, async_wait_for
 from tests.unit.node.disks import DISK, DiskHarness, bytes_for, chunk, file_of
 
 VALUE = bytes_for(1, 50_000)
@@ -45,7 +45,8 @@ async def scrub_disk(bench: DiskHarness) -> DiskScrub:
             return result
 
         result = await async_wait_for(advance, lambda result: result.finished >= began, poll_seconds=0.001)
-        await trio.testing.wait_all_tasks_blocked()  # The result is recorded, and no work is left.
+        with trio.fail_after(LIMIT_SECONDS):
+            await trio.testing.wait_all_tasks_blocked()  # The result is recorded, and no work is left.
         nursery.cancel_scope.cancel()
     return result
 
