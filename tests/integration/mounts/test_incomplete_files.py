@@ -35,7 +35,8 @@ class Site:
     def __init__(self, tree, mounted: MountProcess, log: Path) -> None:
         self.tree, self.name, self._log = tree, f"d{next(NUMBERS)}", log
         self.path = mounted.directory / self.name
-        self.name_taken_code = errno.EISDIR if tree.name.endswith("alone") else errno.EEXIST
+        self.is_alone = tree.name.endswith("alone")
+        self.name_taken_code = errno.EISDIR if self.is_alone else errno.EEXIST
         (self.path / "out.tmp/sub").mkdir(parents=True)
         (self.path / "doc").write_bytes(b"precious")
 
@@ -257,8 +258,8 @@ def test_new_file_is_completed_if_space_returns_before_its_last_close(site) -> N
 def test_refused_new_file_does_not_empty_another_clients_file(site) -> None:
     file = site.write_unreserved("a")
     site.tree.write(f"{site.name}/a", b"theirs")
-    with site.full():
-        assert errno_of(os.close, file) == errno.ENOSPC
+    with site.full():  # Only a mount with --alone would overwrite the other file if there were space.
+        assert errno_of(os.close, file) == (errno.ENOSPC if site.is_alone else errno.EEXIST)
     assert site.stored("a") == b"theirs"
 
 
