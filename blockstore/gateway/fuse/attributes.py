@@ -103,7 +103,10 @@ class AttributeHandlers:
         return self._state.attributes(node, await self._state.inode(node))
 
     async def _change_attributes(self, node: FuseNode, now: int, updates: dict[str, Any]) -> Inode:
-        """Apply attribute updates, buffering them if the file already has buffered writes."""
+        """Apply attribute updates, together with the file's buffered writes if it has any.
+
+        Permissions of a file that other mounts can see are stored now, or they would undo later changes.
+        """
         file = node.file
         if file is not None and not file.is_clean:
             async with file.busy:
@@ -113,6 +116,8 @@ class AttributeHandlers:
                 )
                 names = set(names) | ({"atime", "mtime"} if "times" in updates else set())
                 file.set_attributes(new, names)
+            if "mode" in names and file.is_shared and file.deferred_create is None:
+                await file.flush()
             return new
         return await self._change_inode(node, lambda inode: _with_updates(inode, now, updates))
 

@@ -56,3 +56,20 @@ def test_writes_of_an_mpi_rank_are_not_buffered(store, here) -> None:
             rank.stdout.readline()
             assert store.file_tree("home").read(f"{here.name}/f") == content
             rank.stdin.write(b"\n")
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_buffered_writes_do_not_undo_a_later_chmod(store, here, is_new) -> None:
+    tree, name = store.file_tree("home"), f"{here.name}/f"
+    if not is_new:
+        tree.write(name, b"")
+    with (here / "f").open("wb", buffering=0) as file:
+        file.write(b"data")
+        os.fchmod(file.fileno(), 0o666)
+        file.truncate(3)  # stores a new file without its data
+        assert tree.stat(name).st_mode & 0o777 == 0o666
+        file.write(b"more")
+        tree.chmod(name, 0o600)
+        with (here / "f").open("rb"):
+            wait_until(lambda: os.fstat(file.fileno()).st_mode & 0o777 == 0o600)
+    assert (tree.stat(name).st_mode & 0o777, tree.read(name)) == (0o600, b"dat\0more")

@@ -330,6 +330,14 @@ class OpenFile(Generic[NodeT]):
         if self.deferred_create is not None:
             created = await self.deferred_create(self.inode._replace(size=0), b"", is_refused=True)
             (self._stored, self._version), self._first_span, self.deferred_create = created, b"", None
+            self._forget_stored_permissions()
+
+    def _forget_stored_permissions(self) -> None:
+        """Unbuffer the permissions that the creation stored, so that they cannot undo another mount's."""
+        stored = self._stored._replace(mode=without_suid(self._stored.mode))  # as the data will leave it
+        for name in ("mode", "uid", "gid"):
+            if self._attributes.get(name) == getattr(stored, name):
+                del self._attributes[name]
 
     async def write_through(self, put: Callable[[], None]) -> None:
         """Buffer a write with `put` and store it. If there is no space, only that write is dropped."""
@@ -401,6 +409,7 @@ class OpenFile(Generic[NodeT]):
             self.dirty_since = float("inf")
         else:
             self._stored, self._version, self._first_span = stored, version, b""
+            self._forget_stored_permissions()
 
     async def _retry(self, attempt: Callable[[], Awaitable[bool]]) -> None:
         """Retry `attempt` until it succeeds, reloading the file after each conflict with another client."""
@@ -434,6 +443,9 @@ class OpenFile(Generic[NodeT]):
         """Put the buffered changes on top of a version from the owner."""
         self._note_fetched(inode)
         self._version, self._first_span = sequence, None
+        self.inode = self.inode._replace(
+            mode=without_suid(inode.mode), uid=inode.uid, gid=inode.gid, xattrs=inode.xattrs
+        )._replace(**self._attributes)
         if self._dirty and inode.writes != self.inode.writes and inode.ctime != self.inode.mtime:
             # The result includes another client's writes, so it needs times that no cache has seen.
             now = time.time_ns()
