@@ -18,6 +18,7 @@ from blockstore.api.sync.worker_thread import copy_in_thread
 from blockstore.api.trees import file_io, metadata, namespace
 from blockstore.api.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
 from blockstore.api.trees.atomic_write import (
+    FILE_MODE,
     NewTreeEntry,
     StagedContent,
     commit_file,
@@ -40,7 +41,6 @@ from blockstore.api.trees.context import (
 )
 from blockstore.api.trees.diff import TreeChange, changes_below, diff_tree
 from blockstore.api.trees.file_handle import TreeFile
-from blockstore.api.trees.file_io import FILE_MODE
 from blockstore.api.trees.history import PathVersion, fetch_path_history
 from blockstore.api.trees.locks import UNDO_SECONDS, HeldLock, renew_lock
 from blockstore.api.trees.metadata import TreeEntry

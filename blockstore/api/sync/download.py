@@ -24,6 +24,7 @@ from typing import NamedTuple, Protocol
 
 from blockstore.api.devices.sparse_file import copy_from_tree
 from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
+from blockstore.api.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.api.sync.filter import EntryFilter
 from blockstore.api.sync.protected import StoreNotCopied, check_target, why_protected
 from blockstore.api.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
@@ -337,6 +338,8 @@ def _has_attributes(path: str, expected: os.stat_result, xattrs: Mapping[str, by
     if os.geteuid() == 0 and (existing.st_uid, existing.st_gid) != (expected.st_uid, expected.st_gid):
         return False
     try:
+        if read_stale_acls(path, xattrs):
+            return False
         return all(os.getxattr(path, name, follow_symlinks=False) == value for name, value in xattrs.items())
     except OSError:
         return False
@@ -463,7 +466,7 @@ def _download_content(
 ) -> os.stat_result:
     """Download a consistent version of a file and return its status. Retry if the file changes."""
     for _ in range(READ_ATTEMPTS_MAX):
-        with open(temp_path, "wb", 0) as file:
+        with open(temp_path, "wb", 0, opener=open_private) as file:
             copy_from_tree(partial(tree.read, path), status.st_size, file, advance)
         current = tree.stat(path)
         if (current.st_ino, current.st_size, current.st_ctime_ns) == (
@@ -502,6 +505,7 @@ def set_local_attributes(
         setters.append(("owner", lambda: os.chown(target, uid, gid, follow_symlinks=follow)))
     elif stat.S_ISREG(status.st_mode) and status.st_uid != os.geteuid():
         mode &= ~(stat.S_ISUID | stat.S_ISGID)  # The copy has another owner, so these bits are unsafe.
+    setters.append(("ACL", partial(remove_stale_acls, target, xattrs)))
     for name, value in xattrs.items():
         setters.append(
             (f"attribute {name}", partial(os.setxattr, target, name, value, follow_symlinks=follow))

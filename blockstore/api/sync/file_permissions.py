@@ -1,14 +1,16 @@
-"""Permissions for a local file that replaces another, so that a download never widens access to it."""
+"""Permissions for a local file that a download creates or replaces, which must never widen access."""
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from blockstore.models.tree_acls import ACCESS_ACL
+from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES
 
 
 def stat_regular_file(name: str, folder_fd: int) -> os.stat_result | None:
@@ -39,3 +41,28 @@ def inherit_permissions(descriptor: int, path: Path, replaced: os.stat_result) -
             os.setxattr(descriptor, ACCESS_ACL, os.getxattr(path, ACCESS_ACL, follow_symlinks=False))
     with suppress(OSError):  # Some file systems, such as FAT, have no modes.
         os.fchmod(descriptor, mode)
+
+
+def open_private(path: str, flags: int) -> int:
+    """Open a file. A new one is accessible only to its owner, whatever its directory's default ACL."""
+    return os.open(path, flags, 0o600)
+
+
+def read_stale_acls(target: str | int, xattrs: Mapping[str, bytes]) -> list[str]:
+    """Return the names of a local file's ACLs that are absent from, or different in, its source's xattrs."""
+    follow = isinstance(target, int)
+    try:
+        names = os.listxattr(target, follow_symlinks=follow) if sys.platform == "linux" else []
+    except OSError as error:
+        if error.errno not in (errno.ENOTSUP, errno.ENOSYS):
+            raise
+        return []
+    return [name for name in ACL_NAMES if name in names and os.getxattr(target, name) != xattrs.get(name)]
+
+
+def remove_stale_acls(target: str | int, xattrs: Mapping[str, bytes]) -> None:
+    """Remove the ACLs that a copy has inherited or its source has revoked. The caller then sets the mode."""
+    for name in read_stale_acls(target, xattrs):
+        if name == ACCESS_ACL:  # Without the ACL, the mode would admit users that it denies.
+            os.chmod(target, stat.S_IMODE(os.stat(target).st_mode) & ~0o077)
+        os.removexattr(target, name)

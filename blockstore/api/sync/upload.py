@@ -33,7 +33,6 @@ from blockstore.api.sync.protected import STORE_IN_USE, StoreNotCopied, check_so
 from blockstore.api.sync.stable_read import copy_stable, read_small
 from blockstore.api.sync.walker import list_directory
 from blockstore.api.trees.atomic_write import AtomicFileWriter, NewTreeEntry
-from blockstore.api.trees.file_io import FILE_MODE
 from blockstore.api.trees.metadata import TreeEntry
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
@@ -72,7 +71,7 @@ class UploadTarget(Protocol):
 
     def rename(self, source: str, target: str) -> None: ...
 
-    def getxattrs(self, path: str) -> Mapping[str, bytes]: ...
+    def getxattrs(self, path: str, *, follow_symlinks: bool = True) -> Mapping[str, bytes]: ...
 
     def setxattrs(
         self, path: str, changes: Mapping[str, bytes | None], *, follow_symlinks: bool = True
@@ -267,9 +266,12 @@ class _TreeUpload:
     ) -> None:
         """Update the attributes of a tree entry whose content is up to date."""
         stored, xattrs = existing.stat(), _xattrs(entry.path)
-        if existing.xattrs != xattrs:
-            removed = dict.fromkeys(existing.xattrs.keys() - xattrs.keys())
-            changes = plan_xattr_copy(status.st_mode, xattrs, existing.xattrs)
+        current = existing.xattrs
+        if current != xattrs and stored.st_nlink > 1:  # Another name may have been updated since the listing.
+            current = self._tree.getxattrs(path, follow_symlinks=False)
+        if current != xattrs:
+            removed = dict.fromkeys(current.keys() - xattrs.keys())
+            changes = plan_xattr_copy(status.st_mode, xattrs, current)
             self._tree.setxattrs(path, {**changes, **removed}, follow_symlinks=False)
         if (stored.st_mode, stored.st_uid, stored.st_gid) != (status.st_mode, status.st_uid, status.st_gid):
             self._tree.set_attributes(
@@ -359,16 +361,15 @@ def copy_file(
 
 
 def copy_stream(tree: UploadTarget, file: BinaryIO, path: str, advance: Callable[[int], object]) -> int:
-    """Copy a stream to a new file that the current user owns, and return the number of bytes."""
+    """Copy a stream to a file, and return the number of bytes. An existing file keeps its permissions."""
     with tree._whole_file() as writer:
-        size, now = read_stream(file, writer.write, advance), time.time_ns()
-        new = NewTreeEntry("", stat.S_IFREG | FILE_MODE, os.geteuid(), os.getegid(), now, now, {}, 0, b"")
-        _put(writer, path, new, size)
+        size = read_stream(file, writer.write, advance)
+        _put(writer, path, None, size)
     return size
 
 
 def _put(
-    writer: AtomicFileWriter, path: str, new: NewTreeEntry, size: int, *, exclusive: bool = False
+    writer: AtomicFileWriter, path: str, new: NewTreeEntry | None, size: int, *, exclusive: bool = False
 ) -> None:
     """Write a file atomically, naming the parent directory in a `FileNotFoundError`."""
     try:

@@ -31,6 +31,7 @@ from blockstore.models import tree_rules as rules
 from blockstore.models.tree import SPAN_BYTES, Inode, entry_key
 from blockstore.models.tree_rules import SEARCH, WRITE, TreeTransaction, check_access, refuse
 
+FILE_MODE = 0o644
 UNDO_SECONDS = 3.0
 
 
@@ -59,7 +60,7 @@ class StagedContent(NamedTuple):
 async def commit_file(
     tree: TreeContext,
     path: str,
-    new: NewTreeEntry,
+    new: NewTreeEntry | None,
     content: StagedContent,
     timeout: TimeLimit,
     *,
@@ -67,17 +68,24 @@ async def commit_file(
 ) -> None:
     """Create or replace a file with its contents and attributes in one atomic change.
 
-    A replaced file keeps its inode number, so its other hard links show the new contents.
+    A replaced file keeps its inode number, so its other hard links show the new contents. Without `new`, it
+    also keeps its owner, mode and extended attributes, and a new file inherits from its directory.
     """
     number = content.number or await allocate_number(tree, timeout)
 
     async def judge() -> TreeTransaction:
         spot, now = await resolve_path(tree, path, timeout, follow=not exclusive), time.time_ns()
-        inode = Inode(
-            number, stat.S_IFREG | stat.S_IMODE(new.mode), new.uid, new.gid, content.size, 1, new.mtime,
-            now, new.atime, 0, number, 0, new.xattrs,
-        )  # fmt: skip
         existing = spot.inode
+        if new is not None:
+            inode = Inode(
+                number, stat.S_IFREG | stat.S_IMODE(new.mode), new.uid, new.gid, content.size, 1, new.mtime,
+                now, new.atime, 0, number, 0, new.xattrs,
+            )  # fmt: skip
+        elif existing is not None and stat.S_ISREG(existing.mode):
+            inode = existing._replace(size=content.size, mtime=now, ctime=now, data=number, has_blocks=False)
+        else:
+            inode = rules.new_inode(spot, tree._who, number, stat.S_IFREG | FILE_MODE, now)
+            inode = inode._replace(size=content.size)
         if existing is None or exclusive:
             return rules.create(spot, tree._who, inode, content.first, now)
         if existing.is_directory:
@@ -186,8 +194,8 @@ class AtomicFileWriter:
             number = self._number
             self._number = self._run(lambda tree: stage_part(tree, number, start, data, OPERATION_SECONDS))
 
-    def put(self, path: str, new: NewTreeEntry, size: int, *, exclusive: bool = False) -> None:
-        """Commit the file atomically at `path`, with the attributes in `new`."""
+    def put(self, path: str, new: NewTreeEntry | None, size: int, *, exclusive: bool = False) -> None:
+        """Commit the file atomically at `path`, with the attributes in `new`, if any."""
         content = StagedContent(size, self._first_span, self._number)
         # The commit may succeed despite an error, so never discard this data.
         self._first_span, self._number = b"", 0

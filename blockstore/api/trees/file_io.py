@@ -28,8 +28,6 @@ from blockstore.models import tree_rules as rules
 from blockstore.models.tree import SPAN_BYTES, AnyPath, path_text
 from blockstore.models.tree_rules import READ, WRITE, TreeTransaction, check_access, refuse
 
-FILE_MODE = 0o644
-
 
 async def read_path(tree: TreeContext, path: AnyPath, start: int, length: int, timeout: TimeLimit) -> bytes:
     """Read a byte range of a file, retrying if the file changes. A negative `length` reads to the end."""

@@ -5,8 +5,9 @@ followed by inodes and directory entries. Data that only current files use is de
 see a mix of both states, and their changes are reverted, because passes repeat until nothing differs. An
 interrupted rollback can be repeated.
 
-Locks and inode number allocation are not rolled back. Files that were orphans in the snapshot are not
-restored.
+Locks and inode number allocation are not rolled back. An orphan of the snapshot that has data keys becomes an
+orphan again, so that clients reclaim them. That happens after its entry is gone, because a live file's data
+must never be reclaimed.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from blockstore.codec.messages import ChangeKeys, KeyChange, KeyMutation, Restor
 from blockstore.config import RESTORE_KEYS_MAX
 from blockstore.errors import in_use
 from blockstore.models.object_history import Restored
-from blockstore.models.tree import is_block
+from blockstore.models.tree import decode_inode, is_block
 
 PASSES_MAX = 20
 
@@ -56,14 +57,14 @@ class _Rollback:
         self._on_restored = on_restored
         self._is_exact = True
         self.n_added = self.n_changed = self.n_removed = 0
-        """Counts of directory entries."""
+        """Counts of directory entries. A changed file with several hard links counts once."""
 
     async def differs(self) -> bool:
         """Return True if the tree's data, entries or inodes have changed since the snapshot."""
-        for start, end in ((b"d", b"g"), (b"i", b"j")):
+        for start, end in ((b"d", b"h"), (b"i", b"j")):
             while start:
                 page = await fetch_changes(self._session, 0, self._at, start, end, self._timeout)
-                if page.changes:
+                if any(not change.key.startswith(b"g") or _has_data_keys(change) for change in page.changes):
                     return True
                 start = page.next
         return False
@@ -77,6 +78,7 @@ class _Rollback:
         n_found += await self._restore(b"g", b"h", lambda change: change.new is None)
         n_found += await self._restore(b"i", b"j", lambda _: True)
         n_found += await self._restore(b"e", b"f", lambda _: True)
+        n_found += await self._restore(b"g", b"h", _has_data_keys)
         return n_found + await self._restore(b"d", b"e", lambda change: change.new is None)
 
     async def _restore(self, start: bytes, end: bytes, is_selected: Callable[[KeyChange], bool]) -> int:
@@ -94,6 +96,8 @@ class _Rollback:
                 self._on_restored(len(batch))
             if start.startswith(b"e"):
                 self._count(selected)
+            elif start.startswith(b"i"):
+                self.n_changed += sum(map(_is_inode_changed, selected))
             n_found += len(selected)
             if not page.next:
                 return n_found
@@ -129,3 +133,18 @@ class _Rollback:
             self.n_added += change.old is None
             self.n_removed += change.new is None
             self.n_changed += change.old is not None and change.new is not None
+
+
+def _has_data_keys(change: KeyChange) -> bool:
+    """Return True if the snapshot has this orphan, and stores some of its content under other keys."""
+    return change.new is not None and decode_inode(change.new.meta, repr(change.key)).has_parts
+
+
+def _is_inode_changed(change: KeyChange) -> bool:
+    """Return True if a directory or hard-linked file differs by more than added and removed entries."""
+    if change.old is None or change.new is None:
+        return False
+    old, new = (decode_inode(entry.meta, repr(change.key)) for entry in (change.old, change.new))
+    if old.is_directory:
+        return (old.mode, old.uid, old.gid, old.xattrs) != (new.mode, new.uid, new.gid, new.xattrs)
+    return old._replace(links=new.links, ctime=new.ctime) != new

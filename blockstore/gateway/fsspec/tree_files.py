@@ -17,8 +17,7 @@ from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.devices.sparse_file import read_fully, read_stream
-from blockstore.api.trees.atomic_write import NewTreeEntry
-from blockstore.api.trees.file_io import FILE_MODE
+from blockstore.api.trees.atomic_write import FILE_MODE, NewTreeEntry
 from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs

@@ -311,14 +311,24 @@ def rollback(kind: VolumeKindSpec, target: str, yes: bool, force: bool = False) 
             result = _roll_device_back(volume, volume.at(restore_point).name, yes, force)
         else:
             snapshot_name = record_of(volume.at(restore_point)).name
-            confirm(f"Roll {kind.label} {name} back to snapshot @{snapshot_name}", yes)
-            progress = ProgressLine("restored", 0, 0)
-            result = cast("blockstore.FileTree", volume).rollback(
-                snapshot_name, lambda n: progress.advance(n, 0)
-            )
-            progress.end()
+            result = _roll_tree_back(cast("blockstore.FileTree", volume), name, snapshot_name, yes)
     counts = f"{result.changed:,} MiB changed" if kind.kind == "block" else ""
     report_restore(result, [kind.noun, "rollback", f"{name}@{result.safety}"], counts)
+
+
+def _roll_tree_back(tree: blockstore.FileTree, name: str, snapshot: str, yes: bool) -> blockstore.Restored:
+    """Roll a tree back after asking for confirmation, and report a change of its ACL enforcement."""
+    confirm(f"Roll file tree {name} back to snapshot @{snapshot}", yes)
+    was_enforced, progress = tree.acl_enforcement(), ProgressLine("restored", 0, 0)
+    result = tree.rollback(snapshot, lambda n: progress.advance(n, 0))
+    progress.end()
+    if tree.acl_enforcement() != was_enforced:
+        old, new = ("on", "off") if was_enforced else ("off", "on")
+        print_notice(
+            f"The rollback turned ACL enforcement {new} for future mounts. To turn it {old} again, run: "
+            f"blockstore fs enforce-acls {name} {old}"
+        )
+    return result
 
 
 def _roll_device_back(

@@ -96,6 +96,21 @@ def test_rollback_restores_snapshot_after_random_changes(tree, seed: int) -> Non
     assert tree.rollback("then").safety == "", "there is nothing to do"
 
 
+def test_rollback_to_a_deleted_open_file_leaks_nothing(tree) -> None:
+    data = b"x" * (2 << 20)
+    tree.write("/open", data)
+    tree.snapshot("linked")
+    with tree.open("/open", "rb"):
+        tree.unlink("/open")
+        tree.snapshot("unlinked")
+    for _ in range(2):  # First the data is gone, and then it belongs to a live file.
+        tree.rollback("unlinked")
+        assert tree.check(ignore_deleted=True) == ([], 0)
+        assert len(tree.check()[0]) == 1
+        tree.rollback("linked")
+        assert (tree.check(), tree.read("/open")) == (([], 0), data)
+
+
 def test_closing_unlinked_file_after_rollback_keeps_data(tree) -> None:
     tree.write("/f", b"x" * (3 << 20))
     tree.snapshot("s")

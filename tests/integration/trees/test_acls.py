@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import os
 
 import fsspec
 import pytest
 
 import blockstore
+from blockstore.api.sync.upload import copy_stream
 from tests.support.acls import ACCESS, DEFAULT, PROJECT, acl
 from tests.support.command_line import command  # noqa: F401
 
@@ -57,3 +59,61 @@ def test_enforcement_is_a_setting_that_clones_keep(project, tmp_path, command) -
         project.snapshot(f"step{step}")
         assert project.clone(f"step{step}", f"clone{step}").acl_enforcement() == is_on
     assert project.check() == ([], 0)
+
+
+@pytest.mark.parametrize("route", ["copy", "backup"])
+def test_local_copies_inherit_no_acls(project, tmp_path, command, monkeypatch, route) -> None:  # noqa: F811
+    project.setxattrs("/", dict.fromkeys(BOTH))
+    project.mkdir("/d/sub", parents=True)
+    project.write("/d/small", b"x")
+    project.write("/d/large", bytes(2 << 20))
+    target = tmp_path / "shared/d"
+    target.parent.mkdir()
+    os.setxattr(target.parent, DEFAULT, PROJECT)
+    if route == "copy":
+        project.copy_out("/d", target)
+    else:
+        monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "secret")
+        command("backup", "init", tmp_path / "vault")
+        with blockstore.open(tmp_path / "store") as store:
+            store.backup(tmp_path / "vault", key="secret")
+        command("backup", "restore", tmp_path / "vault", "project:/d", target)
+    assert [BOTH.keys() & os.listxattr(path) for path in (target, *target.iterdir())] == [set()] * 4
+
+
+def test_repeated_copies_revoke_the_acl_of_a_hard_linked_file(project, tmp_path) -> None:
+    project.mkdir("/d")
+    project.write("/d/a", b"x")
+    project.link("/d/a", "/d/b")
+    for value in (PROJECT, None):
+        project.setxattrs("/d/a", {ACCESS: value})
+        project.copy_out("/d", tmp_path / "d", delete=True)
+        project.copy_in(tmp_path / "d", "/back", delete=True)
+        assert (project.getxattrs("/back/b").get(ACCESS), project.stat("/back/b").st_mode) == (
+            value,
+            0o100770,
+        )
+
+
+def test_stream_inherits_or_keeps_permissions(project) -> None:
+    copy_stream(project, io.BytesIO(b"old" * 500_000), "/f", lambda _: None)
+    project.set_attributes("/f", uid=3, gid=4)
+    for data in (b"new" * 400_000, b"short"):
+        copy_stream(project, io.BytesIO(data), "/f", lambda _: None)
+        status = project.stat("/f")
+        assert (status.st_mode, status.st_uid, status.st_gid, project.read("/f")) == (0o100640, 3, 4, data)
+        assert project.getxattrs("/f") == {ACCESS: acl("u::6 u:1001:7 g::0 m::4 o::0")}
+    assert project.check() == ([], 0)
+
+
+def test_rollback_reports_inodes_and_enforcement(project, tmp_path, command) -> None:  # noqa: F811
+    project.write("/a", b"old")
+    project.link("/a", "/b")
+    project.set_acl_enforcement(False)
+    project.snapshot("off")
+    project.set_acl_enforcement(True)
+    project.write("/a", b"new")
+    project.setxattrs("/", {DEFAULT: None})
+    output = command("fs", "rollback", "project@off", "--yes", "--store", tmp_path / "store")
+    assert "2 changed" in output.out
+    assert "blockstore fs enforce-acls project on" in output.err
