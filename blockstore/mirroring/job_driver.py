@@ -90,7 +90,7 @@ class PeerJob:
                         seen = state
                     if remote is None or remote.is_over:
                         remote = VolumeSession(await self._fetch_peer(), view.remote, view.kind)
-                    await self._run_cycle(remote, local, monitor)
+                    await self._run_cycle(view, remote, local, monitor)
                 except Exception as error:  # Even a bug must affect only its own volume.
                     monitor.on_cycle_ended(describe_failure(error))
                     next_at = trio.current_time() + backoff.next()
@@ -100,7 +100,9 @@ class PeerJob:
                 await self._store_report(local, monitor)
                 await trio.sleep_until(next_at)
 
-    async def _run_cycle(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:
+    async def _run_cycle(
+        self, view: MirrorView, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor
+    ) -> None:
         """Take the pair's next steps, and observe both sides before and after."""
 
         async def report_progress() -> None:
@@ -117,6 +119,7 @@ class PeerJob:
                     remote,
                     local,
                     window=self._window,
+                    record=view,
                     progress=lambda progress: monitor.on_progress(progress, self._wall()),
                 )
             nursery.cancel_scope.cancel()

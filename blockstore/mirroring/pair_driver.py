@@ -14,7 +14,7 @@ from blockstore.client.history import fetch_changes, fetch_snapshots, take_snaps
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, RoleState, SnapshotHold
+from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState, SnapshotHold
 from blockstore.codec.role_messages import NO_ROLE
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, PreconditionFailed
@@ -82,6 +82,7 @@ async def sync_pair(
     local_session: VolumeSession,
     *,
     window: Window,
+    record: MirrorView | None = None,
     values: LocalValues | None = None,
     progress: OnProgress | None = None,
     timeout: TimeLimit = OPERATION_SECONDS,
@@ -127,6 +128,7 @@ async def promote(
     local_session: VolumeSession,
     *,
     window: Window,
+    record: MirrorView | None = None,
     progress: OnProgress | None = None,
     timeout: TimeLimit = OPERATION_SECONDS,
 ) -> RoleState:
@@ -139,7 +141,7 @@ async def promote(
     if not pair.is_promoted(name, local):
         pair.check_handed_over(name, local, await fetch_role(peer_session, timeout))
         result = await sync_pair(
-            peer_session, local_session, window=window, progress=progress, timeout=timeout
+            peer_session, local_session, window=window, record=record, progress=progress, timeout=timeout
         )
         pair.check_handed_over(name, result.local, result.peer)
         generation = pair.next_generation(result.local)

@@ -155,7 +155,9 @@ async def sync_mirror(session: VolumeSession, progress: OnProgress | None, timeo
         raise no_mirror(session.name)
 
     async def sync(peer: VolumeSession, local: VolumeSession, window: Window) -> PairResult:
-        result = await pair_driver.sync_pair(peer, local, window=window, progress=progress, timeout=timeout)
+        result = await pair_driver.sync_pair(
+            peer, local, window=window, record=record, progress=progress, timeout=timeout
+        )
         with suppress(BlockStoreError):  # The job corrects the report in its next cycle.
             await _clear_one_way(peer, local, timeout)
         return result
@@ -229,7 +231,9 @@ async def promote(
         raise error
 
     async def take_over(peer: VolumeSession, local: VolumeSession, window: Window) -> None:
-        await pair_driver.promote(peer, local, window=window, progress=progress, timeout=timeout)
+        await pair_driver.promote(
+            peer, local, window=window, record=record, progress=progress, timeout=timeout
+        )
 
     await _run_with_pair(session, record, take_over, timeout)
 
