@@ -124,6 +124,25 @@ async def detach(session: OwnerSession, published: int, timeout: TimeLimit) -> R
     return await _change_role(session, ChangeRole("detach", published), timeout)
 
 
+async def adopt(
+    session: OwnerSession, lineage: int, partner: str, timeout: TimeLimit, *, replaces: bool
+) -> RoleState:
+    """Register `partner` as the volume's only mirror. Without `replaces`, the volume must have no other."""
+    op = ChangeRole("adopt", lineage=lineage, name=partner, was_forced=replaces)
+    return await _change_role(session, op, timeout)
+
+
+async def hand_over(session: OwnerSession, demoted: RoleState, partner: str, timeout: TimeLimit) -> RoleState:
+    """Reserve a demotion for the promotion of `partner`. No other mirror can use it, and `resume` fails."""
+    op = ChangeRole("hand-over", demoted.published, demoted.lineage, name=partner)
+    return await _change_role(session, op, timeout)
+
+
+async def resume(session: OwnerSession, published: int, timeout: TimeLimit) -> RoleState:
+    """Make the volume that was demoted at `published` the primary again, in the same generation."""
+    return await _change_role(session, ChangeRole("resume", published), timeout)
+
+
 async def freeze(session: OwnerSession, timeout: TimeLimit) -> RoleState:
     """Make a writable volume read-only until `thaw`, unless it is already frozen."""
     return await _change_role(session, ChangeRole("freeze"), timeout)

@@ -41,6 +41,7 @@ LEVEL_WITH_DISK_REMOVAL: Final = 5
 """The feature level from which disks can be removed, and a node can run without one of its disks."""
 LEVEL_WITH_EXACT_DIFFS: Final = 5
 LEVEL_WITH_EXPIRY_RECORDS: Final = 5
+LEVEL_WITH_HANDOVERS: Final = 6
 LEVEL_WITH_KEY_OPTIONS: Final = 5
 LEVEL_WITH_KNOWN_LENGTHS: Final = 6
 LEVEL_WITH_MACHINES: Final = 5

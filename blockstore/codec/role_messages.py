@@ -39,6 +39,8 @@ class RoleState(WireStruct, frozen=True, tag=204):
     is_forcing: bool = False  # A forced promotion has begun and is not complete.
     n_keys: int = 0  # The number of keys at `published`.
     n_bytes: int = -1  # The usage at `published`, or -1 if it had not been counted.
+    partner: str = ""  # The ID of the only volume that may follow this one, or "" if unknown. Level 6.
+    is_handed_over: bool = False  # The partner may have taken over from this demoted volume. Level 6.
 
     @property
     def is_read_only(self) -> bool:

@@ -12,14 +12,33 @@ from collections.abc import Sequence
 from blockstore.codec.messages import Entry, RoleState, SnapshotRecord
 from blockstore.codec.role_messages import NOTHING_PUBLISHED
 from blockstore.errors import PreconditionFailed
+from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.plan import DiffCursor
 from blockstore.mirroring.snapshots import find_common, is_own
+
+
+def is_proven(published: int, source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord]) -> bool:
+    """Return True if the source has the state that the mirror shows, or if the mirror shows none."""
+    return published == NOTHING_PUBLISHED or published in find_common(source, mirror)
+
+
+def is_kept(published: int, mirror: Sequence[SnapshotRecord]) -> bool:
+    """Return True if a held snapshot that the status reports has the published state."""
+    return bool(find_diverged(snapshot for snapshot in mirror if snapshot.sequence == published))
+
+
+def check_replaceable(
+    published: int, source: Sequence[SnapshotRecord], mirror: Sequence[SnapshotRecord]
+) -> None:
+    """Refuse a transfer that would discard the only copy of the published state."""
+    if not is_proven(published, source, mirror) and not is_kept(published, mirror):
+        raise PreconditionFailed("The snapshots of the source or the mirror changed during the cycle.")
 
 
 def needs_evidence(source: RoleState, mirror: RoleState) -> bool:
     """Return True if the mirror shows a state of the source's generation.
 
-    An earlier state may differ from the source by design, and `pair.has_diverged` decides whether it is kept.
+    An earlier state may differ from the source by design, so it is kept without stopping the copier.
     """
     return mirror.published > max(NOTHING_PUBLISHED, source.promoted_at)
 

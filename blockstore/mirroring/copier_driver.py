@@ -10,15 +10,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from blockstore.client.history import fetch_snapshots, take_snapshot
+from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import begin_transfer, fetch_role, publish
-from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord, VolumeInfo
+from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFailed, SnapshotHeld
 from blockstore.mirroring import continuity, snapshots
+from blockstore.mirroring.continuity_driver import check_target, protect_published
 from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress, check_pair
 from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
-from blockstore.mirroring.plan import DiffCursor
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
 from blockstore.mirroring.window import Window
 
@@ -71,6 +71,7 @@ class _Cycle:
         self._published_names: list[str] = []
         self._common: set[int] = set()  # The sequences of the snapshots that both sides have.
         self._is_full = False
+        self._kept = ""
 
     async def run(self) -> CycleResult:
         """Make one attempt, from the current state of both sides."""
@@ -81,8 +82,8 @@ class _Cycle:
         records = snapshots.with_published(await fetch_snapshots(session, REQUEST_SECONDS), role.published)
         local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
         self._common = snapshots.find_common(records, local)
-        if continuity.needs_evidence(role, self._role) and self._role.published not in self._common:
-            await self._check_continuity(records, local, role)
+        kept = await protect_published(self._source, role, records, self._mirror, self._role, local)
+        self._kept = kept or self._kept
         await self._copy_snapshots(records, role.published)
         if not role.is_read_only and not await self._is_current(records, role.changed):
             name = snapshots.new_cycle_name(session.cluster.rng)
@@ -103,39 +104,8 @@ class _Cycle:
             fetcher.fetched_bytes,
             fetcher.local_bytes,
             self._is_full,
+            kept=self._kept,
         )
-
-    async def _check_continuity(
-        self, records: Sequence[SnapshotRecord], local: Sequence[SnapshotRecord], role: RoleState
-    ) -> None:
-        """Refuse a source that lacks the published snapshot, or else keep that state at the mirror."""
-        published = self._role.published
-        if (await fetch_role(self._mirror, REQUEST_SECONDS)).published != published:
-            raise PreconditionFailed("Another copier has published a later snapshot.")
-        sign = continuity.find_snapshot_sign(records, local, role.promoted_at)
-        kept = continuity.kept_name(published)
-        if not sign and all(record.name != kept for record in local):  # A resumed cycle need not list again.
-            sign = await self._fetch_sequence_sign(role)
-        if sign:
-            raise continuity.went_back(sign)
-        if not any(record.sequence == published and snapshots.is_named(record) for record in local):
-            await take_snapshot(self._mirror, kept, REQUEST_SECONDS, exist_ok=True)
-
-    async def _fetch_sequence_sign(self, role: RoleState) -> str:
-        """Return how its sequences show that the source went back in time, or "" if they do not."""
-        published = self._role.published
-        info = await self._source.session.request(VolumeInfo(), REQUEST_SECONDS)
-        if (role.published or int(info.facts["sequence"])) < published:
-            return "the source's sequence number is below the one that was copied last"
-        theirs, ours = DiffCursor(), DiffCursor()
-        while theirs.needs_page or ours.needs_page:
-            if ours.needs_page:
-                ours.add(await fetch_diff_page(self._mirror, 0, published, ours.start))
-            else:
-                theirs.add(await self._source.fetch_page(0, 0, theirs.start))
-            if continuity.has_reused_sequence(theirs, ours):
-                return "the source has used the sequence number of a copied write for another write"
-        return ""
 
     async def _is_current(self, records: Sequence[SnapshotRecord], changed: int) -> bool:
         """Return True if the mirror shows one of the copier's snapshots, and no key has changed since."""
@@ -156,7 +126,9 @@ class _Cycle:
         """Copy those of the source's snapshots that the mirror still needs."""
         for target in snapshots.choose_targets(records, self._role.published, self._role.until, last):
             local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
+            continuity.check_replaceable(self._role.published, records, local)
             await self._transfer(target, snapshots.choose_base(records, local, target.sequence))
+            await check_target(self._source.session, target)
             for record in snapshots.find_names(target, records):
                 name = snapshots.choose_name(record, local)
                 self._role = await publish(

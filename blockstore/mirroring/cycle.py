@@ -20,6 +20,7 @@ class CycleResult:
         fetched_bytes: The bytes of values that were read from the source.
         local_bytes: The bytes of values that a backup supplied instead.
         is_full: Whether complete listings were compared, because no snapshot was common to both sides.
+        kept: The held snapshot in which the cycle kept a state that the source may lack, or "".
     """
 
     published: int
@@ -28,6 +29,7 @@ class CycleResult:
     fetched_bytes: int = 0
     local_bytes: int = 0
     is_full: bool = False
+    kept: str = ""
 
     @property
     def is_idle(self) -> bool:

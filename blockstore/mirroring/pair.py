@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from enum import Enum
 from typing import Final
 
-from blockstore.codec.messages import RoleState, SnapshotRecord
+from blockstore.codec.messages import MirrorView, RoleState, SnapshotRecord
 from blockstore.codec.role_messages import DEMOTED, FROZEN, MIRROR, NO_ROLE, NOTHING_PUBLISHED, PRIMARY
 from blockstore.errors import AlreadyExists, PreconditionFailed, kind_words
 from blockstore.mirroring.snapshots import is_named
 
-_DIVERGED_NAME: Final = re.compile(r"diverged-[0-9]+(\+[0-9a-f]+)?")
+_DIVERGED_NAME: Final = re.compile(r"diverged-[0-9]+(\+[0-9a-f]+)?|unverified-[0-9a-f]+")
 
 
 class PairStep(Enum):
@@ -40,8 +40,7 @@ def next_step(name: str, local: RoleState, peer: RoleState) -> PairStep:
             f"Nothing was changed. Run `blockstore mirror remove {name}` to keep the volume as it is, and "
             "mirror the peer's volume under another name with `blockstore mirror add --remote`.",
         )
-    if local.is_forcing:
-        raise _refuse(f"A forced promotion of {name!r} was interrupted.", _advise_force(name, "complete it"))
+    _check_not_forcing(name, local)
     if local.role != MIRROR and (peer.role == MIRROR or peer.generation < local.generation):
         return PairStep.LEAD
     if FROZEN in (local.role, peer.role) or peer.is_forcing:
@@ -62,6 +61,17 @@ def next_step(name: str, local: RoleState, peer: RoleState) -> PairStep:
 def has_diverged(local: RoleState, peer: RoleState) -> bool:
     """Return True unless the peer's generation is known to continue the last state of the local volume."""
     return local.role == DEMOTED and (peer.was_forced or peer.promoted_at != local.published)
+
+
+def check_may_depose(name: str, peer_record: MirrorView | None) -> None:
+    """Refuse to give up local writes for a volume that has no record of this one."""
+    if peer_record is None or peer_record.remote != name:
+        raise _refuse(
+            f"The peer's volume was promoted, but its site has no mirror record for {name!r}, so {name!r} "
+            "does not follow it.",
+            f"To keep working here, run `blockstore mirror detach {name}`. To replace the data here with the "
+            "peer's, run `blockstore mirror add` at the peer.",
+        )
 
 
 def choose_diverged_name(local: RoleState, snapshots: Iterable[SnapshotRecord]) -> str:
@@ -119,7 +129,7 @@ def check_handed_over(name: str, local: RoleState, peer: RoleState) -> None:
     if next_step(name, local, peer) is PairStep.LEAD:
         raise _refuse(
             f"{name!r} was demoted here, and the peer has not taken over.",
-            f"Promote it at the peer. {_advise_force(name, 'make it writable here again')}",
+            f"Promote it at the peer, or run `blockstore mirror cancel-demotion {name}` here.",
         )
     if peer.role != DEMOTED:
         raise _refuse(
@@ -128,11 +138,38 @@ def check_handed_over(name: str, local: RoleState, peer: RoleState) -> None:
         )
 
 
+def may_resume(local: RoleState) -> bool:
+    """Return True for a demoted volume from which no mirror is known to have taken over."""
+    return local.role == DEMOTED and not local.is_handed_over and not local.is_forcing
+
+
+def check_cancelable(name: str, local: RoleState, *, is_peer_promoted: bool) -> None:
+    """Refuse to cancel a demotion that the peer may have relied on."""
+    _check_not_forcing(name, local)
+    if is_peer_promoted or not may_resume(local):
+        reason = "it is a mirror here" if local.role == MIRROR else "the other site has begun to take over"
+        raise _refuse(
+            f"Cannot cancel a demotion of {name!r}, because {reason}.",
+            "To switch back, demote it at the other site once it is the primary there, and promote it here. "
+            f"For an independent, writable copy, run `blockstore mirror detach {name}`.",
+        )
+
+
+def check_follows_in_order(name: str, local: RoleState, peer: RoleState) -> None:
+    """Refuse to follow a peer that may have used the same sequences for other writes."""
+    if local.role == DEMOTED and local.published > peer.promoted_at:
+        raise _refuse(
+            f"{name!r} cannot follow its peer, because both may have used the same sequence numbers.",
+            "Both have kept their data. To continue from the peer's, run `blockstore mirror demote` and then "
+            "`blockstore mirror promote --force` there.",
+        )
+
+
 def check_forcible(name: str, local: RoleState) -> None:
     """Refuse a forced promotion of a mirror that has no consistent state yet."""
     if not is_complete(local):
         raise _refuse(
-            f"Cannot promote {name!r}, because its first copy is not complete.",
+            f"Cannot make {name!r} writable, because its first copy is not complete.",
             "Let the copy finish, or delete the volume and restore it from a backup.",
         )
 
@@ -142,7 +179,7 @@ def check_source(name: str, peer: RoleState) -> None:
     if peer.role not in (NO_ROLE, PRIMARY, DEMOTED):
         raise _refuse(
             f"The peer's volume {name!r} cannot be mirrored, because its role is {peer.role}.",
-            "Mirror its primary instead, or promote it first.",
+            "Mirror its primary instead.",
         )
 
 
@@ -160,8 +197,12 @@ def _check_paired(name: str, local: RoleState) -> None:
         raise _refuse(f"{name!r} is {reason}.", "`blockstore mirror status` lists the mirrored volumes.")
 
 
-def _advise_force(name: str, purpose: str) -> str:
-    return f"To {purpose}, run `blockstore mirror promote {name} --force`."
+def _check_not_forcing(name: str, local: RoleState) -> None:
+    if local.is_forcing:
+        raise _refuse(
+            f"A forced promotion of {name!r} was interrupted.",
+            f"To complete it, run `blockstore mirror promote {name} --force`.",
+        )
 
 
 def _refuse(message: str, next_step: str) -> PreconditionFailed:

@@ -9,16 +9,18 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from blockstore.client import volume_roles
-from blockstore.client.history import fetch_changes, fetch_snapshots, take_snapshot
+from blockstore.client import mirror_control, volume_roles
+from blockstore.client.history import fetch_changes, fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState, SnapshotHold
-from blockstore.codec.role_messages import NO_ROLE
+from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
+from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState
+from blockstore.codec.role_messages import MIRROR, NO_ROLE
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import NotFound, PreconditionFailed
-from blockstore.mirroring import pair
+from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
+from blockstore.mirroring import pair, partner_driver
+from blockstore.mirroring.continuity_driver import keep_state
 from blockstore.mirroring.copier_driver import run_cycle
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
@@ -55,11 +57,15 @@ async def form_pair(
 ) -> None:
     """Make an empty local volume the mirror of the peer's, unless the two already are a pair.
 
+    The volume replaces any other mirror, so call `partner_driver.check_only_mirror` first.
+
     Raises:
         AlreadyExists: The local volume has unrelated data or snapshots. It was not changed.
     """
     local, peer = await fetch_role(local_session, timeout), await fetch_role(peer_session, timeout)
     if local.lineage and local.lineage == peer.lineage:
+        if peer.role != MIRROR:
+            await partner_driver.register(peer_session, peer, local_session, timeout, replaces=True)
         return
     in_use = pair.name_in_use(local_session.name, local_session.kind)
     if (
@@ -75,6 +81,7 @@ async def form_pair(
         await volume_roles.follow(local_session, peer, timeout)
     except PreconditionFailed:  # The owner's check is the decisive one.
         raise in_use from None
+    await partner_driver.register(peer_session, peer, local_session, timeout, replaces=True)
 
 
 async def sync_pair(
@@ -89,6 +96,8 @@ async def sync_pair(
 ) -> PairResult:
     """Follow the peer if it leads, and run one cycle of the copier.
 
+    `record` is the local mirror record. A volume that has one is deposed only by a peer that has one too.
+
     Raises:
         PreconditionFailed: The volumes are not a pair, or their roles allow no step.
     """
@@ -96,20 +105,25 @@ async def sync_pair(
     while True:
         local, peer = await fetch_role(local_session, timeout), await fetch_role(peer_session, timeout)
         try:
-            match pair.next_step(local_session.name, local, peer):
-                case PairStep.LEAD:
-                    return PairResult(local, peer, None, diverged)
+            step = pair.next_step(local_session.name, local, peer)
+            if step is PairStep.LEAD:
+                return PairResult(local, peer, None, diverged)
+            if record is not None and (step is PairStep.STEP_DOWN or pair.has_diverged(local, peer)):
+                pair.check_may_depose(record.name, await mirror_control.fetch_mirror(peer_session, timeout))
+            await partner_driver.register(peer_session, peer, local_session, timeout, replaces=False)
+            match step:
                 case PairStep.STEP_DOWN:
                     await _stop_writes(local_session, local, timeout)
                 case PairStep.FOLLOW:
                     if pair.has_diverged(local, peer):
-                        diverged = await _keep_diverged(local_session, local, timeout)
+                        diverged = await _keep_diverged(local_session, local, peer_session, timeout)
+                    pair.check_follows_in_order(local_session.name, local, peer)
                     await _follow(local_session, local, peer_session, peer, timeout)
                 case PairStep.COPY:
                     cycle = await run_cycle(
                         peer_session, local_session, window=window, values=values, progress=progress
                     )
-                    return PairResult(local, peer, cycle, diverged)
+                    return PairResult(local, peer, cycle, cycle.kept or diverged)
         except (PreconditionFailed, NotFound):
             n_attempts += 1
             if n_attempts == ATTEMPTS_MAX or await fetch_role(local_session, timeout) == local:
@@ -121,6 +135,17 @@ async def demote(local_session: VolumeSession, timeout: TimeLimit = OPERATION_SE
     local = await fetch_role(local_session, timeout)
     pair.check_demotable(local_session.name, local)
     return await _stop_writes(local_session, local, timeout)
+
+
+async def cancel_demotion(
+    local_session: VolumeSession, timeout: TimeLimit = OPERATION_SECONDS, *, is_peer_promoted: bool = False
+) -> None:
+    """Make a demoted volume the primary again. It keeps its generation, so it cannot depose the peer."""
+    local = await fetch_role(local_session, timeout)
+    if not pair.is_promoted(local_session.name, local):
+        pair.check_cancelable(local_session.name, local, is_peer_promoted=is_peer_promoted)
+        await local_session.cluster.require_level(LEVEL_WITH_HANDOVERS, "canceling a demotion", timeout)
+        await volume_roles.resume(local_session, local.published, timeout)
 
 
 async def promote(
@@ -144,6 +169,7 @@ async def promote(
             peer_session, local_session, window=window, record=record, progress=progress, timeout=timeout
         )
         pair.check_handed_over(name, result.local, result.peer)
+        await partner_driver.accept_handover(peer_session, result.peer, local_session, timeout)
         generation = pair.next_generation(result.local)
         local = await volume_roles.promote(local_session, result.peer.published, generation, timeout)
     await remove_copied_locks(local_session, local, timeout)
@@ -196,14 +222,20 @@ async def remove_copied_locks(session: VolumeSession, role: RoleState, timeout: 
 
 
 async def _stop_writes(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> RoleState:
-    return await volume_roles.demote(session, local.generation, f"mirror-last-{local.generation:x}", timeout)
+    name = f"mirror-last-{local.generation:x}"
+    try:
+        return await volume_roles.demote(session, local.generation, name, timeout)
+    except AlreadyExists:  # The snapshot of a canceled demotion may be the only common one.
+        name += f"+{session.cluster.rng.getrandbits(48):x}"
+        return await volume_roles.demote(session, local.generation, name, timeout)
 
 
-async def _keep_diverged(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> str:
+async def _keep_diverged(
+    session: VolumeSession, local: RoleState, peer_session: VolumeSession, timeout: TimeLimit
+) -> str:
     """Keep the last state of a demoted volume as a held snapshot, and return its name."""
     name = pair.choose_diverged_name(local, await fetch_snapshots(session, timeout))
-    await take_snapshot(session, name, timeout, exist_ok=True)
-    await session.request(SnapshotHold(name, True), timeout)
+    await keep_state(session, name, local.published, await fetch_snapshots(peer_session, timeout), timeout)
     return name
 
 

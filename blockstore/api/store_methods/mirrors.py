@@ -118,7 +118,8 @@ class MirrorMethods(StoreBase):
 
         Raises:
             NotFound: The peer or its volume does not exist.
-            AlreadyExists: An unrelated local volume with data or snapshots has the name. It is unchanged.
+            AlreadyExists: An unrelated local volume with data or snapshots has the name, or the peer's volume
+                has another mirror. Nothing was changed.
         """
         return await self._add_mirror(name, peer, remote, every, policy, timeout)
 
@@ -164,8 +165,7 @@ class MirrorMethods(StoreBase):
         """Stop the cycles of a volume at this site.
 
         The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror therefore
-        stays read-only. `add_mirror` resumes it, and `promote(name, force=True)` makes it an ordinary,
-        writable volume without affecting its former primary.
+        stays read-only. `add_mirror` resumes it, and `detach` makes it an ordinary, writable volume.
 
         Raises:
             NotFound: The volume does not exist or has no mirror.
@@ -241,6 +241,29 @@ class MirrorMethods(StoreBase):
         from blockstore.api.volumes import mirrors
 
         await mirrors.promote(await self._find_session(name, timeout), force, _adapt(progress), timeout)
+
+    async def cancel_demotion(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Make a demoted volume the primary again. The call is idempotent, and never deposes the peer.
+
+        Raises:
+            PreconditionFailed: The volume is a mirror, or the peer has begun to take over.
+        """
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.cancel_demotion(await self._find_session(name, timeout), timeout)
+
+    async def detach(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Remove the volume's mirror record, and make it an ordinary, writable volume with the data it shows.
+
+        The peer's volume keeps its data and role, and the two can never be paired again. Repeat the call
+        after an interruption.
+
+        Raises:
+            PreconditionFailed: The first copy is incomplete, or the volume is being archived.
+        """
+        from blockstore.api.volumes import mirrors
+
+        await mirrors.detach(await self._find_session(name, timeout), timeout)
 
     async def _find_session(self, name: str, timeout: TimeLimit) -> VolumeSession:
         """Return the session of a volume of any kind, or raise `NotFound`."""

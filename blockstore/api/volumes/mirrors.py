@@ -14,15 +14,15 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
-from blockstore.client import mirror_control
+from blockstore.client import mirror_control, volume_roles
 from blockstore.client.cluster import ClusterSession, require_volume
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
-from blockstore.codec.role_messages import MIRROR, PRIMARY
+from blockstore.codec.role_messages import NO_ROLE, PRIMARY
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,
@@ -32,7 +32,7 @@ from blockstore.errors import (
     PreconditionFailed,
     kind_words,
 )
-from blockstore.mirroring import pair, pair_driver
+from blockstore.mirroring import pair, pair_driver, partner_driver
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
@@ -117,6 +117,7 @@ async def add_mirror(
 
     async def add(here: ClusterSession, there: ClusterSession) -> None:
         source = await _open_remote(there, access, remote, timeout)
+        await partner_driver.check_only_mirror(source, here, name, timeout)
         values = None if first_copy is None else await first_copy.open_values(source)
         view = await find_volume(here, name, timeout)
         if view is None:
@@ -220,13 +221,19 @@ async def promote(
         return
     record = await mirror_control.fetch_mirror(session, timeout)
     if force:
-        detach = record is None and role.role == MIRROR  # Its former primary must not start to follow it.
-        await pair_driver.force_promote(session, timeout, detach=detach)
+        is_unpaired = record is None  # Then the volume must not start a generation that deposes its peer.
+        may_resume = is_unpaired and pair.may_resume(role)
+        if may_resume and await session.cluster.supports_level(LEVEL_WITH_HANDOVERS, timeout):
+            await pair_driver.cancel_demotion(session, timeout)
+        else:
+            await pair_driver.force_promote(session, timeout, detach=is_unpaired)
         return
     if record is None:
         error = PreconditionFailed(f"Cannot promote {session.name!r} without force, because it has no peer.")
+        command = "cancel-demotion" if pair.may_resume(role) else "detach"
         error.next_step = (
-            f"To make it writable as it is, run `blockstore mirror promote {session.name} --force`."
+            f"To make it writable as it is, run `blockstore mirror {command} {session.name}`, which does not "
+            "affect the other site. To take over from that site, run `blockstore mirror add` here first."
         )
         raise error
 
@@ -241,6 +248,26 @@ async def promote(
 async def demote(session: VolumeSession, timeout: TimeLimit) -> None:
     """Stop writes to the primary."""
     await pair_driver.demote(session, timeout)
+
+
+async def cancel_demotion(session: VolumeSession, timeout: TimeLimit) -> None:
+    """Make a demoted volume the primary again, unless its mirror has taken over."""
+    # A forced promotion leaves no trace here, and neither does a planned one by release 0.3.0.
+    is_peer_promoted = bool(await find_live_primaries(session.cluster, [session.name]))
+    await pair_driver.cancel_demotion(session, timeout, is_peer_promoted=is_peer_promoted)
+
+
+async def detach(session: VolumeSession, timeout: TimeLimit) -> None:
+    """Make the volume an ordinary, writable one in the state that its readers see.
+
+    The record goes first, so that a forced promotion after an interruption cannot depose the peer.
+    """
+    role = await fetch_role(session, timeout)
+    if role.role != NO_ROLE and not pair.is_promoted(session.name, role):
+        pair.check_forcible(session.name, role)
+    await mirror_control.remove_mirror(session, timeout)
+    if role.role != NO_ROLE and (await pair_driver.force_promote(session, timeout, detach=True)).lineage:
+        await volume_roles.disable_mirroring(session, timeout)
 
 
 def no_mirror(name: str) -> NotFound:
@@ -262,7 +289,7 @@ async def _open_remote(
         error = NotFound(f"{kind_words(kind)} {name!r} at peer {access.peer.name!r}", kind_words(kind), name)
         error.next_step = (
             "Nothing was changed here. For a new mirror, run `blockstore mirror add` first at the site that "
-            "receives the copy. If the source was deleted, `blockstore mirror promote --force` makes its "
+            "receives the copy. If the source was deleted, `blockstore mirror detach` makes its "
             "mirror writable."
         )
         raise error

@@ -178,7 +178,7 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
     async def demote(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Stop writes to a primary, so that the peer can promote its mirror without loss.
 
-        Later writes raise `ReadOnlyVolume`. The call is idempotent, and only a forced promotion undoes it.
+        Later writes raise `ReadOnlyVolume`. The call is idempotent, and `Store.cancel_demotion` undoes it.
 
         Raises:
             PreconditionFailed: The volume is a mirror, or is not mirrored.
@@ -194,8 +194,9 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
 
         Args:
             force: Promote without the peer, in the state that readers see now. The old primary keeps its
-                other writes as a held snapshot when it follows. A block device's writer is fenced. After
-                `remove_mirror`, a mirror becomes an ordinary volume instead, which its peer never follows.
+                other writes as a held snapshot when it follows. A block device's writer is fenced. A volume
+                without a mirror record never deposes its peer: the call then acts as `Store.cancel_demotion`
+                if that is possible, and otherwise as `Store.detach`.
 
         Raises:
             PreconditionFailed: The peer is not demoted, or `force` is set and the first copy is incomplete.

@@ -104,7 +104,10 @@ def open_source(store: ArchiveSource, name: str) -> BackupVolume:
 async def _check_unused(session: VolumeSession) -> None:
     await session.cluster.require_level(LEVEL_WITH_ARCHIVES, "archives", OPERATION_SECONDS)
     if (await fetch_role(session, OPERATION_SECONDS)).role in (MIRROR, DEMOTED):
-        raise InvalidRequest(f"{session.name!r} is mirrored and is not the primary. Promote it first.")
+        raise InvalidRequest(
+            f"{session.name!r} is mirrored and is not the primary. To archive this copy, first run "
+            f"`blockstore mirror detach {session.name}`, which does not affect the other site."
+        )
     if session.kind == "block":
         await check_unclaimed(session, OPERATION_SECONDS)
 

@@ -71,7 +71,7 @@ def _follow(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
         "the peer's volume into a new volume instead.",
     )
     state = replace(state, role=MIRROR, generation=record.generation, was_forced=record.was_forced)
-    return replace(state, promoted_at=record.number)
+    return replace(state, promoted_at=record.number, is_handed_over=False)
 
 
 def _begin(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
@@ -110,7 +110,27 @@ def _promote(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require_first_copy(state)
     _require(state.published == state.until == record.number, "The last transfer is not published yet.")
     _require(record.generation > state.generation, "A promotion must start a new generation.")
-    return RoleState(PRIMARY, state.lineage, record.generation, state.is_forcing, promoted_at=record.number)
+    primary = RoleState(PRIMARY, state.lineage, record.generation, state.is_forcing)
+    return replace(primary, promoted_at=record.number, partner=state.partner)
+
+
+def _adopt(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
+    _require(0 < record.lineage == state.lineage, "The two volumes are not copies of the same volume.")
+    if state.partner not in ("", record.name):
+        _require(not state.is_handed_over, "Another mirror has taken over from the volume.")
+        _require(record.was_forced, "The volume has another mirror.")
+    return replace(state, partner=record.name)
+
+
+def _hand_over(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
+    _require_demotion(state, record, "hand over to its mirror")
+    return replace(_adopt(state, record, sequence), is_handed_over=True)
+
+
+def _resume(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
+    _require_demotion(state, record, "cancel a demotion")
+    _require(not state.is_handed_over, "The mirror has taken over from the volume.")
+    return replace(state, role=PRIMARY, published=0, until=0)
 
 
 def _detach(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
@@ -141,7 +161,12 @@ STEPS: Final[dict[str, Callable[[RoleState, RoleRecord, int], RoleState]]] = {
     "detach": _detach,
     "freeze": _freeze,
     "thaw": _thaw,
+    "adopt": _adopt,
+    "hand-over": _hand_over,
+    "resume": _resume,
 }
+HANDOVER_STEPS: Final = ("adopt", "hand-over", "resume")
+"""The steps that need feature level 6."""
 
 
 def may_be_mirrored(state: RoleState, sequence: int) -> bool:
@@ -179,6 +204,12 @@ def find_refusal(state: RoleState, record: JournalRecord) -> ReadOnlyVolume | No
 def _require_role(state: RoleState, action: str, *roles: str) -> None:
     reason = f"its role is {state.role}" if state.role else "it is not mirrored"
     _require(state.role in roles, f"The volume cannot {action}, because {reason}.")
+
+
+def _require_demotion(state: RoleState, record: RoleRecord, action: str) -> None:
+    _require_role(state, action, DEMOTED)
+    _require_not_forcing(state)
+    _require(record.number == state.published, "The volume was demoted again in the meantime.")
 
 
 def _require_not_forcing(state: RoleState) -> None:

@@ -86,6 +86,9 @@ _ROLE_EVENTS: Final = {
     "freeze": "was made read-only for archiving",
     "detach": "stopped being a mirror and was made writable",
     "thaw": "was made writable again",
+    "adopt": "got a new mirror",
+    "hand-over": "was handed over to its mirror",
+    "resume": "canceled its demotion",
 }
 """The audited steps between roles. The steps of a transfer are routine."""
 

@@ -8,8 +8,9 @@ snapshots that protect nothing:
 - A group snapshot of several volumes is undone if it is not consistent. Only the session that created it may
   do so, and only for a minute. The owner tracks this in memory, so its successor refuses.
 
-The role `mirror` belongs to the copier of another cluster. It can enable mirroring, and create and delete the
-snapshots that mirroring names. It can change nothing else.
+The role `mirror` belongs to the copier of another cluster. It can enable mirroring, register its volume as
+the mirror, accept a handover, and create and delete the snapshots that mirroring names. It can change nothing
+else.
 """
 
 from __future__ import annotations
@@ -37,7 +38,11 @@ WRITERS = ("admin", "node", "write")
 EDITORS = (*WRITERS, "edit")
 
 OPERATORS = ("admin", "node")
-_STEP_ROLES = {"enable": (*OPERATORS, "mirror"), "freeze": WRITERS, "thaw": WRITERS}
+_STEP_ROLES = {
+    **dict.fromkeys(("enable", "adopt", "hand-over"), (*OPERATORS, "mirror")),
+    "freeze": WRITERS,
+    "thaw": WRITERS,
+}
 """The credential roles for the changes of a volume's role that are not limited to `OPERATORS`."""
 
 UNDO_SECONDS_MAX = 60.0

@@ -13,6 +13,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.feature_level import (
     LEVEL,
     LEVEL_WITH_EXACT_DIFFS,
+    LEVEL_WITH_HANDOVERS,
     LEVEL_WITH_SEQUENCE_SKIPS,
     LEVEL_WITH_VOLUME_ROLES,
 )
@@ -70,7 +71,7 @@ from blockstore.config import (
 )
 from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.interfaces import ExpectedRefusal
-from blockstore.volume.journal.roles import STEPS
+from blockstore.volume.journal.roles import HANDOVER_STEPS, STEPS
 from blockstore.volume.journal.state import VolumeState, keys_of
 
 KEY_BYTES_MAX = 1_024
@@ -128,7 +129,9 @@ def to_record(
                 request, settled, op.mutations, (), (), op.until, op.sequences
             ), payload
         case ChangeRole():
-            _check_level(level, LEVEL_WITH_VOLUME_ROLES)
+            _check_level(
+                level, LEVEL_WITH_HANDOVERS if op.step in HANDOVER_STEPS else LEVEL_WITH_VOLUME_ROLES
+            )
             _check_role_step(op)
             step = op.step, op.number, op.lineage, op.generation
             details = op.name, op.created or wall, op.was_forced, op.own_generation
@@ -303,7 +306,7 @@ def _check_role_step(op: ChangeRole) -> None:
         )
     if (op.step in ("enable", "follow") and op.lineage <= 0) or not math.isfinite(op.created):
         raise InvalidRequest("Invalid request from the client: the lineage or the time is not valid.")
-    if op.name or op.step in ("publish", "demote"):
+    if op.name or op.step in ("publish", "demote", "adopt", "hand-over"):
         _check_snapshot_name(op.name)
 
 
