@@ -33,7 +33,7 @@ class Step(NamedTuple):
     """The change of one key at the mirror."""
 
     mutation: KeyMutation
-    sequence: int = 0  # The version's sequence at the source, or 0 for a deletion or a revert.
+    sequence: int = 0  # The version's sequence at the source, or 0 for the transfer's target.
 
     @property
     def entry(self) -> Entry:
@@ -93,6 +93,9 @@ def merge_diffs(source: DiffCursor, mirror: DiffCursor, base: int) -> Iterator[S
         elif ours and ours[0].key == theirs[0].key:
             change, present = theirs.popleft(), ours.popleft()
             step = None if _is_same_version(change.new, present.new) else _plan_copy(change, base)
+            if step is not None and present.new is not None and present.new.sequence == step.sequence:
+                # A restored source has reused the sequence, and the owner would skip the write as a repeat.
+                step = Step(step.mutation)
         else:
             step = _plan_copy(theirs.popleft(), base)
         if step is not None:

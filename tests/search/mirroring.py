@@ -4,6 +4,8 @@
     python -m tests.search.mirroring --seeds 1-500     many, one line each
     python -m tests.search.mirroring --minutes 60      fresh seeds until the time is over
 
+With --commands, a careless operator runs any role command and restores sites from older images.
+
 Exits with 1 if a seed violates a rule.
 """
 
@@ -12,9 +14,10 @@ from __future__ import annotations
 import argparse
 import sys
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from tests.search.simulation import _fresh, _seed_range
+from tests.support.simulation.mirroring.commands import run_commands
 from tests.support.simulation.mirroring.seed import run_seed
 
 COMMAND = "python -m tests.search.mirroring"
@@ -29,24 +32,26 @@ def main() -> int:
     which.add_argument("--seeds", metavar="A-B", help="run seeds A to B without traces")
     which.add_argument("--minutes", type=float, help="run new seeds for this many minutes")
     parser.add_argument("--first-seed", type=int, help="first seed for --minutes (default: random)")
+    parser.add_argument("--commands", action="store_true", help="run arbitrary commands and restores")
     options = parser.parse_args()
+    run, command = (run_commands, f"{COMMAND} --commands") if options.commands else (run_seed, COMMAND)
     if options.seed is not None:
-        run_seed(options.seed, lambda when, machine, message: print(f"{when:9.4f} {machine:9} {message}"))
+        run(options.seed, lambda when, machine, message: print(f"{when:9.4f} {machine:9} {message}"))
         return 0
     if options.seeds is not None:
-        return _run_many(_seed_range(options.seeds))
-    return _run_many(_fresh(options.minutes, options.first_seed))
+        return _run_many(run, command, _seed_range(options.seeds))
+    return _run_many(run, command, _fresh(options.minutes, options.first_seed))
 
 
-def _run_many(seeds: Iterable[int]) -> int:
+def _run_many(run: Callable[[int], Counter[str]], command: str, seeds: Iterable[int]) -> int:
     totals, n_seeds, n_failed = Counter[str](), 0, 0
     for seed in seeds:
         n_seeds += 1
         try:
-            totals += run_seed(seed)
+            totals += run(seed)
         except Exception as error:
             n_failed += 1
-            print(f"FAILED: {COMMAND} --seed {seed}: {_first_leaf(error)!r:.300}", flush=True)
+            print(f"FAILED: {command} --seed {seed}: {_first_leaf(error)!r:.300}", flush=True)
         else:
             print(f"seed {seed} passed", flush=True)
     print(", ".join(f"{name}: {count:,}" for name, count in sorted(totals.items())))

@@ -122,7 +122,14 @@ ROWS: tuple[tuple[Proof, ...], ...] = (
         Proof(
             "mirrors",
             ("-m", "tests.search.mirroring"),
-            share=0.05,
+            share=0.03,
+            n_lines=2,
+            seed_option="--first-seed",
+        ),
+        Proof(
+            "mirror commands",
+            ("-m", "tests.search.mirroring", "--commands"),
+            share=0.02,
             n_lines=2,
             seed_option="--first-seed",
         ),

@@ -5,12 +5,16 @@ from __future__ import annotations
 import shutil
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 from blockstore import aio
+from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotDelete
 from blockstore.errors import PreconditionFailed
+from blockstore.mirroring import copier_driver
+from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.pair_driver import demote, force_promote, form_pair, promote, sync_pair
 from blockstore.mirroring.window import Window
 from tests.api.mirroring.test_copier import NAME, SECONDS, Pair, connect, dump, names
@@ -109,3 +113,51 @@ async def test_a_forced_promotion_keeps_the_writes_of_both_sides(pair: Pair, n_w
     await sync_pair(pair.source, pair.mirror, window=Window())
     assert (await dump(pair.mirror)).keys() == {b"base", b"precious", b"later"}
     assert not [name for name in await names(pair.mirror) if name.startswith("unverified-")]
+
+
+async def test_a_demotion_canceled_by_force_keeps_the_mirrors_only_copy(pair: Pair) -> None:
+    await demote(pair.source)
+    await force_promote(pair.source)
+    result = await sync_pair(pair.source, pair.mirror, window=Window())
+    bucket = await pair.far.bucket(NAME)
+    assert find_diverged(await fetch_snapshots(pair.mirror, SECONDS)) == (result.diverged,)
+    assert await (await bucket.at(result.diverged)).get("precious") == b"only copy"
+
+
+async def test_a_canceled_demotion_leaves_the_mirror_stopped(pair: Pair) -> None:
+    await pair.near.demote(NAME)
+    await pair.near.cancel_demotion(NAME)
+    await write(pair, "after")
+    await check_refused(pair, "old snapshot")
+
+
+async def test_a_source_that_is_restored_during_a_cycle_is_refused(pair: Pair, monkeypatch) -> None:
+    await write(pair, "a", "b", "c", "d", "e")
+
+    async def list_before_restore(session, timeout):
+        monkeypatch.setattr(copier_driver, "fetch_snapshots", fetch_snapshots)
+        return await fetch_snapshots(pair.mirror, timeout)
+
+    monkeypatch.setattr(copier_driver, "fetch_snapshots", list_before_restore)
+    monkeypatch.setattr(copier_driver._Cycle, "_is_current", AsyncMock(return_value=False))
+    with pytest.raises(PreconditionFailed, match="older copy"):
+        await pair.cycle()
+    assert b"precious" in await dump(pair.mirror)
+
+
+async def test_an_unpublished_version_with_a_reused_sequence_is_replaced(tmp_path: Path) -> None:
+    directory, image = tmp_path / "near", tmp_path / "image"
+    async with aio.open(tmp_path / "far") as far:
+        async with aio.open(directory) as near:
+            await near.create_bucket(NAME)
+            await (await connect((near, far), "bucket")).sync()
+        shutil.copytree(directory, image)
+        async with aio.open(directory) as near:
+            await (await near.bucket(NAME)).put("key", b"before")
+            await pair_of(near, far).interrupt(1)
+        shutil.rmtree(directory)
+        image.rename(directory)
+        async with aio.open(directory) as near:
+            await write(pair_of(near, far), "key")
+            await pair_of(near, far).cycle()
+        assert await (await far.bucket(NAME)).get("key") == b"after"

@@ -5,8 +5,12 @@ The rules are checked in `tests/support/simulation/mirroring/`. The assertions h
 
 from __future__ import annotations
 
+from collections import Counter
+
 import pytest
 
+from tests.support.seeds import seeds
+from tests.support.simulation.mirroring.commands import run_commands
 from tests.support.simulation.mirroring.pair import SimPair
 from tests.support.simulation.mirroring.seed import run_pair, run_seed
 from tests.support.simulation.mirroring.sweeps import run_sweep
@@ -63,3 +67,10 @@ def test_random_history_keeps_the_rules(seed: int) -> None:
 )
 def test_crash_at_every_step(kind: str, procedure: str) -> None:
     assert run_sweep(kind, procedure, "crash") >= 4
+
+
+def test_any_commands_and_restores_lose_nothing() -> None:
+    counts = sum(map(run_commands, seeds(8)), Counter())
+    assert counts["restores"]
+    assert counts["writes only in snapshots"]
+    assert counts["converged pairs"]

@@ -1,0 +1,168 @@
+"""Canceled demotions, detached volumes and second mirrors never affect the volume that is in production."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import pytest
+
+from blockstore import aio
+from blockstore.api.volumes import mirrors
+from blockstore.client import mirror_control, volume_roles
+from blockstore.codec.messages import MirrorReport
+from blockstore.daemon.one_shot import one_shot_command
+from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
+from blockstore.mirroring import pair_driver
+
+SECONDS = 60.0
+
+
+@pytest.fixture
+def stores(monkeypatch) -> dict[str, aio.Store]:
+    """Return the embedded stores that peers of the same name lead to."""
+    opened = {}
+
+    @asynccontextmanager
+    async def connect_peer(name, *_):
+        yield opened[name].cluster_session()
+
+    monkeypatch.setattr(mirrors, "connect_peer", connect_peer)
+    return opened
+
+
+@asynccontextmanager
+async def open_site(stores, path, peer: str) -> AsyncIterator[aio.Store]:
+    with one_shot_command():
+        async with aio.open(path) as stores[path.name]:
+            await stores[path.name].create_bucket("unrelated")
+            await mirror_control.add_peer(
+                stores[path.name].cluster_session(), peer, "tcp://x:1", b"", SECONDS
+            )
+            yield stores[path.name]
+
+
+@pytest.fixture
+async def sites(stores, tmp_path) -> AsyncIterator[tuple[aio.Store, aio.Store]]:
+    """Return Berlin, and Munich with a one-way mirror of its bucket."""
+    async with (
+        open_site(stores, tmp_path / "berlin", "munich") as berlin,
+        open_site(stores, tmp_path / "munich", "berlin") as munich,
+    ):
+        await (await berlin.create_bucket("data")).put("key", b"first")
+        await munich.add_mirror("data", peer="berlin")
+        await munich.sync_mirror("data")
+        yield berlin, munich
+
+
+async def put(store: aio.Store, value: bytes) -> None:
+    await (await store.bucket("data")).put("key", value)
+
+
+async def shown(store: aio.Store, name: str = "data") -> tuple[str | None, bytes]:
+    return await store.role(name), await (await store.bucket(name)).get("key")
+
+
+@pytest.mark.parametrize("is_released_client", [False, True])
+async def test_volume_without_a_record_deposes_no_peer(sites, is_released_client) -> None:
+    berlin, munich = sites
+    await berlin.demote("data")
+    await munich.promote("data")
+    await put(munich, b"production")
+    if is_released_client:
+        await pair_driver.force_promote(berlin.session("data"))
+    else:
+        await berlin.promote("data", force=True)
+        assert await berlin.role("data") is None
+    await put(berlin, b"old site")
+    with pytest.raises(PreconditionFailed):
+        await munich.sync_mirror("data")
+    assert await shown(munich) == ("primary", b"production")
+
+
+async def test_mirror_continues_after_canceled_demotions(sites) -> None:
+    berlin, munich = sites
+    for value in (b"1", b"2", b"3"):
+        await berlin.demote("data")
+        await munich.sync_mirror("data")
+        await (berlin.promote("data", force=True) if value == b"2" else berlin.cancel_demotion("data"))
+        await put(berlin, value)
+    await berlin.demote("data")
+    await munich.promote("data")
+    with pytest.raises(PreconditionFailed):
+        await berlin.cancel_demotion("data")
+    role = await volume_roles.fetch_role(berlin.session("data"), SECONDS)
+    with pytest.raises(PreconditionFailed):  # as for a command that checked before the handover
+        await volume_roles.resume(berlin.session("data"), role.published, SECONDS)
+    assert (await shown(berlin), await shown(munich)) == (("demoted", b"3"), ("primary", b"3"))
+    assert [status.diverged for status in await munich.mirrors()] == [()]
+
+
+@pytest.mark.parametrize("demotes_again", [False, True])
+async def test_promotion_fails_if_the_demotion_is_canceled_meanwhile(
+    sites, monkeypatch, demotes_again
+) -> None:
+    (berlin, munich), sync_pair = sites, pair_driver.sync_pair
+
+    async def sync_and_cancel(*args, **options):
+        result = await sync_pair(*args, **options)
+        await berlin.cancel_demotion("data")
+        await put(berlin, b"later")
+        if demotes_again:
+            await berlin.demote("data")
+        return result
+
+    await berlin.demote("data")
+    monkeypatch.setattr(pair_driver, "sync_pair", sync_and_cancel)
+    with pytest.raises(PreconditionFailed):
+        await munich.promote("data")
+    assert await munich.role("data") == "mirror"
+
+
+@pytest.mark.parametrize("role", ["primary", "demoted", "mirror"])
+async def test_detaching_leaves_the_peer_as_it_is(sites, role) -> None:
+    await sites[0].add_mirror("data", peer="munich")
+    here, there = reversed(sites) if role == "mirror" else sites
+    if role == "demoted":
+        await here.demote("data")
+    before = await shown(there)
+    for _ in range(2):
+        await here.detach("data")
+    await put(here, b"independent")
+    with pytest.raises(PreconditionFailed):
+        await there.sync_mirror("data")
+    assert (await here.role("data"), await here.mirrors(), await shown(there)) == (None, [], before)
+
+
+async def test_second_mirror_is_refused_until_the_first_is_removed(sites) -> None:
+    berlin, munich = sites
+    with pytest.raises(AlreadyExists):
+        await munich.add_mirror("second", peer="berlin", remote="data")
+    with pytest.raises(NotFound):
+        await munich.bucket("second")
+    await munich.remove_mirror("data")
+    await munich.add_mirror("second", peer="berlin", remote="data")
+    await berlin.demote("data")
+    await munich.promote("second")
+    await munich.remove_mirror("second")
+    with pytest.raises(PreconditionFailed):
+        await munich.add_mirror("data", peer="berlin")
+    assert (await shown(munich, "second"), await munich.role("data")) == (("primary", b"first"), "mirror")
+
+
+async def test_mirror_in_a_third_store_replaces_only_a_lost_one(sites, stores, tmp_path) -> None:
+    berlin, munich = sites
+    await berlin.add_mirror("data", peer="munich")
+    async with open_site(stores, tmp_path / "hamburg", "berlin") as hamburg:
+        session = berlin.session("data")
+        await mirror_control.record_report(session, MirrorReport(1.0, "primary", "mirror"), SECONDS)
+        with pytest.raises(AlreadyExists):
+            await hamburg.add_mirror("data", peer="berlin")
+        await mirror_control.record_report(session, MirrorReport(2.0, "primary", error="down"), SECONDS)
+        await hamburg.add_mirror("data", peer="berlin")
+        await berlin.demote("data")
+        for command in (munich.sync_mirror, munich.promote):
+            with pytest.raises(PreconditionFailed):
+                await command("data")
+        await hamburg.promote("data")
+        assert (await shown(hamburg), await shown(munich)) == (("primary", b"first"), ("mirror", b"first"))
