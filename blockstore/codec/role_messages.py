@@ -53,8 +53,11 @@ class RoleState(WireStruct, frozen=True, tag=204):
 
         A demoted volume skips twice as far as a mirror, so that the sequences of the two sites stay distinct
         even if both are promoted by force. The gap starts no lower than the generation, which a mirror may
-        follow before it has copied any of it.
+        follow before it has copied any of it. After a handover, the next generation lies between those of
+        the peer's forced promotions as a mirror and as a demoted volume, and so does the gap.
         """
         if self.is_forcing:
             return self.until
+        if self.is_handed_over:
+            return self.until + FORCE_GAP * 3 // 2
         return max(self.until, self.promoted_at) + FORCE_GAP * (2 if self.role == DEMOTED else 1)

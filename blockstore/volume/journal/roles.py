@@ -84,7 +84,11 @@ def _begin(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
 def _force(state: RoleState, record: RoleRecord, sequence: int) -> RoleState:
     _require_role(state, "be promoted", DEMOTED, MIRROR)
     _require_first_copy(state)
-    _require(record.number == state.forced_until, "A transfer began during the promotion. Try again.")
+    released_until = replace(state, is_handed_over=False).forced_until  # Release 0.3.0 knows no handover.
+    _require(
+        record.number in (state.forced_until, released_until),
+        "A transfer began during the promotion. Try again.",
+    )
     return replace(state, until=record.number, is_forcing=True)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -138,7 +139,10 @@ async def test_failback_after_force_between_follow_and_transfer(store: aio.Store
     assert (await source.get("key"), await (await source.at("diverged-3")).get("key")) == (b"b", b"a")
 
 
-async def test_demoted_sites_that_are_both_forced_keep_their_writes(store: aio.Store) -> None:
+@pytest.mark.parametrize("has_handover", [True, False], ids=["current", "0.3.0"])
+async def test_demoted_sites_that_are_both_forced_keep_their_writes(store, monkeypatch, has_handover) -> None:
+    if not has_handover:
+        monkeypatch.setattr(volume_roles, "hand_over", AsyncMock())
     source = await store.create_bucket("a")
     a, b = await mirror(store, "bucket")
     await demote(a)
@@ -146,12 +150,18 @@ async def test_demoted_sites_that_are_both_forced_keep_their_writes(store: aio.S
     await demote(b)
     for session in (b, a):
         await force_promote(session)
-        for _ in range(20):  # Both sites skip the same gap, so their sequences overlap.
+        for _ in range(20):  # Without a handover, both sites skip the same gap.
             await (await store.bucket(session.name)).put("key", session.name.encode())
-    with pytest.raises(PreconditionFailed):
-        await sync(b, a)
+    if not has_handover:
+        with pytest.raises(PreconditionFailed):
+            await sync(b, a)
+        assert await held(a) == ["diverged-3"]
+        assert (await source.get("key"), await (await store.bucket("b")).get("key")) == (b"a", b"b")
+        await demote(b)
+        await force_promote(b)
+    await sync(b, a)
     assert await held(a) == ["diverged-3"]
-    assert (await source.get("key"), await (await store.bucket("b")).get("key")) == (b"a", b"b")
+    assert (await source.get("key"), await (await source.at("diverged-3")).get("key")) == (b"b", b"a")
 
 
 async def test_delayed_follow_keeps_newer_diverged_writes(store: aio.Store, monkeypatch) -> None:

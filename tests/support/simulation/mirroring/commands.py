@@ -121,8 +121,8 @@ class Operator:
             assert await self._run_command(site, command)
         await self._observe(first)
         # Each seed favors other commands, so that long runs without one of them occur too.
-        weights = [weight * rng.choice([0.2, 1, 1]) for weight in COMMANDS.values()]
-        restore_chance = rng.choice([0, 0.08, 0.15])
+        weights = [weight * rng.choice([0.1, 1]) for weight in COMMANDS.values()]
+        restore_chance = rng.choice([0, 0.1, 0.15, 0.2])
         for _ in range(N_STEPS):
             site = rng.choice(self._sites)
             if not self._images[site] or rng.random() < 0.15:
@@ -131,10 +131,14 @@ class Operator:
                 await self._use(site, partial(self._write, self._states[site]))
                 if rng.random() < 0.6:
                     await self._run_command(site.peer, sync, self._draw_fault(sync))
+            [command] = rng.choices(list(COMMANDS), weights)
             if rng.random() < restore_chance:
                 await self._restore(site)
-            [command] = rng.choices(list(COMMANDS), weights)
+                command = rng.choice([command, demote])
             await self._run_command(site, command, self._draw_fault(command))
+            if command is demote and rng.random() < 0.7:  # Otherwise, both sites would mostly be read-only.
+                site, command = rng.choice([(site, force), (site, cancel), (site.peer, promote)])
+                await self._run_command(site, command, self._draw_fault(command))
             if rng.random() < 0.3:
                 await self._resume()
         await self._resume()
