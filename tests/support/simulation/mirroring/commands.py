@@ -35,7 +35,7 @@ from tests.support.simulation.product_log import capture_product_log
 from tests.support.simulator.scheduler import run_simulated
 from tests.support.simulator.world import TraceListener
 
-N_STEPS = 40
+N_STEPS = 30
 
 
 async def add(peer, local) -> None:
@@ -125,9 +125,9 @@ class Operator:
         restore_chance = rng.choice([0, 0.1, 0.15, 0.2])
         for _ in range(N_STEPS):
             site = rng.choice(self._sites)
-            if not self._images[site] or rng.random() < 0.15:
+            if not self._images[site] or rng.random() < 0.4:
                 self._images[site].append([disk.backup() for disk in self._disks(site)])
-            if not self._states[site].role.is_read_only and rng.random() < 0.6:
+            if not self._states[site].role.is_read_only and rng.random() < 0.8:
                 await self._use(site, partial(self._write, self._states[site]))
                 if rng.random() < 0.6:
                     await self._run_command(site.peer, sync, self._draw_fault(sync))
@@ -139,6 +139,8 @@ class Operator:
             if command is demote and rng.random() < 0.7:  # Otherwise, both sites would mostly be read-only.
                 site, command = rng.choice([(site, force), (site, cancel), (site.peer, promote)])
                 await self._run_command(site, command, self._draw_fault(command))
+            if command in (force, promote) and rng.random() < 0.6:
+                await self._run_command(site.peer, sync)
             if rng.random() < 0.3:
                 await self._resume()
         await self._resume()
@@ -268,7 +270,9 @@ class Operator:
         [node] = site.cluster.nodes
         site.cluster.kill(node, power=True)
         await node.machine.ended()
-        for disk, backup in zip(self._disks(site), self._rng.choice(self._images[site]), strict=True):
+        images = self._images[site]
+        image = images[-1] if self._rng.random() < 0.6 else self._rng.choice(images)
+        for disk, backup in zip(self._disks(site), image, strict=True):
             disk.restore(backup)
         site.cluster.start(node)
         self._states[site], self._may_split = SiteState(), True
