@@ -38,6 +38,7 @@ def add_mirror_from_backup(
     every: float,
     policy: str | None,
     progress: Callable[[int, int], None] | None,
+    delete_snapshots_after: float | None = None,
     timeout: TimeLimit = OPERATION_SECONDS,
 ) -> SeededMirror:
     """Implement `Store.add_mirror_from_backup`."""
@@ -48,7 +49,9 @@ def add_mirror_from_backup(
 
     first_copy = FirstCopy(partial(open_backup_values, repository), report)
     status = bridge.run(
-        lambda store: store._add_mirror(name, peer, remote, every, policy, timeout, first_copy)
+        lambda store: store._add_mirror(
+            name, peer, remote, every, policy, timeout, first_copy, delete_snapshots_after
+        )
     )
     result = first_copy.result
     return SeededMirror(status, result.local_bytes if result else 0, result.fetched_bytes if result else 0)

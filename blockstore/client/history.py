@@ -14,11 +14,13 @@ from typing import Self
 from blockstore.client.equality import compare_values, may_be_equal
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import (
     ChangePage,
     KeyHistory,
     KeyVersion,
     ListChanges,
+    SnapshotAlias,
     SnapshotCreate,
     SnapshotList,
     SnapshotRecord,
@@ -85,6 +87,23 @@ async def take_snapshot(
         for record in await fetch_snapshots(session, timeout):
             if record.name == name:
                 return record  # If there is no match, it was just deleted. Try again.
+
+
+async def alias_snapshot(
+    session: VolumeSession, existing: SnapshotRecord, name: str, timeout: TimeLimit
+) -> SnapshotRecord:
+    """Atomically give a snapshot a second name with the same sequence and time, but without its hold.
+
+    The call can be repeated, and works on a read-only volume.
+
+    Raises:
+        NotFound: The snapshot was deleted.
+        PreconditionFailed: Its name now belongs to another snapshot.
+        AlreadyExists: `name` belongs to a snapshot with another sequence.
+        InvalidRequest: The cluster is below feature level 6.
+    """
+    await session.cluster.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "second names for snapshots", timeout)
+    return await session.request(SnapshotAlias(existing.name, existing.sequence, name), timeout)
 
 
 async def take_safety_snapshot(

@@ -8,12 +8,13 @@ Unavailable if the timeout expired, in which case they may or may not have happe
 
 from __future__ import annotations
 
+import math
 from typing import TypeVar
 
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS, LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.general_messages import Request, WireStruct, check_fields
 from blockstore.codec.messages import (
     ChangeMirror,
@@ -73,6 +74,15 @@ async def fetch_peer_access(cluster: ClusterSession, name: str, timeout: TimeLim
     return await _send(cluster, FetchPeerAccess(name), timeout)
 
 
+async def check_deletion_delay(cluster: ClusterSession, delay: float | None, timeout: TimeLimit) -> None:
+    """Raise InvalidRequest unless the cluster accepts this value of `delete_snapshots_after`."""
+    if delay is None or delay == math.inf:
+        return
+    if isinstance(delay, bool) or not isinstance(delay, int | float) or not delay >= 0:
+        raise InvalidRequest(f"The delay for deleting snapshots must be 0 seconds or more, not {delay!r}.")
+    await cluster.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "deleting mirrored snapshots", timeout)
+
+
 async def add_mirror(
     session: OwnerSession,
     peer: str,
@@ -80,6 +90,7 @@ async def add_mirror(
     timeout: TimeLimit,
     *,
     interval_seconds: float = MIRROR_INTERVAL_SECONDS,
+    delete_snapshots_after: float | None = None,
 ) -> None:
     """Pair the local volume with the volume `remote` of a peer, or change the interval of that pair.
 
@@ -90,7 +101,9 @@ async def add_mirror(
     if not peer:
         raise InvalidRequest("A mirror needs the name of a peer. `blockstore peer list` shows them.")
     cluster, volume = session.cluster, await _fetch_volume_id(session, timeout)
-    message = ChangeMirror(volume, peer, cluster.next_request(), remote, float(interval_seconds))
+    await check_deletion_delay(cluster, delete_snapshots_after, timeout)
+    delay = None if delete_snapshots_after is None else float(delete_snapshots_after)
+    message = ChangeMirror(volume, peer, cluster.next_request(), remote, float(interval_seconds), delay)
     await _send(cluster, message, timeout)
 
 

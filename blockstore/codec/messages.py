@@ -193,6 +193,7 @@ WireMessage = (
     | HoldChanges | ChangeKeys | Watch | WatchResponse | JoinKeys | SkipSequences
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
+    | SnapshotAlias | ReviseSnapshots
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

@@ -22,6 +22,8 @@ class MirrorReport(WireStruct, frozen=True):
     error: str = ""  # Why the last cycle failed. Empty if it succeeded.
     is_one_way: bool = False  # The peer has no mirror record, so it would not notice a forced promotion.
     diverged: tuple[str, ...] = ()  # The local snapshots that hold diverged writes.
+    n_snapshots: int = 0  # The number of local snapshots.
+    reused_name: str = ""  # A snapshot name that has older data here than the peer last gave it.
 
 
 class PeerView(WireStruct, frozen=True):
@@ -46,6 +48,7 @@ class MirrorView(WireStruct, frozen=True):
     since: float  # The Unix time at which the mirror was added.
     report: MirrorReport | None
     lag_seconds: float | None  # The age of `report.equal_at`. None before the first copy is complete.
+    delete_snapshots_after: float | None = None  # In seconds. None keeps snapshots that the peer deleted.
 
 
 class Mirrors(WireStruct, frozen=True, tag=237):
@@ -81,6 +84,7 @@ class ChangeMirror(Request[Ok], frozen=True, tag=239):
     request: RequestId
     remote: str = ""
     interval_seconds: float = 0.0
+    delete_snapshots_after: float | None = None  # None changes nothing, and infinity turns it off. Level 6.
 
 
 class RecordMirrorReport(Request[Ok], frozen=True, tag=240):

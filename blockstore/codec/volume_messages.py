@@ -129,6 +129,8 @@ HIDDEN = b"\0"
 
 Only a listing with this prefix shows them. No user-visible name begins with it.
 """
+UNDO_LOG, UNDO_LOG_END = HIDDEN + b"e", HIDDEN + b"f"
+"""The range of expiry's undo records, which are the only hidden keys that are mirrored."""
 FIRST_VISIBLE_KEY = b"\1"
 """The smallest key that is not hidden."""
 
@@ -263,6 +265,19 @@ class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):
     is_undo: bool = False  # The session is undoing its own snapshot, which the role `edit` may do.
 
 
+NO_HOLD, LOCAL_HOLD, SEEN_HOLD, CONFIRMED_HOLD = 0, 1, 2, 3
+"""The origin of a hold. A seen hold is the source's. A confirmed one also precedes the published state."""
+
+
+class SnapshotNote(WireStruct, frozen=True):
+    """What a mirror has recorded about one of its snapshots (docs/design/copier.md). Level 6."""
+
+    is_copied: bool = False  # The source had the snapshot, and continuity has been proven ever since.
+    hold: int = NO_HOLD
+    is_deleted: bool = False  # The source has deleted it.
+    waiting_since: tuple[float, float] | None = None  # The cluster times of the mirror and the source.
+
+
 class SnapshotRecord(WireStruct, frozen=True, tag=43):
     """The description of a snapshot."""
 
@@ -272,6 +287,38 @@ class SnapshotRecord(WireStruct, frozen=True, tag=43):
     held: bool = False  # A hold prevents deletion.
     keys: int = -1  # The number of keys, or -1 if an early release took the snapshot.
     scheduled: bool = False  # Taken by a schedule, which also deletes it.
+    note: SnapshotNote | None = None
+
+
+class SnapshotAlias(VolumeRequest[SnapshotRecord], frozen=True, tag=207):
+    """An idempotent request to give the snapshot with this name and sequence a second name. Level 6."""
+
+    name: str
+    sequence: int
+    alias: str
+
+
+class SnapshotRevision(WireStruct, frozen=True):
+    """A new name, hold or note for the snapshot `old`, or its deletion if `new` is None."""
+
+    old: SnapshotRecord
+    new: SnapshotRecord | None
+
+
+REVISIONS_MAX = 100
+
+
+class ReviseSnapshots(VolumeRequest[Ok], frozen=True, tag=208):
+    """A request to atomically revise the snapshots of a mirror. Needs level 6.
+
+    It fails with PreconditionFailed unless the generation, the published state and every `old` are current.
+    With `is_handover`, the volume must have been handed over instead, and only notes can change.
+    """
+
+    generation: int
+    published: int
+    revisions: tuple[SnapshotRevision, ...]
+    is_handover: bool = False
 
 
 class SnapshotCreate(VolumeRequest[SnapshotRecord], frozen=True, tag=40):
@@ -602,7 +649,7 @@ class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
     step: str
     number: int = 0  # The transfer's target. For `follow`, the peer's `promoted_at`.
     lineage: int = 0
-    generation: int = 0
+    generation: int = 0  # For `publish`, 0 unless the source is proven to continue the published state.
     name: str = (
         ""  # The snapshot that `publish` or `demote` takes, or the partner in `adopt` and `hand-over`.
     )
@@ -650,5 +697,7 @@ VolumeOp = (
     | FetchRole
     | ChangeRole
     | WriteMirrored
+    | SnapshotAlias
+    | ReviseSnapshots
 )
 """The requests that an owner handles."""

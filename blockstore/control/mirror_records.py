@@ -7,11 +7,12 @@ Adding a mirror rewrites its peer's record, so that a concurrent removal of the 
 
 from __future__ import annotations
 
+import math
 import re
 
 from msgspec.structs import replace
 
-from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS, LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.files.control_record import DELETED, MirrorRecord, PeerRecord, Transaction, VolumeRecord
 from blockstore.codec.messages import (
     ChangeMirror,
@@ -50,7 +51,7 @@ def list_mirrors(views: Views, volume: VolumeId, now: float) -> Mirrors:
     mirrors = tuple(
         MirrorView(
             local.name, record.volume, local.kind, record.peer, record.remote, record.interval_seconds,
-            record.since, record.report, find_lag(record, now),
+            record.since, record.report, find_lag(record, now), record.delete_snapshots_after,
         )
         for record in ((views.mirror(volume),) if volume else views.mirrors())
         if record is not None and (local := views.volume(record.volume)) is not None
@@ -121,6 +122,13 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
     else:
         what = f"mirror of volume {volume.name!r} with {existing.remote!r} at peer {existing.peer!r}"
         raise AlreadyExists(what, "mirror", volume.name)
+    if (delay := message.delete_snapshots_after) == math.inf:
+        record = replace(record, delete_snapshots_after=None)
+    elif delay is not None:
+        views.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "deleting mirrored snapshots")
+        if not delay >= 0:
+            raise InvalidRequest("The delay for deleting snapshots must be 0 seconds or more.")
+        record = replace(record, delete_snapshots_after=delay)
     if record == existing:
         return None
     draft.rely_on(name_key(volume.name))
@@ -132,7 +140,7 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
 def record_report(views: Views, message: RecordMirrorReport) -> Transaction | None:
     """Build a transaction that stores a report. Return None if the volume has no mirror record."""
     report = message.report
-    amounts = report.pending_bytes, report.copied_bytes, report.bytes_per_second
+    amounts = report.pending_bytes, report.copied_bytes, report.bytes_per_second, report.n_snapshots
     if not (
         all(0 <= time < TIME_MAX for time in (report.time, report.equal_at))
         and all(0 <= amount < 2**63 for amount in amounts)
@@ -144,6 +152,7 @@ def record_report(views: Views, message: RecordMirrorReport) -> Transaction | No
         return None
     diverged = tuple(name[:64] for name in report.diverged[:DIVERGED_MAX])
     report = replace(report, error=report.error[:ERROR_CHARS_MAX], diverged=diverged)
+    report = replace(report, reused_name=report.reused_name[:128])
     draft = TransactionBuilder(views)
     draft.put(mirror_key(message.volume), replace(existing, report=report))
     return draft.finish(message.request)

@@ -59,7 +59,13 @@ class PeerJob:
             while True:
                 with suppress(BlockStoreError):  # Without a leader, the known mirrors continue.
                     listed = {
-                        (view.volume, view.remote, view.interval_seconds, view.since): view
+                        (
+                            view.volume,
+                            view.remote,
+                            view.interval_seconds,
+                            view.since,
+                            view.delete_snapshots_after,
+                        ): view
                         for view in await mirror_control.fetch_mirrors(self._cluster, OPERATION_SECONDS)
                         if view.peer == self._peer
                     }

@@ -13,7 +13,8 @@ from random import Random
 
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.codec.role_messages import NOTHING_PUBLISHED
-from blockstore.volume.serving.authorization import is_mirroring_snapshot, is_temporary_snapshot
+from blockstore.codec.snapshot_slots import is_mirroring_snapshot
+from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 NAME_CHARACTERS_MAX = 128
 

@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import HIDDEN, Entry
+from blockstore.codec.messages import HIDDEN, UNDO_LOG, Entry
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import KiB
@@ -23,7 +23,6 @@ from blockstore.models.expiry_rules import Expiry
 
 FENCE_KEY: Final = HIDDEN + b"d"
 """Every batch of a pass requires this key to be unchanged. Deleting it stops all running passes."""
-UNDO_LOG: Final = HIDDEN + b"e"
 SEPARATOR: Final = b"/"
 UNDO_VERSION: Final = 1
 UNDO_SECONDS: Final = 86_400.0

@@ -75,9 +75,18 @@ class _Duration(click.ParamType):  # type: ignore[type-arg]  # generic since cli
         return seconds
 
 
+class _DurationOrNever(_Duration):
+    """A length of time in seconds, which is infinite for `never`."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> float:
+        """Parse `never` or a duration."""
+        return math.inf if value == "never" else super().convert(value, param, ctx)
+
+
 BYTES = _Size(rounds_up=False)
 """For offsets and lengths, where rounding would overwrite or discard bytes that the user did not name."""
 
 DEVICE_SIZE = _Size(rounds_up=True)
 MEMORY_SIZE = _Size(rounds_up=True)
 DURATION = _Duration()
+DURATION_OR_NEVER = _DurationOrNever()

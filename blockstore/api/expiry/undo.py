@@ -18,6 +18,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import (
     ABSENT,
+    UNDO_LOG,
     ChangeKeys,
     Entry,
     KeyMutation,
@@ -31,7 +32,6 @@ from blockstore.models.expiry_results import ExpiryUndone
 from blockstore.models.expiry_rules import RULES_MAX, StoredRule
 from blockstore.models.expiry_undo import (
     SEPARATOR,
-    UNDO_LOG,
     UNDO_SECONDS,
     UndoRecord,
     decode_undo_record,

@@ -101,6 +101,7 @@ class MirrorMethods(StoreBase):
         remote: str | None = None,
         every: float = MIRROR_INTERVAL_SECONDS,
         policy: str | None = None,
+        delete_snapshots_after: float | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> MirrorStatus:
         """Pair a volume with a volume of a peer. The store then copies in the background.
@@ -115,13 +116,18 @@ class MirrorMethods(StoreBase):
             remote: The name of the volume at the peer. Defaults to `name`.
             every: The interval between cycles, in seconds.
             policy: The storage policy of a new local volume. Defaults to this store's default policy.
+            delete_snapshots_after: Delete a copied snapshot this many seconds after the primary has, and let
+                a reused name mean the newest snapshot. `math.inf` turns this off, as it is for a new mirror.
+                None keeps the current setting.
 
         Raises:
             NotFound: The peer or its volume does not exist.
             AlreadyExists: An unrelated local volume with data or snapshots has the name, or the peer's volume
                 has another mirror. Nothing was changed.
         """
-        return await self._add_mirror(name, peer, remote, every, policy, timeout)
+        return await self._add_mirror(
+            name, peer, remote, every, policy, timeout, None, delete_snapshots_after
+        )
 
     async def _add_mirror(
         self,
@@ -132,6 +138,7 @@ class MirrorMethods(StoreBase):
         policy: str | None,
         timeout: TimeLimit,
         first_copy: FirstCopy | None = None,
+        delete_snapshots_after: float | None = None,
     ) -> MirrorStatus:
         from blockstore.api.volumes import mirrors
         from blockstore.client import mirror_control
@@ -142,9 +149,18 @@ class MirrorMethods(StoreBase):
             raise InvalidRequest(
                 f"The interval of a mirror must be between 1 second and 7 days, not {every!r}."
             )
+        await mirror_control.check_deletion_delay(self._cluster, delete_snapshots_after, timeout)
         access = await mirror_control.fetch_peer_access(self._cluster, peer, timeout)
         await mirrors.add_mirror(
-            self._cluster, name, access, remote or name, policy or "", every, timeout, first_copy
+            self._cluster,
+            name,
+            access,
+            remote or name,
+            policy or "",
+            every,
+            timeout,
+            first_copy,
+            delete_snapshots_after,
         )
         record = await mirror_control.fetch_mirror(await self._find_session(name, timeout), timeout)
         if record is None:

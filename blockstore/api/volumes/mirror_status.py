@@ -58,6 +58,8 @@ class MirrorStatus:
         error: Why the last cycle failed, or None.
         is_one_way: The peer has not added the mirror, so it would not notice a forced promotion.
         diverged: The local snapshots that keep the state from before the peer's forced promotion.
+        delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the primary, or
+            None if it is kept.
     """
 
     name: str
@@ -75,6 +77,7 @@ class MirrorStatus:
     error: str | None
     is_one_way: bool
     diverged: tuple[str, ...]
+    delete_snapshots_after: float | None = None
 
 
 @public("blockstore")
@@ -153,4 +156,5 @@ async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: Tim
         error or None,
         report.is_one_way,
         diverged,
+        record.delete_snapshots_after,
     )

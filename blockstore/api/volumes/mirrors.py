@@ -109,6 +109,7 @@ async def add_mirror(
     interval_seconds: float,
     timeout: TimeLimit,
     first_copy: FirstCopy | None = None,
+    delete_snapshots_after: float | None = None,
 ) -> None:
     """Pair a local volume with a peer's, and create the local one if necessary.
 
@@ -143,7 +144,12 @@ async def add_mirror(
             )
             first_copy.result = synced.cycle
         await mirror_control.add_mirror(
-            local, access.peer.name, remote, timeout, interval_seconds=interval_seconds
+            local,
+            access.peer.name,
+            remote,
+            timeout,
+            interval_seconds=interval_seconds,
+            delete_snapshots_after=delete_snapshots_after,
         )
 
     await _run_with_peer(cluster, access, add, timeout)

@@ -352,6 +352,7 @@ class MirrorRecord(_Record, frozen=True, tag=54):
     interval_seconds: float
     since: float  # Unix time.
     report: MirrorReport | None = None
+    delete_snapshots_after: float | None = None  # In seconds. Set from level 6 on.
 
 
 class ArchiveRecord(_Record, frozen=True, tag=59):

@@ -31,7 +31,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Extent, KeyMutation, KeyWrite, Placement
+from blockstore.codec.messages import Extent, KeyMutation, KeyWrite, Placement, SnapshotRevision
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, RequestId
 
@@ -77,6 +77,31 @@ class SnapshotCreateRecord(_Record, frozen=True, tag=3):
     name: str
     created: float
     scheduled: bool = False  # Taken by a schedule, which may also delete it.
+
+
+class ReservedSnapshotRecord(SnapshotCreateRecord, frozen=True, tag=61):
+    """The creation of a snapshot that may use a slot reserved for mirroring. Written from level 6 on."""
+
+
+class SnapshotAliasRecord(_Record, frozen=True, tag=62):
+    """A second name for a snapshot. Written from level 6 on."""
+
+    request: RequestId
+    settled: int
+    name: str
+    sequence: int
+    alias: str
+
+
+class RevisionRecord(_Record, frozen=True, tag=63):
+    """A change of a mirror's snapshots, with the fields of `ReviseSnapshots`. Written from level 6 on."""
+
+    request: RequestId
+    settled: int
+    generation: int
+    published: int
+    revisions: tuple[SnapshotRevision, ...]
+    is_handover: bool
 
 
 class SnapshotDeleteRecord(_Record, frozen=True, tag=4):
@@ -221,7 +246,7 @@ class RoleRecord(_Record, frozen=True, tag=59):
     generation: int = 0
     name: str = ""
     created: float = 0.0
-    was_forced: bool = False
+    was_forced: bool = False  # For `publish` and `demote`: the step needs no free slot. Level 6.
     own_generation: int = 0
 
 
@@ -382,6 +407,12 @@ class AuditedRoleRecord(RoleRecord, frozen=True, tag=60):
     stamp: AuditStamp = _NO_STAMP
 
 
+class AuditedRevisionRecord(RevisionRecord, frozen=True, tag=64):
+    """A revision that deletes snapshots or releases holds. Written from level 6 on."""
+
+    stamp: AuditStamp = _NO_STAMP
+
+
 AuditedRecord = (
     AuditedDeleteRecord
     | AuditedBatchRecord
@@ -391,6 +422,7 @@ AuditedRecord = (
     | AuditedRestoreRecord
     | AuditedSettingRecord
     | AuditedRoleRecord
+    | AuditedRevisionRecord
 )
 
 AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
@@ -402,6 +434,7 @@ AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
     ExactRestoreRecord: AuditedRestoreRecord,
     SettingRecord: AuditedSettingRecord,
     RoleRecord: AuditedRoleRecord,
+    RevisionRecord: AuditedRevisionRecord,
 }
 """The audited variant of each record type that has one."""
 
@@ -423,6 +456,9 @@ RequestRecord = (
     | SettingRecord
     | RoleRecord
     | MirroredChangeRecord
+    | ReservedSnapshotRecord
+    | SnapshotAliasRecord
+    | RevisionRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""

@@ -9,13 +9,14 @@ from typing import Final, TypeVar
 
 from blockstore.codec.csi_record import CsiSnapshotRecord, CsiVolumeRecord
 from blockstore.codec.messages import SnapshotRecord, VolumeView
+from blockstore.codec.snapshot_slots import is_mirroring_snapshot
 from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import CapacityRange
 from blockstore.gateway.csi.names import VolumeHandle
 from blockstore.placement.policy import Policy
 from blockstore.placement.target import parse_target
 from blockstore.volume.serving.audit import is_backup_snapshot
-from blockstore.volume.serving.authorization import is_mirroring_snapshot, is_temporary_snapshot
+from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 EntryT = TypeVar("EntryT")
 

@@ -38,11 +38,14 @@ from blockstore.codec.files.journal_record import (
     PlacedRecord,
     PutRecord,
     RequestRecord,
+    ReservedSnapshotRecord,
     RestoreRecord,
+    RevisionRecord,
     RoleRecord,
     SegmentedJoinRecord,
     SettingRecord,
     SkipRecord,
+    SnapshotAliasRecord,
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
@@ -68,6 +71,7 @@ from blockstore.codec.messages import (
     Granted,
     KeyMutation,
     Ok,
+    SnapshotNote,
     WriteResponse,
     condition_keys,
 )
@@ -75,6 +79,7 @@ from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
 from blockstore.codec.quota import Quota, decode_quota
 from blockstore.codec.role_messages import NOTHING_PUBLISHED, RoleState
 from blockstore.codec.segments import SEGMENTS, build_reference, is_segmented, segment_key
+from blockstore.codec.snapshot_slots import OWN_SNAPSHOTS_MAX, ROLE_SNAPSHOTS_MAX, SNAPSHOTS_MAX, find_limit
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,
@@ -96,6 +101,7 @@ from blockstore.volume.journal.quota import check_quota
 from blockstore.volume.journal.roles import check_transfer, choose_sequence, find_refusal, next_role
 from blockstore.volume.journal.segments import SegmentTracker
 from blockstore.volume.journal.sessions import SessionTable
+from blockstore.volume.journal.snapshot_notes import find_withdrawals, revise, with_hold
 from blockstore.volume.lsm.sorted_run import SortedRun
 from blockstore.volume.lsm.versioned_map import (
     FreedVersions,
@@ -106,12 +112,6 @@ from blockstore.volume.lsm.versioned_map import (
 
 VIEWS_MAX = 64
 """Limit for concurrent multi-page listings that each keep a consistent view."""
-
-SNAPSHOTS_MAX = 3_000
-"""All snapshots are listed in one response, which must fit a frame header."""
-
-ROLE_SNAPSHOTS_MAX = SNAPSHOTS_MAX + 16
-"""A volume at the limit can still be demoted and receive transfers."""
 
 ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
@@ -262,7 +262,8 @@ class VolumeState:
         if isinstance(record, DeleteRecord):
             return self._delete(record, sequence)
         if isinstance(record, SnapshotCreateRecord):
-            self._check_new_snapshot(record.name, SNAPSHOTS_MAX)
+            is_reserved = isinstance(record, ReservedSnapshotRecord)
+            self._check_new_snapshot(record.name, find_limit(record.name) if is_reserved else SNAPSHOTS_MAX)
             role = self.role
             if role.published == NOTHING_PUBLISHED:
                 raise PreconditionFailed("A mirror cannot have snapshots until its first copy is complete.")
@@ -283,7 +284,7 @@ class VolumeState:
         if isinstance(record, ChangeRecord):
             return self._change(record, sequence, chunk, value_offset)
         if isinstance(record, SnapshotHoldRecord):
-            held = msgspec.structs.replace(self._snapshot(record.name), held=record.held)
+            held = with_hold(self._snapshot(record.name), record.held, self.role)
             self.snapshots[record.name] = held
             return held
         if isinstance(record, RestoreRecord):
@@ -294,6 +295,13 @@ class VolumeState:
             return self._change_setting(record)
         if isinstance(record, RoleRecord):
             return self._change_role(record, sequence)
+        if isinstance(record, SnapshotAliasRecord):
+            return self._alias_snapshot(record)
+        if isinstance(record, RevisionRecord):
+            self.snapshots = revise(self.snapshots, self.role, record)
+            self.history_to_purge |= any(revision.new is None for revision in record.revisions)
+            self._note_snapshots()
+            return _OK
         if isinstance(record, AnchorRecord):
             return self._set_anchor(record, sequence)
         if isinstance(record, AnchorFixedRecord):
@@ -574,6 +582,18 @@ class VolumeState:
                 f"A volume can have at most {SNAPSHOTS_MAX:,} snapshots. Delete some snapshots first."
             )
 
+    def _alias_snapshot(self, record: SnapshotAliasRecord) -> SnapshotAnswer:
+        """Give a snapshot a second name, without its hold, schedule and note."""
+        alias = self.snapshots.get(record.alias)
+        if alias is None or alias.sequence != record.sequence:
+            original = self._snapshot(record.name)
+            if original.sequence != record.sequence:
+                raise PreconditionFailed(f"The name {record.name!r} now belongs to another snapshot.")
+            self._check_new_snapshot(record.alias, find_limit(record.alias))
+            alias = SnapshotAnswer(record.alias, original.sequence, original.created, keys=original.keys)
+            self.snapshots[record.alias] = alias
+        return alias
+
     # --- roles
 
     def role_after(self, record: RoleRecord, sequence: int) -> RoleState:
@@ -591,9 +611,8 @@ class VolumeState:
         existing = self.snapshots.get(record.name)
         is_named = existing is not None and existing.sequence == role.published
         if not is_named and (record.step == "publish" or (record.step == "demote" and is_new)):
-            self._check_new_snapshot(record.name, ROLE_SNAPSHOTS_MAX)
-            snapshot = SnapshotAnswer(record.name, role.published, record.created, keys=role.n_keys)
-            self.snapshots[record.name] = snapshot
+            self._name_published(record, role)
+        self.snapshots.update(find_withdrawals(self.snapshots, previous, record))
         if is_new and record.step in ("follow", "publish"):
             self.changed = role.published
             self.history_to_purge = True
@@ -603,6 +622,18 @@ class VolumeState:
         self._note_snapshots()
         self._note_quota()
         return _OK
+
+    def _name_published(self, record: RoleRecord, role: RoleState) -> None:
+        """Take the snapshot of a step. The role retains the state even if all reserved slots are in use."""
+        is_reserved = record.was_forced
+        if is_reserved and len(self.snapshots) >= OWN_SNAPSHOTS_MAX:
+            return
+        self._check_new_snapshot(record.name, OWN_SNAPSHOTS_MAX if is_reserved else ROLE_SNAPSHOTS_MAX)
+        is_copied = record.step == "publish" and record.generation == role.generation and not is_reserved
+        note = SnapshotNote(is_copied=True) if is_copied else None
+        self.snapshots[record.name] = SnapshotAnswer(
+            record.name, role.published, record.created, keys=role.n_keys, note=note
+        )
 
     def _write_mirrored(self, record: MirroredChangeRecord, chunk: ChunkId, value_offset: int) -> Result:
         """Apply a write of a transfer atomically. Repeating it has no effect."""

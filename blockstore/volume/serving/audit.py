@@ -27,6 +27,7 @@ from blockstore.codec.files.journal_record import (
     AuditedDeleteRecord,
     AuditedHoldRecord,
     AuditedRecord,
+    AuditedRevisionRecord,
     AuditedRoleRecord,
     AuditedSettingRecord,
     AuditedSnapshotDeleteRecord,
@@ -43,16 +44,19 @@ from blockstore.codec.messages import (
     KeyMutation,
     KeyWrite,
     Restore,
+    ReviseSnapshots,
     SnapshotDelete,
     SnapshotHold,
     SnapshotRecord,
+    SnapshotRevision,
     VolumeCall,
     WriteMany,
 )
+from blockstore.codec.snapshot_slots import is_mirroring_snapshot
 from blockstore.ids import NodeId
 from blockstore.volume.journal.audit_outbox import OutboxEntry
 from blockstore.volume.journal.sessions import SessionTable
-from blockstore.volume.serving.authorization import is_mirroring_snapshot, is_temporary_snapshot
+from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 AUDITABLE_OPS: Final = (
     Delete,
@@ -63,6 +67,7 @@ AUDITABLE_OPS: Final = (
     Restore,
     ChangeSetting,
     ChangeRole,
+    ReviseSnapshots,
 )
 
 RUN_SECONDS_MAX: Final = 3_600.0
@@ -106,9 +111,15 @@ def is_backup_snapshot(name: str) -> bool:
 
 def is_snapshot_removal(op: object) -> bool:
     """Return True if the request deletes a snapshot that is not temporary, or releases a hold."""
+    if isinstance(op, ReviseSnapshots):
+        return any(map(_is_removal, op.revisions))
     if isinstance(op, SnapshotDelete):
         return not is_temporary_snapshot(op.name) and not is_mirroring_snapshot(op.name)
     return isinstance(op, SnapshotHold) and not op.held
+
+
+def _is_removal(revision: SnapshotRevision) -> bool:
+    return revision.new is None or (revision.old.held and not revision.new.held)
 
 
 def is_configuration(op: object) -> bool:
@@ -236,6 +247,9 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
             yield stamped("backup-snapshot", record.name, "released" if is_hold else "deleted")
         else:
             yield stamped("hold-released" if is_hold else "snapshot-deleted", record.name)
+    if isinstance(record, AuditedRevisionRecord):
+        for revision in filter(_is_removal, record.revisions):
+            yield stamped("snapshot-deleted" if revision.new is None else "hold-released", revision.old.name)
     if isinstance(record, AuditedSettingRecord):
         code = "quota-changed" if record.name == QUOTA_SETTING else "expiry-rules"
         yield stamped(code, record.name, "removed" if record.value is None else "set")

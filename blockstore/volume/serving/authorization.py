@@ -23,6 +23,8 @@ from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import (
     AcceptLoss,
     ChangeRole,
+    ReviseSnapshots,
+    SnapshotAlias,
     SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
@@ -30,6 +32,7 @@ from blockstore.codec.messages import (
     VolumeCall,
     WriteMirrored,
 )
+from blockstore.codec.snapshot_slots import is_mirroring_snapshot
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
@@ -51,17 +54,11 @@ UNDOABLE_MAX = 64
 """Limit for the snapshots of one volume that can be undone. Only one client at a time pauses a volume."""
 
 _TEMPORARY_NAME = re.compile(r"(copying|checking)-[0-9a-f]{16}")
-_MIRRORING_NAME = re.compile(r"mirror-([0-9a-f]{12}|(last|forced)-[0-9a-f]+)(\+[0-9a-f]+)?")
 
 
 def is_temporary_snapshot(name: str) -> bool:
     """Return True for the name of a snapshot that the library creates and deletes within one operation."""
     return _TEMPORARY_NAME.fullmatch(name) is not None
-
-
-def is_mirroring_snapshot(name: str) -> bool:
-    """Return True if mirroring took the snapshot. A name such as `mirror-test` belongs to a user."""
-    return _MIRRORING_NAME.fullmatch(name) is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,7 +87,9 @@ class VolumeAuthorizer:
             check_role(peer, f"releasing a hold ({op_name})", WRITERS)
         elif isinstance(op, ChangeRole):
             check_role(peer, f"changing a volume's role ({op_name})", _STEP_ROLES.get(op.step, OPERATORS))
-        elif isinstance(op, WriteMirrored | AcceptLoss):
+        elif isinstance(op, ReviseSnapshots) and op.is_handover:
+            check_role(peer, op_name, _STEP_ROLES["hand-over"])
+        elif isinstance(op, WriteMirrored | AcceptLoss | ReviseSnapshots | SnapshotAlias):
             check_role(peer, op_name, OPERATORS)
         elif isinstance(op, SnapshotDelete):
             is_undo = op.is_undo and self._may_undo(peer, message.request, op.name, snapshots, now)

@@ -9,12 +9,15 @@ import math
 from collections.abc import Sequence
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.feature_level import (
     LEVEL,
     LEVEL_WITH_EXACT_DIFFS,
     LEVEL_WITH_HANDOVERS,
     LEVEL_WITH_SEQUENCE_SKIPS,
+    LEVEL_WITH_SNAPSHOT_NOTES,
     LEVEL_WITH_VOLUME_ROLES,
 )
 from blockstore.codec.files.journal_record import (
@@ -26,19 +29,26 @@ from blockstore.codec.files.journal_record import (
     JournalRecord,
     MirroredChangeRecord,
     PutRecord,
+    ReservedSnapshotRecord,
     RestoreRecord,
+    RevisionRecord,
     RoleRecord,
     SegmentedJoinRecord,
     SettingRecord,
     SkipRecord,
+    SnapshotAliasRecord,
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
 )
 from blockstore.codec.messages import (
     ANY,
+    CONFIRMED_HOLD,
     HIDDEN,
+    NO_HOLD,
+    REVISIONS_MAX,
     SEQUENCE_SKIP_MAX,
+    UNDO_LOG,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
@@ -51,7 +61,9 @@ from blockstore.codec.messages import (
     LookupMany,
     Put,
     Restore,
+    ReviseSnapshots,
     SkipSequences,
+    SnapshotAlias,
     SnapshotCreate,
     SnapshotDelete,
     SnapshotHold,
@@ -62,6 +74,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, SEGMENTS, STAGED
+from blockstore.codec.snapshot_slots import is_kept_snapshot, is_mirroring_snapshot
 from blockstore.config import (
     BATCH_BYTES_MAX,
     BATCH_KEYS_MAX,
@@ -96,6 +109,8 @@ Write = (
     | SkipSequences
     | ChangeSetting
     | ChangeRole
+    | SnapshotAlias
+    | ReviseSnapshots
 )
 
 
@@ -125,6 +140,8 @@ def to_record(
             _check_level(level, LEVEL_WITH_VOLUME_ROLES)
             _check_change(op, call, payload)
             _check_mirrored(op)
+            if any(mutation.key.startswith(UNDO_LOG) for mutation in op.mutations):
+                _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
             return MirroredChangeRecord(
                 request, settled, op.mutations, (), (), op.until, op.sequences
             ), payload
@@ -134,7 +151,10 @@ def to_record(
             )
             _check_role_step(op)
             step = op.step, op.number, op.lineage, op.generation
-            details = op.name, op.created or wall, op.was_forced, op.own_generation
+            was_forced = op.was_forced
+            if op.step in ("publish", "demote"):
+                was_forced = level >= LEVEL_WITH_SNAPSHOT_NOTES and is_mirroring_snapshot(op.name)
+            details = op.name, op.created or wall, was_forced, op.own_generation
             return RoleRecord(request, settled, *step, *details), None
         case ChangeKeys():
             _check_change(op, call, payload)
@@ -148,7 +168,21 @@ def to_record(
             return join(request, settled, *value, op.expected, op.conditions, op.deletes), None
         case SnapshotCreate():
             _check_snapshot_name(op.name)
+            if level >= LEVEL_WITH_SNAPSHOT_NOTES and (
+                is_mirroring_snapshot(op.name) or is_kept_snapshot(op.name)
+            ):
+                return ReservedSnapshotRecord(request, settled, op.name, wall), None
             return SnapshotCreateRecord(request, settled, op.name, wall), None
+        case SnapshotAlias():
+            _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
+            _check_snapshot_name(op.alias)
+            return SnapshotAliasRecord(request, settled, op.name, op.sequence, op.alias), None
+        case ReviseSnapshots():
+            _check_level(level, LEVEL_WITH_SNAPSHOT_NOTES)
+            _check_revisions(op)
+            return RevisionRecord(
+                request, settled, op.generation, op.published, op.revisions, op.is_handover
+            ), None
         case Restore():
             _check_restore(op)
             restore = ExactRestoreRecord if level >= LEVEL_WITH_EXACT_DIFFS else RestoreRecord
@@ -175,7 +209,19 @@ def depends_on_level(op: object) -> bool:
     """Return True if `to_record` needs the cluster's feature level for this request."""
     if isinstance(op, Put):
         return op.key.startswith(STAGED)
-    return isinstance(op, (Restore, SkipSequences, JoinKeys, ChangeRole, WriteMirrored))
+    return isinstance(
+        op,
+        (
+            Restore,
+            SkipSequences,
+            JoinKeys,
+            ChangeRole,
+            WriteMirrored,
+            SnapshotCreate,
+            SnapshotAlias,
+            ReviseSnapshots,
+        ),
+    )
 
 
 def _check_level(level: int, required: int) -> None:
@@ -287,12 +333,32 @@ def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None
 
 def _check_mirrored(op: WriteMirrored) -> None:
     """Validate what a `WriteMirrored` request adds to `ChangeKeys`, and what it must omit."""
-    is_plain = all(change.expected == ANY and not change.key.startswith(HIDDEN) for change in op.mutations)
+    is_plain = all(
+        change.expected == ANY and (not change.key.startswith(HIDDEN) or change.key.startswith(UNDO_LOG))
+        for change in op.mutations
+    )
     if len(op.sequences) != len(op.mutations) or op.conditions or op.bounds or not is_plain:
         raise InvalidRequest(
             "Invalid request from the client: a mirrored write needs one sequence number per key, and cannot "
             "have conditions or internal keys."
         )
+
+
+def _check_revisions(op: ReviseSnapshots) -> None:
+    """Refuse to revise a kept snapshot, to delete one that is held or not copied, or to change any state."""
+    is_valid = 0 < len(op.revisions) <= REVISIONS_MAX
+    for revision in op.revisions:
+        old, new = revision.old, revision.new
+        is_valid &= not is_kept_snapshot(old.name)
+        if new is None:
+            is_valid &= not op.is_handover and not old.held and old.note is not None and old.note.is_copied
+        else:
+            _check_snapshot_name(new.name)
+            allowed = old if op.is_handover else replace(old, name=new.name, held=new.held)
+            is_valid &= new == replace(allowed, note=new.note)
+            is_valid &= new.note is None or NO_HOLD <= new.note.hold <= CONFIRMED_HOLD
+    if not is_valid:
+        raise InvalidRequest("Invalid request from the client: this change of snapshots is not allowed.")
 
 
 def _check_role_step(op: ChangeRole) -> None:

@@ -21,7 +21,7 @@ from blockstore_cli.output import (
     print_notice,
     print_result,
 )
-from blockstore_cli.quantities import DURATION
+from blockstore_cli.quantities import DURATION, DURATION_OR_NEVER
 from blockstore_cli.settings import CommandGroup, example, settings
 
 _yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
@@ -46,6 +46,12 @@ def mirror() -> None:
 @click.option("--peer", required=True, metavar="NAME", help="Peer that has the volumes.")
 @click.option("--every", type=DURATION, default="10s", show_default=True, help="Interval between cycles.")
 @click.option("--policy", help="Storage policy of new local volumes. Defaults to this store's policy.")
+@click.option(
+    "--delete-snapshots-after",
+    type=DURATION_OR_NEVER,
+    help="Delete a copied snapshot this long after the primary has, or `never`, as a new mirror does. If "
+    "omitted, the setting stays as it is.",
+)
 @click.option("--remote", metavar="NAME", help="Name of the volume at the peer, if it differs.")
 @click.option(
     "--from-backup", metavar="REPOSITORY", help="Make the first copy now, from a backup of the peer."
@@ -56,6 +62,7 @@ def add(
     peer: str,
     every: float,
     policy: str | None,
+    delete_snapshots_after: float | None,
     remote: str | None,
     from_backup: str | None,
     key_file: Path | None,
@@ -75,14 +82,21 @@ def add(
         for name in names:
             counts = {}
             if repository is None:
-                added = store.add_mirror(name, peer=peer, remote=remote, every=every, policy=policy)
+                added = store.add_mirror(
+                    name,
+                    peer=peer,
+                    remote=remote,
+                    every=every,
+                    policy=policy,
+                    delete_snapshots_after=delete_snapshots_after,
+                )
             else:
                 from blockstore.backup.first_copy import add_mirror_from_backup
 
                 with _show_progress() as progress:
                     added, counts["backup_bytes"], counts["fetched_bytes"] = add_mirror_from_backup(
                         store.bridge, repository, name, peer=peer, remote=remote, every=every, policy=policy,
-                        progress=progress,
+                        progress=progress, delete_snapshots_after=delete_snapshots_after,
                     )  # fmt: skip
             if added.role == "mirror":
                 text = f"{name} mirrors {added.remote} of {peer} every {format_duration(every)}."

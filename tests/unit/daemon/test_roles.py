@@ -50,6 +50,7 @@ ADMINS = """
 """
 ADMINS_AND_NODES = """
     Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
+    SnapshotAlias ReviseSnapshots
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
