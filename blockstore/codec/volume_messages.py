@@ -650,9 +650,7 @@ class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
     number: int = 0  # The transfer's target. For `follow`, the peer's `promoted_at`.
     lineage: int = 0
     generation: int = 0  # For `publish`, 0 unless the source is proven to continue the published state.
-    name: str = (
-        ""  # The snapshot that `publish` or `demote` takes, or the partner in `adopt` and `hand-over`.
-    )
+    name: str = ""  # The snapshot of `publish` and `demote`, or the partner of `adopt` and `hand-over`.
     created: float = 0.0  # The snapshot's Unix time, or 0 for now.
     was_forced: bool = False
     own_generation: int = 0  # For `follow`, the generation that the volume must be in, or 0 for any.

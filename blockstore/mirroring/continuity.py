@@ -89,3 +89,17 @@ def went_back(sign: str) -> PreconditionFailed:
 def kept_name(published: int) -> str:
     """Return the name of the snapshot that keeps a state which the source is not known to continue."""
     return f"unverified-{published:x}"
+
+
+def base_name(kept: str) -> str:
+    """Return the name of the snapshot from which the changes in a kept state are listed."""
+    return f"{kept}-base"
+
+
+def find_base(
+    published: int, theirs: Sequence[SnapshotRecord], ours: Sequence[SnapshotRecord]
+) -> SnapshotRecord | None:
+    """Return the newest local snapshot up to the published state that the peer has too."""
+    common = find_common(theirs, ours)
+    earlier = (entry for entry in ours if entry.sequence in common and entry.sequence <= published)
+    return max(earlier, key=lambda entry: entry.sequence, default=None)

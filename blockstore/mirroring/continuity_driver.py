@@ -6,13 +6,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
-from blockstore.client.history import fetch_snapshots, take_snapshot
+from blockstore.client.history import alias_snapshot, fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
+from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import RoleState, SnapshotHold, SnapshotRecord, VolumeInfo
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.mirroring import continuity, snapshots
 from blockstore.mirroring.plan import DiffCursor
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, fetch_diff_page
@@ -56,6 +58,10 @@ async def keep_state(
     """Keep the state that a read-only volume shows as a held snapshot, and its common base with the peer."""
     if (await take_snapshot(session, name, timeout, exist_ok=True)).sequence != published:
         raise PreconditionFailed("The volume changed while its state was being kept.")
+    base = continuity.find_base(published, theirs, await fetch_snapshots(session, timeout))
+    if base is not None and await session.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, timeout):
+        with suppress(AlreadyExists):
+            await alias_snapshot(session, base, continuity.base_name(name), timeout)
     await session.request(SnapshotHold(name, True), timeout)
 
 

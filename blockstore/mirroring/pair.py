@@ -82,9 +82,14 @@ def choose_diverged_name(local: RoleState, snapshots: Iterable[SnapshotRecord]) 
     return name
 
 
+def is_diverged_name(name: str) -> bool:
+    """Return True for the name of a snapshot that keeps a state which the peer may lack."""
+    return _DIVERGED_NAME.fullmatch(name) is not None
+
+
 def find_diverged(snapshots: Iterable[SnapshotRecord]) -> tuple[str, ...]:
     """Return the names of the snapshots with diverged writes that the user has not released."""
-    return tuple(entry.name for entry in snapshots if entry.held and _DIVERGED_NAME.fullmatch(entry.name))
+    return tuple(entry.name for entry in snapshots if entry.held and is_diverged_name(entry.name))
 
 
 def next_generation(local: RoleState) -> int:

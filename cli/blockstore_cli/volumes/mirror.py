@@ -23,6 +23,7 @@ from blockstore_cli.output import (
 )
 from blockstore_cli.quantities import DURATION, DURATION_OR_NEVER
 from blockstore_cli.settings import CommandGroup, example, settings
+from blockstore_cli.volumes.mirror_recovery import cancel_demotion, detach, lost_writes
 
 _yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -328,3 +329,7 @@ def _describe_removal(entry: blockstore.MirrorStatus) -> str:
     if not entry.is_complete:
         return f"{text}, but its first copy is incomplete. Delete the volume, or add the mirror again."
     return f"{text}, and it stays read-only. `blockstore mirror promote {name} --force` makes it writable."
+
+
+for _command in (cancel_demotion, detach, lost_writes):
+    mirror.add_command(_command)

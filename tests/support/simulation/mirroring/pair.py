@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 from collections.abc import Iterable
 from contextlib import suppress
 
@@ -283,7 +284,7 @@ class SimPair:
         if expected == self._history.moments[self._fork].content:
             return
         for name in await old.fetch_snapshots():
-            if name.startswith("diverged-") and await old.read_snapshot(name) == expected:
+            if re.fullmatch(r"diverged-[0-9a-f+]+", name) and await old.read_snapshot(name) == expected:
                 records = await fetch_snapshots(old.session, TIMEOUT_SECONDS)
                 assert any(record.name == name and record.held for record in records), f"{name} is not held"
                 self._history.snapshots[name] = expected
