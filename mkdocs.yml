@@ -91,6 +91,7 @@ nav:
       - operating/backup.md
       - operating/archives.md
       - operating/disaster-recovery.md
+      - operating/mirrored-snapshots.md
       - operating/upgrade.md
       - operating/troubleshooting.md
   - Reference:

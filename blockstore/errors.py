@@ -73,6 +73,16 @@ class InvalidRequest(BlockStoreError, ValueError):
     next_step = "Correct the request. Run the command with `--help` to see its usage."
 
 
+class FirstCopyIncomplete(InvalidRequest):
+    """A mirror cannot be read, because its first copy is not complete.
+
+    Earlier releases see a plain `BlockStoreError`, which none of them takes for a missing object. Fields: the
+    message.
+    """
+
+    next_step = "Wait for it. `blockstore mirror status` shows the progress."
+
+
 class _OfAThing:
     """Identifies the item that is missing or already exists."""
 
@@ -648,6 +658,11 @@ def other_kind(name: str, kind: str, wanted: str) -> InvalidRequest:
     elif kind == "bucket":
         error.next_step = f"Use the object commands, such as `blockstore ls {name}:`."
     return error
+
+
+def first_copy_incomplete(description: str) -> FirstCopyIncomplete:
+    """Return the error for reading a mirror that has published nothing."""
+    return FirstCopyIncomplete(f"The first copy of {description}, which is a mirror, is not complete.")
 
 
 def archived(kind: str, name: str) -> Archived:

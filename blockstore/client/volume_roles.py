@@ -95,14 +95,18 @@ async def write_mirrored(
 
 
 async def publish(
-    session: OwnerSession, until: int, name: str, created: float, timeout: TimeLimit
+    session: OwnerSession, until: int, name: str, created: float, timeout: TimeLimit, *, proven_in: int = 0
 ) -> RoleState:
     """Show the completed transfer to readers, and keep it as the snapshot `name`.
 
     `created` is the snapshot's Unix time, or 0 for now. If `until` is already published, it only gains the
     name. Raises `AlreadyExists` if the name belongs to a snapshot with another sequence.
+
+    `proven_in` is the generation in which the source is proven to continue the state that was published
+    before. It needs level 6. Without it, the mirror no longer regards any snapshot as copied.
     """
-    return await _change_role(session, ChangeRole("publish", until, name=name, created=created), timeout)
+    op = ChangeRole("publish", until, generation=proven_in, name=name, created=created)
+    return await _change_role(session, op, timeout)
 
 
 async def demote(session: OwnerSession, generation: int, name: str, timeout: TimeLimit) -> RoleState:

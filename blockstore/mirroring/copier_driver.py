@@ -13,13 +13,17 @@ from contextlib import suppress
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import begin_transfer, fetch_role, publish
+from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
 from blockstore.codec.messages import RoleState, SnapshotCreate, SnapshotDelete, SnapshotRecord
 from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFailed, SnapshotHeld
 from blockstore.mirroring import continuity, snapshots
 from blockstore.mirroring.continuity_driver import check_target, protect_published
 from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress, check_pair
 from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
+from blockstore.mirroring.retention import SourceListing, has_unconfirmed_hold
+from blockstore.mirroring.retention_driver import follow_snapshots
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
+from blockstore.mirroring.undo_log_driver import copy_undo_log
 from blockstore.mirroring.window import Window
 
 __all__ = ["CycleProgress", "CycleResult", "run_cycle"]
@@ -35,6 +39,7 @@ async def run_cycle(
     window: Window,
     values: LocalValues | None = None,
     progress: OnProgress | None = None,
+    delete_snapshots_after: float | None = None,
 ) -> CycleResult:
     """Copy and publish the source's new named snapshots, and then its current state.
 
@@ -47,6 +52,8 @@ async def run_cycle(
         window: The flow control of the link to the source.
         values: A supply of values that is tried before the link, such as a backup.
         progress: Called whenever keys were listed or written.
+        delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the source, or None
+            to keep it and its name.
 
     Raises:
         PreconditionFailed: The volumes do not have these roles, the source has gone back in time, or other
@@ -55,7 +62,7 @@ async def run_cycle(
         Unavailable: One side did not respond in time.
     """
     source = Source(source_session, window, ValueFetcher(source_session, window, values))
-    cycle = _Cycle(source, mirror_session, Tally(progress))
+    cycle = _Cycle(source, mirror_session, Tally(progress), delete_snapshots_after)
     for _ in range(ATTEMPTS_MAX - 1):
         with suppress(PreconditionFailed, NotFound, AlreadyExists):
             return await cycle.run()
@@ -65,13 +72,18 @@ async def run_cycle(
 class _Cycle:
     """The state of one call of `run_cycle`."""
 
-    def __init__(self, source: Source, mirror: VolumeSession, tally: Tally) -> None:
+    def __init__(
+        self, source: Source, mirror: VolumeSession, tally: Tally, delay_seconds: float | None
+    ) -> None:
         self._source, self._mirror, self._tally = source, mirror, tally
         self._role = RoleState()  # Of the mirror.
         self._published_names: list[str] = []
         self._common: set[int] = set()  # The sequences of the snapshots that both sides have.
         self._is_full = False
         self._kept = ""
+        self._delay_seconds = delay_seconds
+        self._has_notes = False  # The mirror has feature level 6.
+        self._skipped: dict[str, None] = {}
 
     async def run(self) -> CycleResult:
         """Make one attempt, from the current state of both sides."""
@@ -84,8 +96,14 @@ class _Cycle:
         self._common = snapshots.find_common(records, local)
         kept = await protect_published(self._source, role, records, self._mirror, self._role, local)
         self._kept = kept or self._kept
+        self._has_notes = await self._mirror.cluster.supports_level(
+            LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
+        )
+        listing, published = SourceListing(records, role.is_read_only), self._role.published
+        await self._follow_snapshots(listing, local)
+        has_new_hold = self._has_notes and has_unconfirmed_hold(records, local, published)
         await self._copy_snapshots(records, role.published)
-        if not role.is_read_only and not await self._is_current(records, role.changed):
+        if not role.is_read_only and (has_new_hold or not await self._is_current(records, role.changed)):
             name = snapshots.new_cycle_name(session.cluster.rng)
             fresh = await session.request(SnapshotCreate(name), REQUEST_SECONDS)
             # A named snapshot that was taken since the first listing must not be passed over.
@@ -94,8 +112,11 @@ class _Cycle:
             await self._copy_snapshots([*earlier, fresh], fresh.sequence)
             if self._role.published < fresh.sequence:
                 raise PreconditionFailed("Another copier has begun the transfer of a later snapshot.")
+            listing = SourceListing(records, earlier=listing.snapshots)
         elif self._role.published < role.published:
             raise PreconditionFailed("The mirror has begun a transfer beyond the last state of its source.")
+        if self._role.published != published:
+            await self._follow_snapshots(listing)
         fetcher = self._source.fetcher
         return CycleResult(
             self._role.published,
@@ -105,7 +126,17 @@ class _Cycle:
             fetcher.local_bytes,
             self._is_full,
             kept=self._kept,
+            skipped=tuple(self._skipped),
         )
+
+    async def _follow_snapshots(self, listing: SourceListing, local: Sequence[SnapshotRecord] = ()) -> None:
+        """Apply the source's holds, deletions and names to the mirror's snapshots."""
+        if self._has_notes:
+            local = local or await fetch_snapshots(self._mirror, REQUEST_SECONDS)
+            renamed = await follow_snapshots(
+                self._source.session, listing, self._mirror, self._role, local, self._delay_seconds
+            )
+            self._published_names = [renamed.get(name, name) for name in self._published_names]
 
     async def _is_current(self, records: Sequence[SnapshotRecord], changed: int) -> bool:
         """Return True if the mirror shows one of the copier's snapshots, and no key has changed since."""
@@ -127,20 +158,41 @@ class _Cycle:
         for target in snapshots.choose_targets(records, self._role.published, self._role.until, last):
             local = await fetch_snapshots(self._mirror, REQUEST_SECONDS)
             continuity.check_replaceable(self._role.published, records, local)
-            await self._transfer(target, snapshots.choose_base(records, local, target.sequence))
+            names = snapshots.fit_names(target, records, len(local), last)
+            for record in filter(snapshots.is_named, snapshots.find_names(target, records)):
+                if record not in names:
+                    self._skipped[record.name] = None
+            if not names:
+                continue
+            base = snapshots.choose_base(records, local, target.sequence)
+            await self._transfer(target, base)
+            await copy_undo_log(self._source, records, self._mirror, base, target.sequence)
             await check_target(self._source.session, target)
-            for record in snapshots.find_names(target, records):
-                name = snapshots.choose_name(record, local)
-                self._role = await publish(
-                    self._mirror, target.sequence, name, record.created, REQUEST_SECONDS
-                )
-                self._published_names.append(name)
+            await self._publish(names, records, local)
             self._common.add(target.sequence)
-            if snapshots.is_own(target):
+            if snapshots.is_own(names[0]):
                 await _delete_snapshots(self._mirror, snapshots.find_obsolete(local, target.sequence))
                 await _delete_snapshots(
                     self._source.session, snapshots.find_obsolete(records, target.sequence)
                 )
+
+    async def _publish(
+        self,
+        names: Sequence[SnapshotRecord],
+        records: Sequence[SnapshotRecord],
+        local: Sequence[SnapshotRecord],
+    ) -> None:
+        """Publish the finished transfer under each of its names."""
+        is_proven = self._has_notes and continuity.is_proven(self._role.published, records, local)
+        proven_in = self._role.generation if is_proven else 0
+        for record in names:
+            name = snapshots.choose_name(record, local)
+            self._role = await publish(
+                self._mirror, record.sequence, name, record.created, REQUEST_SECONDS, proven_in=proven_in
+            )
+            self._published_names.append(name)
+        if any(snapshots.choose_name(record, local) != record.name for record in names):
+            await self._follow_snapshots(SourceListing(records))  # The next transfer may take hours.
 
     async def _transfer(self, target: SnapshotRecord, base: int) -> None:
         """Make the mirror's unpublished state equal to `target`."""

@@ -83,15 +83,15 @@ class PeerJob:
         monitor = MirrorMonitor(view.report)
         backoff = Backoff(RETRY_SECONDS_MIN, RETRY_SECONDS_MAX, self._cluster.rng.random)
         remote: VolumeSession | None = None
-        seen: tuple[str, int] | None = None  # The local role and generation when snapshots were last listed.
+        seen: tuple[str, int, int] | None = None  # The local state when snapshots were last listed.
         with scope:
             while True:
                 next_at = trio.current_time() + view.interval_seconds
                 try:
                     role = await fetch_role(local, OPERATION_SECONDS)
                     monitor.on_local_role(role)
-                    state = role.role, role.generation
-                    if state != seen or monitor.report.diverged:  # A listing would wake an idle volume.
+                    state = role.role, role.generation, role.changed
+                    if state != seen or monitor.has_snapshot_warning:  # A listing wakes an idle volume.
                         monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
                         seen = state
                     if remote is None or remote.is_over:
@@ -129,7 +129,7 @@ class PeerJob:
                     progress=lambda progress: monitor.on_progress(progress, self._wall()),
                 )
             nursery.cancel_scope.cancel()
-        if result.diverged:
+        if result.diverged or (result.cycle and not result.cycle.is_idle):
             monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
         await self._observe(remote, local, monitor)
         monitor.on_peer_mirror(await mirror_control.fetch_mirror(remote, OPERATION_SECONDS))

@@ -25,6 +25,8 @@ from blockstore.mirroring.copier_driver import run_cycle
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair import PairStep
+from blockstore.mirroring.retention_driver import record_handover
+from blockstore.mirroring.undo_log_driver import revert_undo_log
 from blockstore.mirroring.window import Window
 from blockstore.models import block, tree
 
@@ -121,7 +123,12 @@ async def sync_pair(
                     await _follow(local_session, local, peer_session, peer, timeout)
                 case PairStep.COPY:
                     cycle = await run_cycle(
-                        peer_session, local_session, window=window, values=values, progress=progress
+                        peer_session,
+                        local_session,
+                        window=window,
+                        values=values,
+                        progress=progress,
+                        delete_snapshots_after=record.delete_snapshots_after if record else None,
                     )
                     return PairResult(local, peer, cycle, cycle.kept or diverged)
         except (PreconditionFailed, NotFound):
@@ -170,6 +177,7 @@ async def promote(
         )
         pair.check_handed_over(name, result.local, result.peer)
         await partner_driver.accept_handover(peer_session, result.peer, local_session, timeout)
+        await record_handover(peer_session, result.peer, local_session, timeout)
         generation = pair.next_generation(result.local)
         local = await volume_roles.promote(local_session, result.peer.published, generation, timeout)
     await remove_copied_locks(local_session, local, timeout)
@@ -254,6 +262,7 @@ async def _follow(
 
 async def _revert_unpublished(session: VolumeSession, local: RoleState, timeout: TimeLimit) -> None:
     """Return every key to its published version, except that a device's writer token is replaced."""
+    await revert_undo_log(session, local)
     is_device, start = session.kind == block.KIND, b""
     while True:
         page = await fetch_changes(session, local.published, local.until, start, b"", timeout)

@@ -11,12 +11,17 @@ import re
 from collections.abc import Sequence
 from random import Random
 
+from msgspec.structs import replace
+
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.codec.role_messages import NOTHING_PUBLISHED
-from blockstore.codec.snapshot_slots import is_mirroring_snapshot
+from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, is_kept_snapshot, is_mirroring_snapshot
 from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 NAME_CHARACTERS_MAX = 128
+
+COPIES_MAX = SNAPSHOTS_MAX + 8
+"""The count from which a mirror skips named snapshots. An owner below level 6 then has eight slots left."""
 
 _CYCLE_NAME = re.compile(r"mirror-[0-9a-f]{12}")
 _BACKUP_NAME = re.compile(r"backup-[^-]+-[0-9]{8}T[0-9]{6}Z(-[0-9]+)?")
@@ -103,8 +108,47 @@ def choose_name(target: SnapshotRecord, mirror: Sequence[SnapshotRecord]) -> str
     """Return the target's name at the mirror. A snapshot that already has this name is never replaced."""
     if all(snapshot.name != target.name or snapshot.sequence == target.sequence for snapshot in mirror):
         return target.name
-    suffix = f"+{target.sequence:x}"
-    return target.name[: NAME_CHARACTERS_MAX - len(suffix)] + suffix
+    return add_suffix(target.name, target.sequence)
+
+
+def add_suffix(name: str, sequence: int) -> str:
+    """Return the name that a snapshot gets while another one has its own."""
+    suffix = f"+{sequence:x}"
+    return name[: NAME_CHARACTERS_MAX - len(suffix)] + suffix
+
+
+def has_suffix(snapshot: SnapshotRecord) -> bool:
+    """Return True if the snapshot's name ends with its sequence."""
+    return snapshot.name.endswith(f"+{snapshot.sequence:x}")
+
+
+def find_reused(snapshots: Sequence[SnapshotRecord]) -> tuple[tuple[str, str], ...]:
+    """Return each name that an older snapshot still has, with the name that a newer one got instead."""
+    by_name = {snapshot.name: snapshot for snapshot in snapshots}
+    reused: list[tuple[str, str]] = []
+    for newer in filter(has_suffix, snapshots):
+        if is_own(newer) or is_kept_snapshot(newer.name):
+            continue
+        stem = newer.name.rpartition("+")[0]
+        may_be_truncated = len(newer.name) == NAME_CHARACTERS_MAX
+        for name in [name for name in by_name if name.startswith(stem)] if may_be_truncated else [stem]:
+            if (older := by_name.get(name)) and older.sequence < newer.sequence and not has_suffix(older):
+                reused.append((name, newer.name))
+    return tuple(reused)
+
+
+def fit_names(
+    target: SnapshotRecord, source: Sequence[SnapshotRecord], n_local: int, last: int
+) -> list[SnapshotRecord]:
+    """Return the names of the target that fit into a mirror with `n_local` snapshots.
+
+    The state `last` is always copied, if necessary under a name that has a reserved slot.
+    """
+    names = find_names(target, source)[: max(0, COPIES_MAX - n_local)]
+    own = [snapshot for snapshot in source if snapshot.sequence == target.sequence and is_own(snapshot)]
+    if names or own or target.sequence != last:
+        return names or own[:1]
+    return [replace(target, name=f"mirror-last-{last:x}")]
 
 
 def find_obsolete(snapshots: Sequence[SnapshotRecord], published: int) -> list[str]:

@@ -6,14 +6,16 @@ local time, and the copy is current as of the latest such time whose changes it 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
 from blockstore.codec.messages import MirrorReport, MirrorView, RoleState, SnapshotRecord
 from blockstore.codec.role_messages import DEMOTED, MIRROR, NOTHING_PUBLISHED, PRIMARY
+from blockstore.codec.snapshot_slots import SNAPSHOTS_WARNING
 from blockstore.mirroring.cycle import CycleProgress
 from blockstore.mirroring.pair import find_diverged
+from blockstore.mirroring.snapshots import find_reused
 
 REPORT_SECONDS = 60.0
 """The interval between reports that differ only in times and counts."""
@@ -62,9 +64,17 @@ class MirrorMonitor:
                 self.report, pending_bytes=theirs.pending_bytes, bytes_per_second=theirs.bytes_per_second
             )
 
-    def on_snapshots(self, snapshots: Iterable[SnapshotRecord]) -> None:
-        """Note which local snapshots hold diverged writes."""
+    def on_snapshots(self, snapshots: Sequence[SnapshotRecord]) -> None:
+        """Note which local snapshots hold diverged writes or have a reused name, and their number."""
+        reused_name = next((name for name, _ in find_reused(snapshots)), "")
+        self.report = replace(self.report, n_snapshots=len(snapshots), reused_name=reused_name)
         self.report = replace(self.report, diverged=find_diverged(snapshots))
+
+    @property
+    def has_snapshot_warning(self) -> bool:
+        """Whether the report has a warning that ends when a user changes the snapshots."""
+        report = self.report
+        return bool(report.diverged or report.reused_name) or report.n_snapshots >= SNAPSHOTS_WARNING
 
     def on_cycle_begun(self, now: float) -> None:
         self._began_at, self._earlier_bytes = now, self.report.copied_bytes
@@ -101,4 +111,5 @@ class MirrorMonitor:
 def _summarize(report: MirrorReport) -> tuple[object, ...]:
     """Return the parts of a report whose change is stored immediately."""
     flags = map(bool, (report.error, report.equal_at, report.pending_bytes, report.copied_bytes))
-    return report.role, report.peer_role, report.is_one_way, report.diverged, *flags
+    snapshots = report.reused_name, report.n_snapshots >= SNAPSHOTS_WARNING
+    return report.role, report.peer_role, report.is_one_way, report.diverged, snapshots, *flags

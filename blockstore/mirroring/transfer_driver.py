@@ -75,7 +75,10 @@ class Source:
 
     async def fetch_page(self, base: int, until: int, start: bytes) -> ChangePage:
         """Fetch a page of the source's diff, and wait until the rate limit has paid for it."""
-        page = await fetch_diff_page(self.session, base, until, start)
+        return await self.charge(await fetch_diff_page(self.session, base, until, start))
+
+    async def charge(self, page: ChangePage) -> ChangePage:
+        """Return a page once the rate limit has paid for it."""
         entries = (entry for change in page.changes for entry in (change.old, change.new) if entry)
         n_bytes = sum(len(change.key) for change in page.changes)
         n_bytes += sum(len(entry.meta) + LISTED_KEY_BYTES for entry in entries)

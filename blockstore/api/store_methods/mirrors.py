@@ -225,6 +225,7 @@ class MirrorMethods(StoreBase):
             cycle.fetched_bytes if cycle else 0,
             result.diverged or None,
             await fetch_renamed(session, timeout) if cycle else (),
+            cycle.skipped if cycle else (),
         )
 
     async def role(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:

@@ -19,7 +19,7 @@ from blockstore.api.sync.object_transfer import (
 )
 from blockstore.api.sync.reporting import ProgressReporter, SkippedEntry
 from blockstore.api.sync.stored_content import target_opener
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import FirstCopyIncomplete, InvalidRequest, NotFound
 from blockstore.models.bucket import ObjectInfo
 
 STATS_MAX = 256
@@ -134,6 +134,8 @@ async def _stat_if_exists(bucket: ReadMethods, name: str) -> ObjectInfo | None:
     """Return the object's info, or None if it does not exist or its name is invalid."""
     try:
         return await bucket.stat(name)
+    except FirstCopyIncomplete:
+        raise
     except InvalidRequest:
         return None  # no object can have this name
     except NotFound as error:

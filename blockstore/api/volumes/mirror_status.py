@@ -60,6 +60,8 @@ class MirrorStatus:
         diverged: The local snapshots that keep the state from before the peer's forced promotion.
         delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the primary, or
             None if it is kept.
+        snapshot_count: The number of local snapshots. A volume can have 3,000.
+        renamed: The reused snapshot names that have older data here, as in `MirrorSync`.
     """
 
     name: str
@@ -78,6 +80,8 @@ class MirrorStatus:
     is_one_way: bool
     diverged: tuple[str, ...]
     delete_snapshots_after: float | None = None
+    snapshot_count: int = 0
+    renamed: tuple[tuple[str, str], ...] = ()
 
 
 @public("blockstore")
@@ -95,6 +99,7 @@ class MirrorSync:
         diverged: The held snapshot in which this cycle kept the previous state, or None.
         renamed: For each of the peer's snapshots whose name an older local snapshot has, its name at the
             peer and its name here. This includes snapshots that earlier cycles copied.
+        skipped: The named snapshots that this cycle did not copy, because the mirror has too many.
     """
 
     name: str
@@ -105,39 +110,33 @@ class MirrorSync:
     fetched_bytes: int = 0
     diverged: str | None = None
     renamed: tuple[tuple[str, str], ...] = ()
+    skipped: tuple[str, ...] = ()
 
 
 async def fetch_renamed(session: VolumeSession, timeout: TimeLimit) -> tuple[tuple[str, str], ...]:
     """Fetch the value of `MirrorSync.renamed` for a mirror."""
-    from msgspec.structs import replace
+    from blockstore.mirroring.snapshots import find_reused
 
-    from blockstore.mirroring import pair, snapshots
-
-    records = await fetch_snapshots(session, timeout)
-    return tuple(
-        (older.name, record.name)
-        for record in records
-        if "+" in record.name and not pair.find_diverged([record])
-        for older in records
-        if older.sequence < record.sequence
-        and snapshots.choose_name(replace(record, name=older.name), [older]) == record.name
-    )
+    return find_reused(await fetch_snapshots(session, timeout))
 
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
     """Combine the copier's last report with the volume's current role and snapshots."""
     from blockstore.client.volume_roles import fetch_role  # Most clients never need these imports.
-    from blockstore.mirroring import pair
+    from blockstore.mirroring import pair, snapshots
 
     report = record.report or MirrorReport(0.0)
     role, diverged, error = report.role, report.diverged, report.error
     is_complete = record.lag_seconds is not None
+    n_snapshots = report.n_snapshots
+    renamed: tuple[tuple[str, str], ...] = ()
     session = VolumeSession(cluster, record.name, record.kind, record.volume)
     limit = min(seconds(timeout), OWNER_SECONDS)
     try:
         state = await fetch_role(session, limit)
         role, is_complete = state.role, pair.is_complete(state)
-        diverged = pair.find_diverged(await fetch_snapshots(session, limit))
+        local = await fetch_snapshots(session, limit)
+        diverged, n_snapshots, renamed = pair.find_diverged(local), len(local), snapshots.find_reused(local)
     except BlockStoreError as failure:
         error = error or str(failure)
     return MirrorStatus(
@@ -157,4 +156,6 @@ async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: Tim
         report.is_one_way,
         diverged,
         record.delete_snapshots_after,
+        n_snapshots,
+        renamed,
     )

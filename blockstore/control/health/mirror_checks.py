@@ -9,13 +9,22 @@ from typing import Final
 
 from blockstore.codec.files.control_record import MirrorRecord
 from blockstore.codec.messages import Fact, MirrorReport
+from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, SNAPSHOTS_WARNING
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.schedules.clock_skew import is_in_future
 
-CONDITIONS: Final = ("two-primaries", "failed", "late", "diverged", "one-way")
+CONDITIONS: Final = (
+    "two-primaries",
+    "failed",
+    "late",
+    "diverged",
+    "one-way",
+    "snapshot-limit",
+    "reused-name",
+)
 """The problems that a mirror can have, the most urgent first."""
 
 GRACE_SECONDS = 300.0
@@ -43,6 +52,8 @@ def find_conditions(record: MirrorRecord, now: float) -> list[str]:
         behind_seconds > 2 * record.interval_seconds + GRACE_SECONDS,
         bool(report.diverged),
         report.is_one_way,
+        report.n_snapshots >= SNAPSHOTS_WARNING,
+        bool(report.reused_name),
     )
     return [condition for condition, is_met in zip(CONDITIONS, applies, strict=True) if is_met]
 
@@ -106,6 +117,28 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
             "The peer was promoted by force, so uncopied writes, if any, are only in this snapshot.",
             "The snapshot has a hold, so nothing deletes it.",
             "Copy what you need from the snapshot to the primary, then release its hold and delete it.",
+            subject=name,
+        )
+    if condition == "snapshot-limit":
+        return Fact(
+            "mirror-snapshot-limit",
+            "warning",
+            f"Mirrored volume {name!r} has {report.n_snapshots:,} of at most {SNAPSHOTS_MAX:,} snapshots.",
+            0.0,
+            "At the limit, a primary refuses new snapshots, and a mirror skips them permanently.",
+            "The current data is still copied, and the volume can still be promoted.",
+            "Delete snapshots here, or repeat `blockstore mirror add` with `--delete-snapshots-after`.",
+            subject=name,
+        )
+    if condition == "reused-name":
+        return Fact(
+            "mirror-reused-name",
+            "warning",
+            f"Peer {peer!r} reused the snapshot name {report.reused_name!r} of volume {name!r}.",
+            0.0,
+            "A rollback to that name here restores the older data.",
+            "The newer snapshot was copied with a suffix, which `blockstore mirror status` shows.",
+            "Delete the older snapshot, or repeat `blockstore mirror add` with `--delete-snapshots-after`.",
             subject=name,
         )
     return Fact(

@@ -21,7 +21,14 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import HoldChanges, ListKeys
-from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed, Unavailable
+from blockstore.errors import (
+    BlockStoreError,
+    FirstCopyIncomplete,
+    InvalidRequest,
+    NotFound,
+    PreconditionFailed,
+    Unavailable,
+)
 from blockstore.gateway.objects.bucket_names import BucketNames
 from blockstore.gateway.objects.upload_buffer import WriteWindow
 
@@ -129,7 +136,10 @@ async def _check_empty(session: VolumeSession) -> None:
     """Raise `PreconditionFailed` if the bucket has objects or snapshots."""
     start, more = b"", True
     while more:
-        page = await session.fetch_page(ListKeys(limit=1, start=start), None)
+        try:
+            page = await session.fetch_page(ListKeys(limit=1, start=start), None)
+        except FirstCopyIncomplete:
+            break  # The mirror has published no object.
         if page.entries:
             raise PreconditionFailed(f"Bucket {session.name!r} is not empty.")
         start, more = page.next, page.more

@@ -46,6 +46,7 @@ _MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload"}
 _OF_KINDS: Final = (
     (errors.PreconditionFailed, "PreconditionFailed"),
     (errors.PermissionDenied, "AccessDenied"),
+    (errors.FirstCopyIncomplete, "ServiceUnavailable"),  # some clients take any 4xx status for "missing"
     (errors.InvalidRequest, "InvalidRequest"),
     (errors.QuotaExceeded, "QuotaExceeded"),  # many clients retry every 5xx status
     (errors.NoSpace, "InsufficientStorage"),

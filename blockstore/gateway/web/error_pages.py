@@ -9,6 +9,7 @@ from typing import Final
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,
+    FirstCopyIncomplete,
     InvalidRequest,
     NoSpace,
     NotFound,
@@ -129,6 +130,8 @@ def failure_of(error: BlockStoreError, viewer: Viewer | None, place: WebPath | N
         return ErrorPage(400, "Invalid form", str(error), error.next_step)
     if isinstance(error, AlreadyExists):
         return ErrorPage(409, "The name is already in use", str(error), "Go back and choose another name.")
+    if isinstance(error, FirstCopyIncomplete):
+        return ErrorPage(503, "The bucket is still being copied", str(error), "Try again later.")
     if isinstance(error, InvalidRequest):
         return ErrorPage(400, "Invalid request", str(error), "Check the name and the address.")
     if isinstance(error, QuotaExceeded):  # its message concerns only this bucket

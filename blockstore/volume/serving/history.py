@@ -11,6 +11,8 @@ from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EXACT_DIFFS
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
+    UNDO_LOG,
+    UNDO_LOG_END,
     ChangePage,
     Entry,
     KeyChange,
@@ -30,7 +32,7 @@ VERSION_BYTES = 640
 
 
 def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> ChangePage:
-    """Return a page of changed keys, excluding hidden ones.
+    """Return a page of changed keys, excluding hidden ones unless a copier requests the undo log.
 
     The page is exact only at a feature `level` whose restore record is also exact. Otherwise a rollback would
     see keys that its records skip, and would never finish.
@@ -44,6 +46,8 @@ def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> Cha
     check_retained(op.until, state)
     exact = level >= LEVEL_WITH_EXACT_DIFFS
     start = max(op.start, FIRST_VISIBLE_KEY)
+    if op.by_sequence and op.end == UNDO_LOG_END:
+        start = max(op.start, UNDO_LOG)
     changes, rest = state.map.changes(
         op.since, op.until, start, op.end, op.limit, exact=exact, by_sequence=op.by_sequence
     )

@@ -10,7 +10,8 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from blockstore.codec.messages import HIDDEN, ListChanges, Lookup, LookupMany
+from blockstore.codec.messages import HIDDEN, KeyHistory, ListChanges, ListKeys, Lookup, LookupMany
+from blockstore.codec.role_messages import NOTHING_PUBLISHED
 
 Op = TypeVar("Op")
 
@@ -24,3 +25,15 @@ def at_published(op: Op, published: int) -> Op:
     if isinstance(op, ListChanges):
         return replace(op, since=op.since or published, until=op.until or published)
     return op
+
+
+def reads_first_copy(op: object) -> bool:
+    """Return True if a mirror that has published nothing would answer the request as if it were empty.
+
+    The copier reads at the target of its transfer, which is allowed.
+    """
+    if isinstance(op, Lookup | LookupMany):
+        return op.at == NOTHING_PUBLISHED
+    if isinstance(op, ListKeys):
+        return op.at <= NOTHING_PUBLISHED and not op.prefix.startswith(HIDDEN)
+    return isinstance(op, ListChanges | KeyHistory)

@@ -57,9 +57,16 @@ from blockstore.codec.messages import (
     Watch,
     WriteMirrored,
 )
+from blockstore.codec.role_messages import NOTHING_PUBLISHED
 from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import topology_of
-from blockstore.errors import BlockStoreError, InvalidRequest, NotOwner, PreconditionFailed
+from blockstore.errors import (
+    BlockStoreError,
+    InvalidRequest,
+    NotOwner,
+    PreconditionFailed,
+    first_copy_incomplete,
+)
 from blockstore.ids import NodeId, SessionId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.cycles import weak_callback
@@ -101,7 +108,7 @@ from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory_driver import OwnerMemory
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.promises import PromiseTimer
-from blockstore.volume.serving.published import at_published
+from blockstore.volume.serving.published import at_published, reads_first_copy
 from blockstore.volume.serving.read_leases import CHANGES, ReadLeases
 from blockstore.volume.serving.requests import Write, depends_on_level, is_multipart_record, to_record
 from blockstore.volume.serving.settings import check_setting_change
@@ -500,6 +507,8 @@ class VolumeService:
         """Dispatch a read operation to its handler."""
         if published := self.state.role.published:
             op = at_published(op, published)
+        if published == NOTHING_PUBLISHED and self.record.kind == "bucket" and reads_first_copy(op):
+            raise first_copy_incomplete(f"bucket {self.record.name!r}")
         match op:
             case Lookup():
                 self.lookups.lookup(call, op)

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 import blockstore
+from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, SNAPSHOTS_WARNING
 from blockstore.errors import NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
@@ -272,6 +273,13 @@ def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
             f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back. This "
             "note then clears at the next cycle or `blockstore mirror sync`."
         )
+    if entry.snapshot_count >= SNAPSHOTS_WARNING:
+        yield (
+            f"{entry.name}: {entry.snapshot_count:,} of {SNAPSHOTS_MAX:,} snapshots are in use, and a full "
+            "mirror skips new ones. Delete some, or use `mirror add --delete-snapshots-after`."
+        )
+    for name, newest in dict(entry.renamed).items():
+        yield f"{entry.name}: the reused snapshot name {name} has older data here. The newest is {newest}."
     for snapshot in entry.diverged:
         yield f"{entry.name}: snapshot {snapshot} keeps the state from before a forced promotion."
 
@@ -286,6 +294,8 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
         text += f"{format_size(result.fetched_bytes)}."
     if result.diverged:
         text += f" The peer was promoted by force. The previous state is the held snapshot {result.diverged}."
+    if result.skipped:
+        text += f" Skipped {format_count(len(result.skipped), 'snapshot')}, because the mirror has too many."
     for original, local in result.renamed:
         text += (
             f"\nThe peer reused the snapshot name {original}. Here, {name}@{original} still has the older "

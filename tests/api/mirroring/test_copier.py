@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from blockstore import aio, config
 from blockstore.client import segment_writer, volume_roles
@@ -17,7 +18,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys, Restore, SnapshotCreate, SnapshotDelete, VolumeInfo
 from blockstore.codec.segments import STAGED, is_segmented
-from blockstore.errors import Corrupt, PreconditionFailed, StaleEpoch, Unavailable
+from blockstore.errors import Corrupt, FirstCopyIncomplete, PreconditionFailed, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring import copier_driver, plan, transfer_driver
 from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, run_cycle
@@ -73,10 +74,16 @@ class Pair:
             if report.n_keys >= n_keys:
                 raise Unavailable("the link is cut")
 
-        before = await dump(self.mirror)
+        async def read() -> object:
+            try:
+                return await dump(self.mirror)
+            except FirstCopyIncomplete:
+                return None
+
+        before = await read()
         with pytest.raises(Unavailable, match="cut"):
             await self.cycle(progress=progress)
-        assert await dump(self.mirror) == before
+        assert await read() == before
 
 
 @pytest.fixture
@@ -187,7 +194,7 @@ async def test_named_snapshots_travel_with_name_time_and_content(pair: Pair, buc
         await bucket.snapshot(name)
     assert (await pair.sync()).snapshots[:2] == ("monday", "tuesday")
     records = await fetch_snapshots(pair.source, SECONDS)
-    assert await fetch_snapshots(pair.mirror, SECONDS) == records
+    assert [replace(copy, note=None) for copy in await fetch_snapshots(pair.mirror, SECONDS)] == records
     for record in records:
         assert await dump(pair.mirror, record.sequence) == await dump(pair.source, record.sequence)
 

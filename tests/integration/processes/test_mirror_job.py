@@ -11,6 +11,7 @@ import pytest
 
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.errors import FirstCopyIncomplete
 from blockstore_cli.dev import wait_until_settled
 from tests.support.waiting import wait_for, wait_until
 
@@ -33,7 +34,13 @@ def is_copier(pid: int) -> bool:
 
 def expect_copy(source: blockstore.Bucket, copy: blockstore.Bucket, name: str) -> None:
     source.put(name, name.encode())
-    wait_until(lambda: name in [info.name for info in copy.list()])
+
+    def is_copied() -> bool:
+        with suppress(FirstCopyIncomplete):
+            return name in [info.name for info in copy.list()]
+        return False
+
+    wait_until(is_copied)
     assert copy.get(name) == name.encode()
 
 

@@ -406,6 +406,8 @@ def test_expiry_rules_that_are_not_applied(code: str, record: ExpiryRecord, deta
         ("mirror-failed", MirrorReport(5.0, error="full"), "full"),
         ("mirror-late", MirrorReport(5.0, equal_at=5.0), "behind"),
         ("mirror-diverged", MirrorReport(5.0, diverged=("diverged-1",)), "diverged-1"),
+        ("mirror-snapshot-limit", MirrorReport(5.0, n_snapshots=2_000), "2,000"),
+        ("mirror-reused-name", MirrorReport(5.0, reused_name="nightly"), "nightly"),
         ("mirror-one-way", MirrorReport(5.0, is_one_way=True), "'remote'"),
     ],
 )

@@ -1,0 +1,85 @@
+"""Copies the undo log of a bucket's expiry passes, so that a promoted mirror can undo them.
+
+The log consists of hidden keys without values. They are written as part of a transfer, by the rules of
+`plan.py`, so the log of a published state names exactly the objects that had expired in that state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from blockstore.client import expiry_control
+from blockstore.client.session import VolumeSession
+from blockstore.client.volume_roles import write_mirrored
+from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
+from blockstore.codec.messages import (
+    UNDO_LOG,
+    UNDO_LOG_END,
+    ChangePage,
+    KeyChange,
+    ListChanges,
+    ListKeys,
+    RoleState,
+    SnapshotRecord,
+)
+from blockstore.mirroring.plan import DiffCursor, batch_steps, listing_as_diff, merge_diffs
+from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source
+from blockstore.models.expiry_undo import is_undo_snapshot
+
+
+async def copy_undo_log(
+    source: Source, snapshots: Sequence[SnapshotRecord], mirror: VolumeSession, base: int, until: int
+) -> None:
+    """Give the transfer to `until` the source's log. `snapshots` are the source's."""
+    if not await _accepts_log(mirror):
+        return
+    if not any(is_undo_snapshot(snapshot.name) for snapshot in snapshots):
+        await _merge(None, mirror, 0, until)  # A log is useless without its snapshot.
+        return
+    if await expiry_control.fetch_expiry_state(mirror, REQUEST_SECONDS) is None:
+        await expiry_control.register(mirror, REQUEST_SECONDS)  # The daily job prunes after a promotion.
+    has_diffs = await source.session.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS)
+    await _merge(source, mirror, base if has_diffs else 0, until)
+
+
+async def revert_undo_log(session: VolumeSession, role: RoleState) -> None:
+    """Return the log to its published state during a forced promotion."""
+    if await _accepts_log(session):
+        await _merge(None, session, role.published, role.until)
+
+
+async def _accepts_log(session: VolumeSession) -> bool:
+    return session.kind == "bucket" and await session.cluster.supports_level(
+        LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
+    )
+
+
+async def _merge(source: Source | None, mirror: VolumeSession, base: int, until: int) -> None:
+    """Make the mirror's log that of `base`, with the source's changes since then if there is a source."""
+    theirs, ours = DiffCursor(), DiffCursor()
+    while theirs.needs_page or ours.needs_page:
+        if ours.needs_page:
+            ours.add(await _fetch_page(mirror, base, until, ours.start))
+        elif source is None:
+            theirs.add(ChangePage(()))
+        else:
+            theirs.add(await source.charge(await _fetch_page(source.session, base, until, theirs.start)))
+        for batch in batch_steps(merge_diffs(theirs, ours, base)):
+            await write_mirrored(mirror, until, batch, REQUEST_SECONDS)
+
+
+async def _fetch_page(session: VolumeSession, base: int, until: int, start: bytes) -> ChangePage:
+    """Fetch a page of the log's diff. Sequences are dropped, because a record's metadata is all it has."""
+    if base:
+        op = ListChanges(base, until, start or UNDO_LOG, UNDO_LOG_END, by_sequence=True)
+        page = await session.request(op, REQUEST_SECONDS)
+    else:
+        listing = await session.fetch_page(ListKeys(UNDO_LOG, at=until, start=start), REQUEST_SECONDS)
+        page = listing_as_diff(listing.entries, listing.next)
+    changes = (
+        KeyChange(change.key, change.old, change.new and replace(change.new, sequence=0))
+        for change in page.changes
+    )
+    return replace(page, changes=tuple(changes))
