@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import trio
+
 from blockstore import Expiry
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import ListKeys, VolumeInfo
@@ -43,9 +45,11 @@ async def run_unattended(sites, days, n_days: int) -> None:
     counts = [len(await site.bucket.snapshots()) for site in sites]
     sizes = [await count_bytes(site) for site in sites]
     print(f"snapshots: {counts}, bytes: {sizes}")
-    print([(await site.session.request(VolumeInfo(), LIMIT_SECONDS)).facts for site in sites])
     assert DELAY_HOURS < counts[1] <= 1.2 * counts[0] + DELAY_HOURS
     assert sizes[1] <= 1.2 * sizes[0] + DELAY_HOURS * OBJECT_BYTES
+    with trio.fail_after(LIMIT_SECONDS):  # The owner frees deleted versions in the background.
+        while (await munich.session.request(VolumeInfo(), LIMIT_SECONDS)).facts["live_bytes"] != sizes[1]:
+            await munich.sync()
 
 
 async def test_a_month_leaves_the_mirror_bounded(sites, days) -> None:
