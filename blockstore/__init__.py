@@ -88,6 +88,7 @@ if TYPE_CHECKING:
     from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.models.expiry_rules import Expiry
     from blockstore.models.object_history import Change, ObjectVersion, Restored
+    from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
 _install_finder()
@@ -126,6 +127,10 @@ _PLACES = {
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.api.volumes.cloning",
+    "MirrorCheck": "blockstore.models.site_results",
+    "MirroredSite": "blockstore.models.site_results",
+    "MirrorFinding": "blockstore.models.site_results",
+    "SiteResult": "blockstore.models.site_results",
     "Peer": "blockstore.api.volumes.mirror_status",
     "MirrorStatus": "blockstore.api.volumes.mirror_status",
     "MirrorSync": "blockstore.api.volumes.mirror_status",
@@ -237,6 +242,10 @@ __all__ = [
     "Peer",
     "MirrorStatus",
     "MirrorSync",
+    "MirrorCheck",
+    "MirroredSite",
+    "MirrorFinding",
+    "SiteResult",
     "Snapshot",
     "SnapshotHeld",
     "Status",

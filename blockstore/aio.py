@@ -53,6 +53,7 @@ from blockstore.models.bucket import CommonPrefix, ObjectInfo
 from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.models.expiry_rules import Expiry
 from blockstore.models.object_history import Change, ObjectVersion, Restored
+from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 
 __all__ = [
     "AccessKey",
@@ -96,6 +97,10 @@ __all__ = [
     "Peer",
     "MirrorStatus",
     "MirrorSync",
+    "MirrorCheck",
+    "MirroredSite",
+    "MirrorFinding",
+    "SiteResult",
     "Snapshot",
     "SnapshotHeld",
     "Store",

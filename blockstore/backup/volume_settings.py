@@ -5,14 +5,12 @@ from __future__ import annotations
 from blockstore.backup.volume import BackupVolume
 from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
-from blockstore.client.volume_settings import change_setting, fetch_setting
+from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
 from blockstore.config import OPERATION_SECONDS
 
 QUOTA, RULES = QUOTA_SETTING, EXPIRY_SETTING
 """The keys of a backup version's `volume_settings`."""
-
-_NAMES = {"bucket": (EXPIRY_SETTING, QUOTA_SETTING), "tree": (QUOTA_SETTING,)}
 
 
 def fetch_volume_settings(volume: BackupVolume) -> dict[str, bytes]:
@@ -21,7 +19,7 @@ def fetch_volume_settings(volume: BackupVolume) -> dict[str, bytes]:
     async def work(session: VolumeSession) -> dict[str, bytes]:
         return {
             name: value
-            for name in _NAMES.get(volume.view.kind, ())
+            for name in SETTINGS_BY_KIND.get(volume.view.kind, ())
             if (value := await fetch_setting(session, name, OPERATION_SECONDS)) is not None
         }
 

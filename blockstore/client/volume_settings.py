@@ -31,6 +31,9 @@ class AnyValue(enum.Enum):
 ANY_VALUE: Final = AnyValue.ANY_VALUE
 """The `expected` value of an unconditional change."""
 
+SETTINGS_BY_KIND: Final = {"bucket": (EXPIRY_SETTING, QUOTA_SETTING), "tree": (QUOTA_SETTING,)}
+"""The settings that each kind of volume stores."""
+
 _FEATURES: Final = {QUOTA_SETTING: "quotas", EXPIRY_SETTING: "expiry rules"}
 
 

@@ -48,6 +48,7 @@ LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
 LEVEL_WITH_LIMITED_OVERHANG: Final = 5
 LEVEL_WITH_SEQUENCE_SKIPS: Final = 5
+LEVEL_WITH_SITES: Final = 6
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
 LEVEL_WITH_VOLUME_ROLES: Final = 5

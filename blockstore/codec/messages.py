@@ -23,6 +23,7 @@ from blockstore.codec.fragment_messages import *
 from blockstore.codec.general_messages import *
 from blockstore.codec.mirror_messages import *
 from blockstore.codec.role_messages import *
+from blockstore.codec.site_messages import *
 from blockstore.codec.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
@@ -206,6 +207,8 @@ WireMessage = (
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
     | ChangeNode | ChangeZone | ChangeMachine | ChangeDiskClass
     | FetchExpiry | ExpiryStates | ChangeExpiry | RecordExpiryRun
+    | FetchSite | SiteState | SetSiteRule | ChangeSite | ListKeyScopes | KeyScopes
+    | FetchMirrorSettings | MirrorSettings | ChangeMirrorSettings
     | FetchMirrors | Mirrors | ChangePeer | ChangeMirror | RecordMirrorReport | FetchPeerAccess | PeerAccess
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
     | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents

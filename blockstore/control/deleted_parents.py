@@ -19,6 +19,7 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
 )
 from blockstore.codec.messages import SETTING_NAMES
+from blockstore.control.pairings import keep_unpaired
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
@@ -33,6 +34,7 @@ from blockstore.control.state.views import (
     mirror_key,
     name_key,
     schedule_key,
+    settings_base_key,
     volume_key,
 )
 from blockstore.ids import RequestId, VolumeId
@@ -55,6 +57,7 @@ def retain_deleted_parent(draft: TransactionBuilder, views: Views, volume: Volum
     draft.put(volume_key(volume.volume), replace(volume, name=name, kind=DELETED, epoch=volume.epoch + 1))
     _delete_schedule_records(draft, views, volume.volume)
     _delete_settings(draft, volume)
+    keep_unpaired(draft, views, volume.volume)
     clone = views.clone(volume.volume)
     if clone is not None:
         draft.put(clone_key(volume.volume), replace(clone, flatten=True))
@@ -84,6 +87,7 @@ def drop_volume(draft: TransactionBuilder, views: Views, volume: VolumeRecord) -
         draft.delete(clone_key(volume.volume))
     _delete_schedule_records(draft, views, volume.volume)
     _delete_settings(draft, volume)
+    keep_unpaired(draft, views, volume.volume)
     draft.put(deleted_key(volume.volume), DeletedVolumeRecord(volume.volume, volume.name))
 
 
@@ -102,6 +106,6 @@ def _delete_schedule_records(draft: TransactionBuilder, views: Views, volume: Vo
         draft.delete(schedule_key(volume))
     if views.backup(volume) is not None:
         draft.delete(backup_key(volume))
-    for key in (audit_mark_key(volume), delete_logging_key(volume)):
+    for key in (audit_mark_key(volume), delete_logging_key(volume), settings_base_key(volume)):
         if views.modified(key):
             draft.delete(key)

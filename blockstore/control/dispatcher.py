@@ -26,9 +26,11 @@ from blockstore.codec.messages import (
     ChangeExpiry,
     ChangeMachine,
     ChangeMirror,
+    ChangeMirrorSettings,
     ChangeNode,
     ChangePeer,
     ChangePolicy,
+    ChangeSite,
     ChangeZone,
     ConfirmNodeKey,
     ControlSnapshot,
@@ -47,13 +49,16 @@ from blockstore.codec.messages import (
     FetchEvents,
     FetchExpiry,
     FetchMirrors,
+    FetchMirrorSettings,
     FetchPeerAccess,
+    FetchSite,
     FetchStatus,
     FetchView,
     FlattenVolume,
     JoinNode,
     ListArchives,
     ListCredentials,
+    ListKeyScopes,
     ListSchedules,
     ListVolumes,
     MuteFact,
@@ -68,6 +73,7 @@ from blockstore.codec.messages import (
     SetBucketSetting,
     SetDeleteLogging,
     SetSchedule,
+    SetSiteRule,
     Status,
     Transact,
     TransactResponse,
@@ -89,6 +95,7 @@ from blockstore.control.handlers import (
     rotation,
     schedules,
     settings,
+    sites,
     status,
     volumes,
 )
@@ -182,6 +189,8 @@ ControlRequest = (
     | ChangeExpiry
     | RecordExpiryRun
     | mirrors.MirrorRequest
+    | sites.SiteQuery
+    | sites.SiteChange
     | MuteFact
     | UnmuteFact
     | Transact
@@ -346,6 +355,10 @@ class ControlDispatcher:
                 self._start(call, lambda: expiry.record_run(context, call, message))
             case FetchMirrors() | FetchPeerAccess() | ChangePeer() | ChangeMirror() | RecordMirrorReport():
                 self._start(call, lambda: mirrors.serve(context, call, message))
+            case FetchSite() | FetchMirrorSettings() | ListKeyScopes():
+                self._start(call, lambda: sites.fetch(context, call, message))
+            case SetSiteRule() | ChangeSite() | ChangeMirrorSettings():
+                self._start(call, lambda: sites.change(context, call, message))
             case MuteFact():
                 self._start(call, lambda: status.mute(context, call, message))
             case UnmuteFact():

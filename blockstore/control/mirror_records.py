@@ -25,6 +25,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.expiry_records import TIME_MAX
 from blockstore.control.health.mirror_checks import find_lag
+from blockstore.control.pairings import forget_peer, keep_unpaired
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, mirror_key, name_key, node_key, peer_key
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
@@ -79,6 +80,7 @@ def change_peer(views: Views, message: ChangePeer) -> Transaction | None:
             )
         draft.rely_on(key)
         draft.delete(key)
+        forget_peer(draft, views, message.name)
         return draft.finish(message.request)
     _check_peer(message)
     existing = views.peer(message.name)
@@ -107,10 +109,10 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
             return None
         draft.rely_on(key)
         draft.delete(key)
+        keep_unpaired(draft, views, message.volume)
         return draft.finish(message.request)
     peer = _find_peer(views, message.peer)
-    if not INTERVAL_SECONDS_MIN <= message.interval_seconds <= INTERVAL_SECONDS_MAX:
-        raise InvalidRequest("The interval of a mirror must be between 1 second and 7 days.")
+    check_options(message.interval_seconds, message.delete_snapshots_after)
     if not 0 < len(message.remote) <= NAME_CHARS_MAX:
         raise InvalidRequest(f"The volume's name at the peer must have 1 to {NAME_CHARS_MAX} characters.")
     if existing is None:
@@ -126,8 +128,6 @@ def change_mirror(views: Views, message: ChangeMirror, now: float) -> Transactio
         record = replace(record, delete_snapshots_after=None)
     elif delay is not None:
         views.require_level(LEVEL_WITH_SNAPSHOT_NOTES, "deleting mirrored snapshots")
-        if not delay >= 0:
-            raise InvalidRequest("The delay for deleting snapshots must be 0 seconds or more.")
         record = replace(record, delete_snapshots_after=delay)
     if record == existing:
         return None
@@ -156,6 +156,14 @@ def record_report(views: Views, message: RecordMirrorReport) -> Transaction | No
     draft = TransactionBuilder(views)
     draft.put(mirror_key(message.volume), replace(existing, report=report))
     return draft.finish(message.request)
+
+
+def check_options(interval_seconds: float, delete_snapshots_after: float | None) -> None:
+    """Raise InvalidRequest unless a mirror can have these options."""
+    if not INTERVAL_SECONDS_MIN <= interval_seconds <= INTERVAL_SECONDS_MAX:
+        raise InvalidRequest("The interval of a mirror must be between 1 second and 7 days.")
+    if delete_snapshots_after is not None and not delete_snapshots_after >= 0:
+        raise InvalidRequest("The delay for deleting snapshots must be 0 seconds or more.")
 
 
 def _check_peer(message: ChangePeer) -> None:

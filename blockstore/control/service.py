@@ -177,7 +177,7 @@ class ControlPlane:
         """Return a Raft snapshot of this node's replica, to be stored elsewhere."""
         return self._replica.raft.current_snapshot()[2]
 
-    async def changed(self, after_revision: int, prefix: str = "") -> int:
+    async def changed(self, after_revision: int, prefix: str | tuple[str, ...] = "") -> int:
         """Wait until a key under `prefix` may have changed after `after_revision`. Return the revision."""
         return await self._replica.changed(after_revision, prefix)
 

@@ -1,6 +1,6 @@
 """The copiers of a cluster, or of an embedded store while it is open.
 
-One node is responsible for each peer that has mirrors: the configured node, or else the control plane leader.
+One node is responsible for each peer that is mirrored: the configured node, or else the control plane leader.
 It keeps one process (`api/mirror_job.py`) running for that peer, so that copying neither blocks the node's
 event loop nor crashes the node. A copier stores no position, so any node can continue after a kill. Two
 copiers can overlap after a change of leader, which the volume's owner makes safe.
@@ -57,17 +57,17 @@ class MirrorScheduler:
                     if peer not in running:
                         running[peer] = trio.CancelScope()
                         nursery.start_soon(self._supervise, peer.name, running[peer])
-                if control.views.mirrors():
+                if control.views.mirrors() or control.views.sites():
                     await trio.sleep(POLL_SECONDS)
                 else:
-                    await control.changed(control.revision, "mirror/")
+                    await control.changed(control.revision, ("mirror/", "site/"))
 
     def _find_assigned(self) -> list[PeerRecord]:
         """Return the peers whose copier this node should run. The leader replaces a removed node."""
         if is_one_shot():
             return []
         control, views = self._control, self._control.views
-        used = {record.peer for record in views.mirrors()}
+        used = {record.peer for record in views.mirrors()} | {site.peer for site in views.sites()}
         return [
             peer
             for peer in views.peers()

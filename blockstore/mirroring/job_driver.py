@@ -6,13 +6,13 @@ The job keeps no state that matters: it can be killed at any moment, and another
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
 import trio
 
 from blockstore.backoff import Backoff
-from blockstore.client import mirror_control
+from blockstore.client import mirror_control, site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -20,12 +20,17 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import MirrorView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
+from blockstore.ids import VolumeId
 from blockstore.mirroring.pair_driver import sync_pair
+from blockstore.mirroring.settings_driver import sync_settings
+from blockstore.mirroring.site_driver import SitePairer, report_failures
 from blockstore.mirroring.status import MirrorMonitor
 from blockstore.mirroring.window import Window
 
 LIST_SECONDS = 2.0
 """The interval between checks for mirrors that were added, changed or removed."""
+PAIRING_SECONDS_MAX = 10.0
+"""The longest interval between checks for new volumes of the peer."""
 PROGRESS_SECONDS = 5.0
 """The interval at which a running cycle checks whether a report is due."""
 RETRY_SECONDS_MIN = 1.0
@@ -56,6 +61,7 @@ class PeerJob:
         """Keep one task running for each mirror of the peer, until cancelled."""
         running: dict[tuple[object, ...], trio.CancelScope] = {}
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._pair_new_volumes)
             while True:
                 with suppress(BlockStoreError):  # Without a leader, the known mirrors continue.
                     listed = {
@@ -76,6 +82,32 @@ class PeerJob:
                             running[key] = trio.CancelScope()
                             nursery.start_soon(self._run_mirror, view, running[key])
                 await trio.sleep(LIST_SECONDS)
+
+    async def _pair_new_volumes(self) -> None:
+        """Apply the peer's rule whenever it has one.
+
+        A volume is paired in the round after it appears, because the peer may be creating it as a mirror.
+        """
+        cluster, peer, seen = self._cluster, self._peer, set[VolumeId]()
+        while True:
+            pause = PAIRING_SECONDS_MAX
+            with suppress(BlockStoreError):
+                state = await site_control.fetch_site(cluster, peer, OPERATION_SECONDS)
+                if state.rule is not None:
+                    pause = min(pause, max(state.rule.interval_seconds, LIST_SECONDS))
+                    failed: Mapping[str, object]
+                    try:
+                        pairer = SitePairer(cluster, await self._fetch_peer(), peer, OPERATION_SECONDS)
+                        listing = await pairer.fetch_listing()
+                        unseen = {view.name for view in listing.find_unpaired() if view.volume not in seen}
+                        earlier = {name: reason for name, reason in state.failures if name in unseen}
+                        failed = {**earlier, **(await pairer.pair_all(listing, seen)).failed}
+                        seen = {view.volume for view in listing.peer_volumes.values()}
+                    except Exception as error:  # Even a bug must not stop the existing mirrors.
+                        failed = {"": describe_failure(error), **dict(state.failures)}
+                    if failed or state.failures:
+                        await report_failures(cluster, peer, failed, OPERATION_SECONDS)
+            await trio.sleep(pause)
 
     async def _run_mirror(self, view: MirrorView, scope: trio.CancelScope) -> None:
         """Begin a cycle once per interval, and sooner after a failure."""
@@ -129,6 +161,7 @@ class PeerJob:
                     progress=lambda progress: monitor.on_progress(progress, self._wall()),
                 )
             nursery.cancel_scope.cancel()
+        await sync_settings(remote, local, result.local, OPERATION_SECONDS)
         if result.diverged or (result.cycle and not result.cycle.is_idle):
             monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
         await self._observe(remote, local, monitor)

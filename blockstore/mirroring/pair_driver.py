@@ -26,6 +26,7 @@ from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair import PairStep
 from blockstore.mirroring.retention_driver import record_handover
+from blockstore.mirroring.settings_driver import sync_settings
 from blockstore.mirroring.undo_log_driver import revert_undo_log
 from blockstore.mirroring.window import Window
 from blockstore.models import block, tree
@@ -176,6 +177,8 @@ async def promote(
             peer_session, local_session, window=window, record=record, progress=progress, timeout=timeout
         )
         pair.check_handed_over(name, result.local, result.peer)
+        if record is not None:
+            await sync_settings(peer_session, local_session, result.local, timeout)
         await partner_driver.accept_handover(peer_session, result.peer, local_session, timeout)
         await record_handover(peer_session, result.peer, local_session, timeout)
         generation = pair.next_generation(result.local)

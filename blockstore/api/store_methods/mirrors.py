@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -13,6 +13,7 @@ from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer,
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS
+from blockstore.codec.messages import SetSiteRule, SiteRule
 from blockstore.config import MIRROR_INTERVAL_SECONDS, OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import parse_size
@@ -21,6 +22,7 @@ from blockstore.models.bucket import check_volume_name
 if TYPE_CHECKING:
     from blockstore.api.volumes.mirrors import FirstCopy
     from blockstore.mirroring.cycle import CycleProgress, OnProgress
+    from blockstore.models.site_results import MirrorCheck, MirroredSite, SiteResult
 
 CopyProgress = Callable[[int, int], None]
 """A callback that receives the numbers of keys and bytes copied so far. It may run in another thread."""
@@ -195,7 +197,12 @@ class MirrorMethods(StoreBase):
         await mirror_control.remove_mirror(session, timeout)
 
     async def sync_mirror(
-        self, name: str, *, progress: CopyProgress | None = None, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        progress: CopyProgress | None = None,
+        reset_settings: bool = False,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> MirrorSync:
         """Run one cycle now. Afterward, a mirror shows every write that the peer completed before the call.
 
@@ -206,15 +213,17 @@ class MirrorMethods(StoreBase):
         Args:
             name: The name of the local volume.
             progress: Called with the numbers of keys and bytes copied so far, possibly in another thread.
+            reset_settings: Replace the settings that were made at this mirror with the primary's.
 
         Raises:
             NotFound: The volume has no mirror, or the peer's volume was deleted. Nothing was changed.
             PreconditionFailed: The peer's volume is not a copy of this one. Nothing was changed.
         """
         from blockstore.api.volumes import mirrors
+        from blockstore.client.site_control import fetch_differing
 
         session = await self._find_session(name, timeout)
-        result = await mirrors.sync_mirror(session, _adapt(progress), timeout)
+        result = await mirrors.sync_mirror(session, _adapt(progress), timeout, resets=reset_settings)
         cycle = result.cycle
         return MirrorSync(
             name,
@@ -226,6 +235,7 @@ class MirrorMethods(StoreBase):
             result.diverged or None,
             await fetch_renamed(session, timeout) if cycle else (),
             cycle.skipped if cycle else (),
+            differing_settings=await fetch_differing(session, timeout) if cycle else (),
         )
 
     async def role(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> str | None:
@@ -281,6 +291,87 @@ class MirrorMethods(StoreBase):
         from blockstore.api.volumes import mirrors
 
         await mirrors.detach(await self._find_session(name, timeout), timeout)
+
+    async def add_all_mirrors(
+        self,
+        *,
+        peer: str,
+        every: float = MIRROR_INTERVAL_SECONDS,
+        policy: str | None = None,
+        delete_snapshots_after: float | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> SiteResult:
+        """Mirror all volumes of a peer, including those that it creates later. Call this at both sites.
+
+        The arguments are those of `add_mirror`, and all but `policy` also apply to the existing mirrors. An
+        unrelated local volume is never used, even if it is empty. A mirror that was removed, detached or
+        deleted here is skipped, and so is a clone of one of the peer's mirrors.
+
+        Returns:
+            The outcome for each volume. Check `failed`, because a failing volume raises no error.
+        """
+        from blockstore.api.volumes import sites
+
+        rule = SiteRule(every, policy or "", delete_snapshots_after)
+        return await sites.add_all(self._cluster, peer, rule, timeout)
+
+    async def mirrored_sites(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[MirroredSite]:
+        """List the peers whose new volumes are mirrored, with the volumes that cannot be."""
+        from blockstore.client.site_control import fetch_site
+        from blockstore.models.site_results import MirroredSite
+
+        sites = []
+        for peer in await self.peers(timeout=timeout):
+            state = await fetch_site(self._cluster, peer.name, timeout)
+            if (rule := state.rule) is not None:
+                options = rule.interval_seconds, rule.policy or None, rule.delete_snapshots_after
+                sites.append(MirroredSite(peer.name, *options, dict(state.failures)))
+        return sites
+
+    async def stop_adding_mirrors(self, *, peer: str, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+        """Stop mirroring the new volumes of a peer. The existing mirrors continue."""
+        from blockstore.client.site_control import send
+
+        await send(self._cluster, SetSiteRule(peer, None, self._cluster.next_request()), timeout)
+
+    async def demote_all(
+        self, *, peer: str | None = None, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> SiteResult:
+        """Demote every primary that has a mirror record, or only those that are paired with `peer`.
+
+        Returns:
+            The outcome for each volume. Check `failed`, because a failing volume raises no error.
+
+        Raises:
+            NotFound: There is no such mirror record.
+        """
+        from blockstore.api.volumes import sites
+
+        return await sites.demote_all(self._cluster, peer, timeout)
+
+    async def promote_all(
+        self, *, peer: str | None = None, force: bool = False, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> SiteResult:
+        """Call `promote` for every volume that has a mirror record. Otherwise, this is like `demote_all`."""
+        from blockstore.api.volumes import sites
+
+        return await sites.promote_all(self._cluster, peer, force, timeout)
+
+    async def check_mirrors(
+        self, *, peer: str | None = None, ignore: Iterable[str] = (), timeout: TimeLimit = OPERATION_SECONDS
+    ) -> MirrorCheck:
+        """Check whether this site could take over from its peers now. Nothing is changed.
+
+        An unreachable peer, and anything else that cannot be checked, is returned as a problem.
+
+        Args:
+            peer: Check only this peer.
+            ignore: The names of volumes and access keys whose problems count only as notes.
+        """
+        from blockstore.api.volumes import sites
+
+        ignored = {ignore} if isinstance(ignore, str) else set(ignore)
+        return await sites.check(self._cluster, peer, ignored, timeout)
 
     async def _find_session(self, name: str, timeout: TimeLimit) -> VolumeSession:
         """Return the session of a volume of any kind, or raise `NotFound`."""

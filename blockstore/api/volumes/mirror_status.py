@@ -62,6 +62,7 @@ class MirrorStatus:
             None if it is kept.
         snapshot_count: The number of local snapshots. A volume can have 3,000.
         renamed: The reused snapshot names that have older data here, as in `MirrorSync`.
+        differing_settings: The settings of a mirror that were made here, and differ from the primary's.
     """
 
     name: str
@@ -82,6 +83,7 @@ class MirrorStatus:
     delete_snapshots_after: float | None = None
     snapshot_count: int = 0
     renamed: tuple[tuple[str, str], ...] = ()
+    differing_settings: tuple[str, ...] = ()
 
 
 @public("blockstore")
@@ -100,6 +102,7 @@ class MirrorSync:
         renamed: For each of the peer's snapshots whose name an older local snapshot has, its name at the
             peer and its name here. This includes snapshots that earlier cycles copied.
         skipped: The named snapshots that this cycle did not copy, because the mirror has too many.
+        differing_settings: As in `MirrorStatus`.
     """
 
     name: str
@@ -111,6 +114,7 @@ class MirrorSync:
     diverged: str | None = None
     renamed: tuple[tuple[str, str], ...] = ()
     skipped: tuple[str, ...] = ()
+    differing_settings: tuple[str, ...] = ()
 
 
 async def fetch_renamed(session: VolumeSession, timeout: TimeLimit) -> tuple[tuple[str, str], ...]:
@@ -122,6 +126,7 @@ async def fetch_renamed(session: VolumeSession, timeout: TimeLimit) -> tuple[tup
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
     """Combine the copier's last report with the volume's current role and snapshots."""
+    from blockstore.client.site_control import fetch_differing
     from blockstore.client.volume_roles import fetch_role  # Most clients never need these imports.
     from blockstore.mirroring import pair, snapshots
 
@@ -158,4 +163,5 @@ async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: Tim
         record.delete_snapshots_after,
         n_snapshots,
         renamed,
+        differing_settings=await fetch_differing(session, timeout) if role == "mirror" else (),
     )

@@ -36,6 +36,7 @@ from blockstore.mirroring import pair, pair_driver, partner_driver
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
+from blockstore.mirroring.settings_driver import sync_settings
 from blockstore.mirroring.window import Window
 
 T = TypeVar("T")
@@ -155,7 +156,9 @@ async def add_mirror(
     await _run_with_peer(cluster, access, add, timeout)
 
 
-async def sync_mirror(session: VolumeSession, progress: OnProgress | None, timeout: TimeLimit) -> PairResult:
+async def sync_mirror(
+    session: VolumeSession, progress: OnProgress | None, timeout: TimeLimit, *, resets: bool = False
+) -> PairResult:
     """Run one cycle of the volume's pair."""
     record = await mirror_control.fetch_mirror(session, timeout)
     if record is None:
@@ -165,6 +168,7 @@ async def sync_mirror(session: VolumeSession, progress: OnProgress | None, timeo
         result = await pair_driver.sync_pair(
             peer, local, window=window, record=record, progress=progress, timeout=timeout
         )
+        await sync_settings(peer, local, result.local, timeout, resets=resets)
         with suppress(BlockStoreError):  # The job corrects the report in its next cycle.
             await _clear_one_way(peer, local, timeout)
         return result

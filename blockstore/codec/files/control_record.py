@@ -23,7 +23,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import ArchiveView, Compare, ExpiryRun, MirrorReport
+from blockstore.codec.messages import ArchiveView, Compare, ExpiryRun, MirrorReport, SettingsBase, SiteRule
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId, RequestId, VolumeId
 
@@ -355,6 +355,29 @@ class MirrorRecord(_Record, frozen=True, tag=54):
     delete_snapshots_after: float | None = None  # In seconds. Set from level 6 on.
 
 
+class SiteRecord(_Record, frozen=True, tag=55):
+    """Key `site/<peer>`: all new volumes of the peer are mirrored. Written from level 6 on."""
+
+    peer: str
+    rule: SiteRule
+    failures: tuple[tuple[str, str], ...] = ()  # The volumes that cannot be mirrored, and why.
+
+
+class PairingRecord(_Record, frozen=True, tag=56):
+    """Key `pairing/<peer>/<remote>`: the peer's volume is not new to this site. Written from level 6 on."""
+
+    peer: str
+    remote: str
+    pending: VolumeId = VolumeId(0)  # The volume that was created as its mirror and is not paired yet.
+
+
+class SettingsBaseRecord(_Record, frozen=True, tag=57):
+    """Key `settings-base/<volume id>`: which settings were copied. Written from level 6 on."""
+
+    volume: VolumeId
+    base: SettingsBase
+
+
 class ArchiveRecord(_Record, frozen=True, tag=59):
     """Key `archive/<volume name>`: an archived volume (`control/archives.py`). Written from level 5 on."""
 
@@ -389,6 +412,9 @@ ControlRecord = (
     | ExpiryRecord
     | PeerRecord
     | MirrorRecord
+    | SiteRecord
+    | PairingRecord
+    | SettingsBaseRecord
 )
 R = TypeVar("R", bound=ControlRecord)
 

@@ -70,6 +70,8 @@ CODES: Mapping[str, str] = {
     "expiry-late": "volume",
     "mirror-two-primaries": "volume",
     "mirror-failed": "volume",
+    "mirror-missing": "volume",
+    "mirror-settings": "volume",
     "mirror-late": "volume",
     "mirror-diverged": "volume",
     "mirror-one-way": "volume",

@@ -47,6 +47,7 @@ from blockstore.control.health.shared_machine_checks import (
     check_voter_spread,
     find_dead_machines,
 )
+from blockstore.control.health.site_checks import check_sites
 from blockstore.control.health.slow_disks import slow_disks
 from blockstore.control.state.class_guard import has_classes
 from blockstore.control.state.group_table import fits_zones, n_domains, topology_of
@@ -215,6 +216,7 @@ def run_checks(
     yield from check_backups(views, observed.wall)
     yield from check_expiry(views, observed.cluster_time(views))
     yield from check_mirrors(views, observed.wall)
+    yield from check_sites(views)
     heard = {node: machine for node, machine in observed.machines.items() if node in observed.live}
     yield from check_clocks(
         {node: machine.ahead_seconds for node, machine in heard.items() if machine.ahead_seconds is not None}

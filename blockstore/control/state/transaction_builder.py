@@ -30,6 +30,13 @@ class TransactionBuilder:
         """Add a deletion of the key, without adding a condition on its revision."""
         self._deletes.append(key)
 
+    def include(self, other: Transaction | None) -> None:
+        """Add the conditions and changes of a transaction that was built from the same state."""
+        if other is not None:
+            self._compares.update((compare.key, compare.revision) for compare in other.compares)
+            self._puts.update(other.puts)
+            self._deletes += other.deletes
+
     def take_ids(self, counter: str, n: int) -> range:
         """Allocate `n` consecutive IDs by advancing a counter in this transaction."""
         first = self._views.next_id(counter)

@@ -36,9 +36,12 @@ from blockstore.codec.files.control_record import (
     NameRecord,
     NodeKeyRecord,
     NodeRecord,
+    PairingRecord,
     PeerRecord,
     PolicyRecord,
     ScheduleRecord,
+    SettingsBaseRecord,
+    SiteRecord,
     VolumeRecord,
     decode_record,
 )
@@ -144,6 +147,18 @@ def peer_key(name: str) -> str:
 
 def mirror_key(volume: VolumeId) -> str:
     return f"mirror/{volume:08d}"
+
+
+def site_key(peer: str) -> str:
+    return f"site/{peer}"
+
+
+def pairing_key(peer: str, remote: str) -> str:
+    return f"pairing/{peer}/{remote}"
+
+
+def settings_base_key(volume: VolumeId) -> str:
+    return f"settings-base/{volume:08d}"
 
 
 def authority_key(fingerprint: str) -> str:
@@ -320,6 +335,15 @@ class Views:
     def mirror(self, volume: VolumeId) -> MirrorRecord | None:
         return self._find(mirror_key(volume), MirrorRecord)
 
+    def site(self, peer: str) -> SiteRecord | None:
+        return self._find(site_key(peer), SiteRecord)
+
+    def pairing(self, peer: str, remote: str) -> PairingRecord | None:
+        return self._find(pairing_key(peer, remote), PairingRecord)
+
+    def settings_base(self, volume: VolumeId) -> SettingsBaseRecord | None:
+        return self._find(settings_base_key(volume), SettingsBaseRecord)
+
     def credential(self, name: str) -> CredentialRecord | None:
         return self._find(credential_key(name), CredentialRecord)
 
@@ -465,6 +489,12 @@ class Views:
 
     def mirrors(self) -> tuple[MirrorRecord, ...]:
         return self._all("mirror/", MirrorRecord)
+
+    def sites(self) -> tuple[SiteRecord, ...]:
+        return self._all("site/", SiteRecord)
+
+    def pairings(self, peer: str) -> list[PairingRecord]:
+        return [record for record in self._all("pairing/", PairingRecord) if record.peer == peer]
 
     def credentials(self) -> tuple[CredentialRecord, ...]:
         return self._all("credential/", CredentialRecord)

@@ -11,7 +11,7 @@ import click
 
 import blockstore
 from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, SNAPSHOTS_WARNING
-from blockstore.errors import NotFound
+from blockstore.errors import BlockStoreError, NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import (
@@ -24,7 +24,17 @@ from blockstore_cli.output import (
 )
 from blockstore_cli.quantities import DURATION, DURATION_OR_NEVER
 from blockstore_cli.settings import CommandGroup, example, settings
+from blockstore_cli.volumes.each_volume import run_for_each
 from blockstore_cli.volumes.mirror_recovery import cancel_demotion, detach, lost_writes
+from blockstore_cli.volumes.mirror_site import (
+    all_option,
+    check,
+    check_selection,
+    fetch_names,
+    list_site_notes,
+    peer_option,
+    report_rest,
+)
 
 _yes_option = click.option("--yes", "-y", is_flag=True, help="Do not ask for confirmation.")
 
@@ -41,10 +51,14 @@ def mirror() -> None:
     """
 
 
+mirror.add_command(check)
+
+
 @mirror.command(
     epilog=example("blockstore mirror add photos vm1 --peer berlin --every 1min --policy 'ec(4,2)'")
 )
-@click.argument("names", nargs=-1, required=True)
+@click.argument("names", nargs=-1)
+@click.option("--all", "is_all", is_flag=True, help="Mirror all volumes of the peer, including later ones.")
 @click.option("--peer", required=True, metavar="NAME", help="Peer that has the volumes.")
 @click.option("--every", type=DURATION, default="10s", show_default=True, help="Interval between cycles.")
 @click.option("--policy", help="Storage policy of new local volumes. Defaults to this store's policy.")
@@ -61,6 +75,7 @@ def mirror() -> None:
 @key_option
 def add(
     names: tuple[str, ...],
+    is_all: bool,
     peer: str,
     every: float,
     policy: str | None,
@@ -74,14 +89,24 @@ def add(
     Run this first at the site that receives the copies. Then run it at the source, so that the source notices
     a forced promotion and can fail back. An unrelated local volume that holds data is never overwritten.
 
+    With --all, the daemons also mirror volumes that the peer creates later. Clones of the peer's mirrors are
+    skipped, and so are mirrors that were removed, detached or deleted here.
+
     With --from-backup, only the listing and the data that the backup lacks cross the link. If that copy is
     interrupted, repeat the command.
     """
+    check_selection(names, is_all)
+    if is_all:
+        if remote is not None or from_backup is not None:
+            raise click.UsageError("--remote and --from-backup require the names of volumes.")
+        _add_all(peer, every, policy, delete_snapshots_after)
+        return
     if remote is not None and len(names) > 1:
         raise click.UsageError("--remote applies to a single volume.")
     repository = None if from_backup is None else unlock_repository(from_backup, key_file)
     with settings().open() as store:
-        for name in names:
+
+        def add_one(name: str) -> None:
             counts = {}
             if repository is None:
                 added = store.add_mirror(
@@ -100,15 +125,25 @@ def add(
                         store.bridge, repository, name, peer=peer, remote=remote, every=every, policy=policy,
                         progress=progress, delete_snapshots_after=delete_snapshots_after,
                     )  # fmt: skip
-            if added.role == "mirror":
-                text = f"{name} mirrors {added.remote} of {peer} every {format_duration(every)}."
-            else:
-                text = f"{name} is paired with {added.remote} of {peer}. Its role here is {added.role}."
+            text = _describe_added(added)
             if counts:
                 text += " Copied {} from the backup and {} over the link.".format(
                     *map(format_size, counts.values())
                 )
             print_result(asdict(added) | counts, text)
+
+        run_for_each(names, add_one)
+
+
+def _add_all(peer: str, every: float, policy: str | None, delay: float | None) -> None:
+    with settings().open() as store:
+        result = store.add_all_mirrors(peer=peer, every=every, policy=policy, delete_snapshots_after=delay)
+        for added in store.mirrors():
+            if added.name in result.succeeded:
+                print_result(asdict(added), _describe_added(added))
+    if not settings().json:
+        print_notice(f"New volumes of {peer} will be mirrored too.")
+    report_rest(result)
 
 
 @mirror.command(epilog=example("blockstore mirror status", "blockstore mirror status photos --json"))
@@ -117,6 +152,7 @@ def status(names: tuple[str, ...]) -> None:
     """Show the role, lag and last error of mirrors."""
     with settings().open() as store:
         mirrors = store.mirrors()
+        site_notes = [] if names else list(list_site_notes(store))
     if names:
         mirrors = [_select(mirrors, name) for name in names]
     rows = [
@@ -134,49 +170,73 @@ def status(names: tuple[str, ...]) -> None:
     table = format_table(
         ("NAME", "ROLE", "PEER", "PEER ROLE", "LAG", "PENDING", "RATE"), rows, "PENDING,RATE"
     )
-    notes = [escape_lines(note) for entry in mirrors for note in _list_notes(entry)]
+    notes = [escape_lines(note) for entry in mirrors for note in _list_notes(entry)] + site_notes
     print_result([asdict(entry) for entry in mirrors], "\n".join([table or "There are no mirrors.", *notes]))
 
 
 @mirror.command(epilog=example("blockstore mirror sync photos"))
-@click.argument("names", nargs=-1, required=True)
-def sync(names: tuple[str, ...]) -> None:
+@click.argument("names", nargs=-1)
+@all_option
+@peer_option
+@click.option("--reset-settings", is_flag=True, help="Replace settings made here with those of the primary.")
+def sync(names: tuple[str, ...], is_all: bool, peer: str | None, reset_settings: bool) -> None:
     """Run one cycle in the foreground.
 
     Afterward, a mirror shows every write that its primary completed before this command. An interrupted cycle
     resumes where it stopped.
     """
+    check_selection(names, is_all, peer)
     with settings().open() as store:
-        for name in names:
+
+        def sync_one(name: str) -> None:
             with _show_progress() as progress:
-                result = store.sync_mirror(name, progress=progress)
+                result = store.sync_mirror(name, progress=progress, reset_settings=reset_settings)
             print_result(asdict(result), _describe_sync(result))
+
+        run_for_each(names or fetch_names(store, peer), sync_one)
 
 
 @mirror.command(epilog=example("blockstore mirror demote photos"))
-@click.argument("names", nargs=-1, required=True)
-def demote(names: tuple[str, ...]) -> None:
+@click.argument("names", nargs=-1)
+@all_option
+@peer_option
+def demote(names: tuple[str, ...], is_all: bool, peer: str | None) -> None:
     """Stop writes to a primary, to begin a planned switchover.
 
     Stop applications, guests and mounts first: their later writes fail. Then run `promote` at the other site.
     To make the volume writable here again instead, run `promote --force` here.
     """
+
+    def report(name: str) -> None:
+        print_result(
+            {"name": name, "role": "demoted"},
+            f"{name} is demoted and read-only. Run `blockstore mirror promote {name}` at the other site.",
+        )
+
+    def demote_one(name: str) -> None:
+        store.demote(name)
+        report(name)
+
+    check_selection(names, is_all, peer)
     with settings().open() as store:
-        for name in names:
-            store.demote(name)
-            print_result(
-                {"name": name, "role": "demoted"},
-                f"{name} is demoted and read-only. Run `blockstore mirror promote {name}` at the other site.",
-            )
+        if is_all:
+            result = store.demote_all(peer=peer)
+            for name in result.succeeded:
+                report(name)
+            report_rest(result)
+        else:
+            run_for_each(names, demote_one)
 
 
 @mirror.command(
     epilog=example("blockstore mirror promote photos", "blockstore mirror promote photos --force")
 )
-@click.argument("names", nargs=-1, required=True)
+@click.argument("names", nargs=-1)
+@all_option
+@peer_option
 @click.option("--force", is_flag=True, help="Promote without the peer, and without its uncopied writes.")
 @_yes_option
-def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
+def promote(names: tuple[str, ...], is_all: bool, peer: str | None, force: bool, yes: bool) -> None:
     """Make a mirror the writable primary.
 
     The peer's volume must be demoted. Its last writes are copied first, so nothing is lost.
@@ -186,10 +246,18 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
     site again, it becomes the mirror and keeps its own state as the held snapshot diverged-N. To rehearse a
     disaster, use a clone instead.
     """
+    check_selection(names, is_all, peer)
+    unconfirmed: dict[str, BlockStoreError] = {}  # Without its role, the prompt cannot cover a volume.
     with settings().open() as store:
+        names = names or tuple(fetch_names(store, peer))
         if force:
             mirrors = {entry.name: entry for entry in store.mirrors()}
-            roles = {name: store.role(name) for name in names}
+            roles = {}
+            for name in names:
+                try:
+                    roles[name] = store.role(name)
+                except BlockStoreError as error:
+                    unconfirmed[name] = error
             losses = [
                 _describe_loss(name, role, mirrors.get(name))
                 for name, role in roles.items()
@@ -204,29 +272,53 @@ def promote(names: tuple[str, ...], force: bool, yes: bool) -> None:
                 if yes:
                     for warning in warnings:
                         print_notice(warning)
-                confirm("\n".join([*losses, *warnings, f"Promote {', '.join(names)} by force"]), yes)
-        for name in names:
+                confirm("\n".join([*losses, *warnings, f"Promote {', '.join(roles)} by force"]), yes)
+
+        def promote_one(name: str) -> None:
+            if name in unconfirmed:
+                raise unconfirmed[name]
             with _show_progress() as progress:
                 store.promote(name, force=force, progress=progress)
             new_role = store.role(name)
             status = "the primary" if new_role else "an ordinary volume"
             print_result({"name": name, "role": new_role}, f"{name} is {status} and accepts writes.")
 
+        run_for_each(names, promote_one)
+
 
 @mirror.command(epilog=example("blockstore mirror remove photos"))
-@click.argument("names", nargs=-1, required=True)
-def remove(names: tuple[str, ...]) -> None:
+@click.argument("names", nargs=-1)
+@all_option
+@peer_option
+@click.option("--keep-existing", is_flag=True, help="With --all, only stop mirroring new volumes.")
+def remove(names: tuple[str, ...], is_all: bool, peer: str | None, keep_existing: bool) -> None:
     """Stop mirroring at this site, and keep the volume.
 
     The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror stays read-only:
     `add` resumes it, and `promote --force` makes it an ordinary, writable volume without affecting the
     primary. To end a pair, run `remove` at both sites and delete the snapshots named mirror-*.
     """
+    check_selection(names, is_all, peer)
+    if keep_existing and not is_all:
+        raise click.UsageError("--keep-existing requires --all.")
     with settings().open() as store:
-        for name in names:
+        peers = [site.peer for site in store.mirrored_sites() if is_all and peer in (None, site.peer)]
+        for each in peers:
+            store.stop_adding_mirrors(peer=each)
+            if not settings().json:
+                print_notice(f"New volumes of {each} are no longer mirrored.")
+        try:
+            names = names or tuple(fetch_names(store, peer))
+        except NotFound:
+            if not peers:
+                raise
+
+        def remove_one(name: str) -> None:
             entry = _select(store.mirrors(), name)
             store.remove_mirror(name)
             print_result({"name": name, "role": entry.role, "removed": True}, _describe_removal(entry))
+
+        run_for_each(() if keep_existing else names, remove_one)
 
 
 def _select(mirrors: list[blockstore.MirrorStatus], name: str) -> blockstore.MirrorStatus:
@@ -259,6 +351,19 @@ def _show_progress() -> Iterator[Callable[[int, int], None]]:
         line.end()
 
 
+def _describe_added(added: blockstore.MirrorStatus) -> str:
+    if added.role == "mirror":
+        return f"{added.name} mirrors {added.remote} of {added.peer} every {format_duration(added.every)}."
+    return f"{added.name} is paired with {added.remote} of {added.peer}. Its role here is {added.role}."
+
+
+def _describe_settings(name: str, differing: tuple[str, ...]) -> str:
+    return (
+        f"{name}: these settings differ from the primary's and were kept: {', '.join(differing)}. To replace "
+        f"them, run `blockstore mirror sync {name} --reset-settings`."
+    )
+
+
 def _describe_lag(entry: blockstore.MirrorStatus) -> str:
     if not entry.is_complete:
         return "first copy"
@@ -268,6 +373,8 @@ def _describe_lag(entry: blockstore.MirrorStatus) -> str:
 def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
     if entry.error:
         yield f"{entry.name}: the last cycle failed. {entry.error}"
+    if entry.differing_settings:
+        yield _describe_settings(entry.name, entry.differing_settings)
     if entry.is_one_way:
         yield (
             f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back. This "
@@ -296,6 +403,8 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
         text += f" The peer was promoted by force. The previous state is the held snapshot {result.diverged}."
     if result.skipped:
         text += f" Skipped {format_count(len(result.skipped), 'snapshot')}, because the mirror has too many."
+    if result.differing_settings:
+        text += f"\n{_describe_settings(name, result.differing_settings)}"
     for original, local in result.renamed:
         text += (
             f"\nThe peer reused the snapshot name {original}. Here, {name}@{original} still has the older "

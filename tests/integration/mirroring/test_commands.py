@@ -222,3 +222,16 @@ def test_sync_clears_one_way_once_the_peer_has_the_mirror(sites, run_local, tmp_
         assert not is_one_way_after_sync()
         there.remove_mirror("both")
         there.remove_peer("back")
+
+
+def test_commands_continue_after_a_failure(sites, run_local) -> None:
+    with connect(sites[0]) as there:
+        there.create_bucket("second")
+    for command in ("add --peer berlin", "sync", "promote --force --yes", "demote", "remove"):
+        output = run_local(f"mirror {command} missing second --json", NotFound.exit_code)
+        assert json.loads(output.out)["name"] == "second"
+        assert json.loads(output.err.splitlines()[-1])["name"] == "missing"
+        run_local(f"mirror {command} second --all", InvalidRequest.exit_code)
+    run_local("mirror promote --all", NotFound.exit_code)
+    assert not json.loads(run_local("mirror check --json", 1).out)["is_ready"]
+    run_local("mirror add --all --peer berlin --policy nonsense", InvalidRequest.exit_code)

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.errors import ReadOnlyVolume
 from blockstore.ids import KiB, MiB
 from tests.support.doc_examples import BLOCK
@@ -54,8 +55,12 @@ class Guide:
 
 @pytest.fixture
 def sites(tmp_path: Path) -> Iterator[tuple[Site, Site, LinkProxy]]:
-    if os.geteuid() or not (shutil.which("ip") and shutil.which("nsenter")):
-        pytest.skip("needs root, ip and nsenter")
+    if (
+        os.geteuid()
+        or not all(map(shutil.which, ("ip", "nsenter", "qemu-io")))
+        or not Path("/dev/fuse").exists()
+    ):
+        pytest.skip("needs root, ip, nsenter, qemu-io and /dev/fuse")
     with ExitStack() as stack:
         try:
             berlin, munich = (
@@ -181,6 +186,29 @@ def follow_through_kills(
     return contents
 
 
+def run_applications(site: Site, services: str, earlier: str = "") -> None:
+    """Start the guide's gateways and mount, use them, and stop them."""
+    site.run(
+        "trap 'kill $(jobs -p) || true; blockstore umount mnt; wait; rm -f nbd.sock' EXIT\n"
+        f"{services}AWS_EC2_METADATA_DISABLED=true PYTHONPATH={ROOT} "
+        f"python -m tests.system.sites.applications {site.name} {earlier}"
+    )
+
+
+async def configure_s3(store: Any) -> None:
+    [view] = await store.buckets()
+    cors = '[{"origins": ["https://example.org"], "methods": ["GET"]}]'
+    for name, value in (("cors", cors), ("acl", '"public-read"')):
+        await set_bucket_setting(store.cluster_session(), view.name, view.volume, name, value, LIMIT_SECONDS)
+
+
+def wait_for_mirror(site: Site, name: str) -> None:
+    with site.connect() as store:
+        wait_until(
+            lambda: any(entry.name == name and entry.is_complete for entry in store.mirrors(**PATIENT))
+        )
+
+
 def test_volumes_survive_the_loss_and_return_of_a_site(sites: tuple[Site, Site, LinkProxy]) -> None:
     berlin, munich, link = sites
     guide = Guide(berlin, munich)
@@ -188,8 +216,15 @@ def test_volumes_survive_the_loss_and_return_of_a_site(sites: tuple[Site, Site, 
         store.create_bucket("photos", **PATIENT)
         store.create_file_tree("home", **PATIENT)
         store.create_block_device("vm1", DEVICE_BYTES, **PATIENT)
-    first = write_round(berlin, 0, MiB)
+        key = store.create_access_key("photos-app", "edit", buckets=["photos"], **PATIENT)
+        store.bridge.run(configure_s3)
+    (berlin.desk / "photos-app.secret").write_text(key.secret)
+    [services] = guide.remaining.pop("Resuming the applications")
+    write_round(berlin, 0, MiB)
+    run_applications(berlin, services)
+    first = read_contents(berlin)
     guide.follow("Setting up")
+    berlin.run("blockstore bucket create later")
     assert read_contents(munich) == first
     assert link.response_bytes > 3 * MiB
     assert_read_only(munich)
@@ -204,6 +239,12 @@ def test_volumes_survive_the_loss_and_return_of_a_site(sites: tuple[Site, Site, 
     with munich.connect() as store:
         store.file_tree("home-drill").write("/drill", b"written", **PATIENT)
     guide.follow("Ending the rehearsal")
+    for site in (munich, berlin):
+        wait_for_mirror(site, "later")
+    assert "drill" not in berlin.run("blockstore mirror status")
+    with munich.connect() as store:
+        wait_for(store.check_mirrors, lambda check: [each.code for each in check.problems] == ["key-missing"])
+    guide.follow("Checking that Munich can take over")
 
     link.cut()
     diverged = write_round(berlin, 3, 100 * KiB)
@@ -211,6 +252,7 @@ def test_volumes_survive_the_loss_and_return_of_a_site(sites: tuple[Site, Site, 
     link.reset()
     guide.follow("When a site is lost")
     assert read_contents(munich) == published
+    run_applications(munich, services, "Berlin")
     promoted = write_round(munich, 4, 100 * KiB)
     munich.run("blockstore fs check home")
 

@@ -1,0 +1,73 @@
+"""A pair of which one site, with its daemon and its commands, runs release 0.3.0."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from tests.support.processes.release import CURRENT_SOURCE, released
+from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
+from tests.support.waiting import LIMIT_SECONDS, wait_until
+
+
+@pytest.mark.parametrize("old", ["berlin", "munich"])
+def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
+    clusters, stores, new = {}, {}, "munich" if old == "berlin" else "berlin"
+    prefixes = {old: released("1756af66"), new: CURRENT_SOURCE}
+
+    def run(site, command):
+        options = ["--store", clusters[site].location, "--credentials", clusters[site].credentials]
+        program = [*prefixes[site], sys.executable, "-m", "blockstore_cli.main"]
+        subprocess.run([*program, *command.split(), *options], check=True)
+
+    def change(site, command):
+        run(site, f"mirror {command} {'photos' if site == old else '--all'}")
+
+    def expect_copy(source, target, name, quota):
+        primary, mirror = stores[source].bucket("photos"), stores[target].bucket("photos")
+        primary.set_quota(quota)
+        primary.put(name, name.encode())
+        wait_until(lambda: name in [info.name for info in mirror.list()])
+        assert (mirror.get(name), mirror.role()) == (name.encode(), "mirror")
+        if target == old:
+            mirror.set_quota(quota)
+        assert stores[new].sync_mirror("photos").differing_settings == ()
+        assert mirror.usage() == primary.usage()
+
+    with ExitStack() as stack:
+        for site, prefix in prefixes.items():
+            subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / site], check=True)
+            cluster = clusters[site] = LocalCluster.open(tmp_path / site)
+            [node] = cluster.nodes
+            node.wrapper = prefix
+            stack.callback(node.kill)
+            node.start(LIMIT_SECONDS)
+            stores[site] = stack.enter_context(
+                blockstore.connect(cluster.location, credentials=cluster.credentials)
+            )
+            stores[site].create_credential("peer", "mirror", tmp_path / f"{site}.pem")
+        assert stores[old].status().level == 5
+        stores["berlin"].create_bucket("photos")
+        for site, peer in (("munich", "berlin"), ("berlin", "munich")):
+            stores[site].add_peer(peer, clusters[peer].location, credentials=tmp_path / f"{peer}.pem")
+            change(site, f"add --peer {peer} --every 1s")
+        change("munich", "sync")
+        expect_copy("berlin", "munich", "copied", 10_000)
+        problems = stores[new].check_mirrors().problems
+        assert ("unchecked", "access-keys") in [(problem.code, problem.subject) for problem in problems]
+
+        change("berlin", "demote")
+        change("munich", "promote")
+        expect_copy("munich", "berlin", "switched", 20_000)
+        change("berlin", "promote --force --yes")
+        expect_copy("berlin", "munich", "forced", 30_000)
+        assert stores["munich"].bucket("photos").at("diverged-2").get("switched") == b"switched"
+        change("berlin", "demote")
+        change("munich", "promote")
+        expect_copy("munich", "berlin", "returned", 40_000)
+        assert len(list(stores["berlin"].bucket("photos").list())) == 4
