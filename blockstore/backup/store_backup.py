@@ -28,8 +28,15 @@ from blockstore.backup.run import BackupRun
 from blockstore.backup.snapshot_reader import BackupResult, OnProgress
 from blockstore.backup.verify import fetch_affected
 from blockstore.backup.volume import BackupVolume, check_may_back_up, snapshot_volumes
-from blockstore.codec.files.backup_file import PredecessorCluster, SavedCredential, SavedSchedule, VersionSet
+from blockstore.codec.files.backup_file import (
+    PredecessorCluster,
+    SavedArchive,
+    SavedCredential,
+    SavedSchedule,
+    VersionSet,
+)
 from blockstore.codec.messages import (
+    ArchiveView,
     BackupScheduleView,
     CredentialView,
     ScheduleView,
@@ -57,6 +64,7 @@ class BackupSource(Protocol):
     def buckets(self) -> list[VolumeView]: ...
     def block_devices(self) -> list[VolumeView]: ...
     def file_trees(self) -> list[VolumeView]: ...
+    def archives(self) -> list[ArchiveView]: ...
     def credentials(self) -> list[CredentialView]: ...
     def schedules(self) -> list[ScheduleView]: ...
     def backup_schedules(self) -> list[BackupScheduleView]: ...
@@ -235,6 +243,7 @@ def _run_pass(
                 deleted=list_deleted(earlier, views),
                 failed=tuple(name for name in failed if name not in in_set),
                 numbers=tuple(numbers),
+                archives=_fetch_archives(store),
             )
             repository.put_set(version_set)
 
@@ -300,6 +309,16 @@ def find_backup_error(name: str, result: BackupResult | BlockStoreError) -> Bloc
 def select_error(errors: Sequence[BlockStoreError]) -> BlockStoreError:
     """Return the error to raise. An oversized object fails every run, so it must not hide other errors."""
     return min(errors, key=lambda error: isinstance(error, InvalidRequest))
+
+
+def _fetch_archives(store: BackupSource) -> tuple[SavedArchive, ...] | None:
+    """Return the store's archives, including those that may be completed soon, or None if unknown."""
+    try:
+        views = [view for view in store.archives() if view.state != "forgetting"]
+    except BlockStoreError as error:  # Nodes of release 0.3.0 do not list them for a scheduled backup.
+        log.info("archives_not_backed_up why=%s", error)
+        return None
+    return tuple(SavedArchive(view.name, view.repository, view.backup_name) for view in views)
 
 
 def _fetch_schedules(store: BackupSource) -> tuple[tuple[SavedSchedule, ...], tuple[SavedSchedule, ...]]:

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVES
+from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS, LEVEL_WITH_ARCHIVES
 from blockstore.codec.general_messages import check_fields
-from blockstore.codec.messages import ArchiveView, ChangeArchive, ListArchives, RecallSettings
+from blockstore.codec.messages import (
+    ArchiveView,
+    ChangeArchive,
+    ListArchives,
+    RecallSettings,
+    RecordArchiveCheck,
+    SetArchiveAccess,
+)
+from blockstore.ids import RequestId
 
 
 async def fetch_archives(cluster: ClusterSession, timeout: TimeLimit) -> list[ArchiveView]:
@@ -39,3 +49,15 @@ async def change_archive(
     deadline = cluster.caller.now() + seconds(timeout)
     response = await cluster.control(message, deadline)
     return next((entry for entry in response.archives if entry.backup_name == archive.backup_name), None)
+
+
+async def change_checks(
+    cluster: ClusterSession,
+    build: Callable[[RequestId], RecordArchiveCheck | SetArchiveAccess],
+    timeout: TimeLimit,
+) -> None:
+    """Send a result or a setting of the checks. Raise InvalidRequest if a node runs an older release."""
+    await cluster.require_level(LEVEL_WITH_ARCHIVE_CHECKS, "checks of archives", timeout)
+    message = build(cluster.next_request())
+    check_fields(message)
+    await cluster.control(message, cluster.caller.now() + seconds(timeout))

@@ -1,12 +1,12 @@
-"""Messages for archived volumes. Clients send them only at feature level 5.
+"""Messages for archived volumes. Clients send them from feature level 5, and those for checks from 6.
 
 `messages.py` states the rules for all messages and re-exports these.
 """
 
 from __future__ import annotations
 
-from blockstore.codec.general_messages import Request, WireStruct
-from blockstore.ids import BY_NAME, RequestId, VolumeId
+from blockstore.codec.general_messages import Ok, Request, WireStruct
+from blockstore.ids import BY_NAME, NodeId, RequestId, VolumeId
 from blockstore.public import public
 
 
@@ -72,3 +72,32 @@ class ChangeArchive(Request[Archives], frozen=True, tag=249):
     request: RequestId
     recall: RecallSettings | None = None  # For "recall" and "open".
     access_key: str = ""  # as in `VolumeCall`
+
+
+class ArchiveCheck(WireStruct, frozen=True):
+    """The result of one attempt to check an archive at the location `repository`."""
+
+    name: str
+    backup_name: str
+    repository: str
+    outcome: str  # "intact", "missing", "damaged" or one of `OBSTACLES` in control/health/archive_checks.py
+    detail: str = ""
+    read_data: bool = False
+
+
+class RecordArchiveCheck(Request[Ok], frozen=True, tag=245):
+    """A result to store. With `relocates`, the location of an intact archive is stored too."""
+
+    check: ArchiveCheck
+    request: RequestId
+    relocates: bool = False
+
+
+class SetArchiveAccess(Request[Ok], frozen=True, tag=246):
+    """The node and secrets for scheduled checks of a repository. An empty secret removes them."""
+
+    repository: str
+    node: NodeId
+    secret: str
+    environment: tuple[tuple[str, str], ...]
+    request: RequestId

@@ -25,13 +25,14 @@ LEVELS: Final = {
         "Exact diffs and rollbacks; safe inode numbers in restored trees; zones by default; faster failover; "
         "large objects; the audit trail; key rotation; machines; uploads of open files; bucket settings."
     ),
-    6: "Known fragment lengths in takeovers; accepting the loss of a journal's tail.",
+    6: "Known fragment lengths in takeovers; checks of archives; accepting the loss of a journal's tail.",
 }
 
 LEVEL: Final = max(LEVELS)
 """The feature level of this release."""
 
 LEVEL_WITH_ARCHIVES: Final = 5
+LEVEL_WITH_ARCHIVE_CHECKS: Final = 6
 LEVEL_WITH_AUDIT: Final = 5
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
 LEVEL_WITH_FILE_SYSTEMS: Final = 5

@@ -202,7 +202,7 @@ WireMessage = (
     | CreateAccessKey | CreateExtendedKey | FetchAccessKey | AccessKeyView
     | FetchAdmission | CertificateAccess
     | FetchDurability | Durability
-    | ListArchives | Archives | ChangeArchive
+    | ListArchives | Archives | ChangeArchive | RecordArchiveCheck | SetArchiveAccess
     | FetchAuditTrail | AuditTrail | SetDeleteLogging | FetchDeleteLogging | DeleteLogging
     | RotateCredential | CredentialRotated | RegisterNodeKey | ConfirmNodeKey
     | ChangeNode | ChangeZone | ChangeMachine | ChangeDiskClass

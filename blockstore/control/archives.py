@@ -36,6 +36,7 @@ from blockstore.control.state.archive_names import check_not_archived, staging_n
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
+    archive_check_key,
     archive_key,
     counter_key,
     delete_logging_key,
@@ -59,7 +60,7 @@ def change_archive(
     """Build the transaction for an action. Return None if it has already taken effect."""
     views.require_level(LEVEL_WITH_ARCHIVES, "archives")
     request, draft = message.archive, TransactionBuilder(views)
-    _check_fields(request)
+    check_archive_fields(request)
     existing, key = views.archive(request.name), archive_key(request.name)
     if message.action in ("begin", "attach"):
         updated = _add(draft, views, request, is_complete=message.action == "attach")
@@ -84,6 +85,7 @@ def change_archive(
             case "remove", "forgetting", None:
                 draft.rely_on(key)
                 draft.delete(key)
+                draft.delete(archive_check_key(request.name))
                 return draft.finish(message.request)
             case _:
                 raise PreconditionFailed(
@@ -93,7 +95,8 @@ def change_archive(
     return draft.finish(message.request)
 
 
-def _check_fields(archive: ArchiveView) -> None:
+def check_archive_fields(archive: ArchiveView) -> None:
+    """Raise InvalidRequest unless the record may be stored."""
     check_name(archive.name)
     check_name(archive.backup_name)
     text = archive.repository + archive.repository_id + archive.manifest

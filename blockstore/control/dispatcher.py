@@ -63,12 +63,14 @@ from blockstore.codec.messages import (
     ListVolumes,
     MuteFact,
     NoteBackup,
+    RecordArchiveCheck,
     RecordExpiryRun,
     RecordMirrorReport,
     RegisterNodeKey,
     RevokeCredential,
     RotateCredential,
     Schedules,
+    SetArchiveAccess,
     SetBackupSchedule,
     SetBucketSetting,
     SetDeleteLogging,
@@ -162,6 +164,8 @@ ControlRequest = (
     | FlattenVolume
     | ListArchives
     | ChangeArchive
+    | RecordArchiveCheck
+    | SetArchiveAccess
     | ChangePolicy
     | SetSchedule
     | SetBackupSchedule
@@ -299,6 +303,10 @@ class ControlDispatcher:
                 self._start(call, lambda: volumes.delete_volume(context, call, message))
             case ListArchives():
                 self._start(call, lambda: archives.list_archives(context, call))
+            case RecordArchiveCheck():
+                self._start(call, lambda: archives.record_check(context, call, message))
+            case SetArchiveAccess():
+                self._start(call, lambda: archives.set_access(context, call, message))
             case ChangeArchive():
                 self._start(call, lambda: archives.change(context, call, message))
             case FlattenVolume():

@@ -33,6 +33,7 @@ from blockstore.control.commands import NodeEndpoints
 from blockstore.control.credentials import JOIN, check_join_credential
 from blockstore.control.dispatcher import ControlDispatcher
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
+from blockstore.control.health.archive_checks import archive_metrics
 from blockstore.control.health.checks import ClusterObservation, MachineInfo
 from blockstore.control.health.expiry_checks import estimate_cluster_time, expiry_metrics
 from blockstore.control.health.links import disk_only_report
@@ -408,6 +409,7 @@ class ControlPlane:
     def metrics(self, health: Status) -> Iterator[Metric]:
         """Yield the gauges for cluster health, node liveness, the lease and Raft."""
         yield from health_metrics(health)
+        yield from archive_metrics(self.views, self._clock.wall())
         yield from expiry_metrics(self.views, self.estimate_cluster_time())
         yield from mirror_metrics(self.views, self._clock.wall())
         yield from machine_metrics(self.views, self.me, health.machine_margins)

@@ -20,6 +20,7 @@ import trio
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.disk_removal import MissingDisk, record_presence
+from blockstore.daemon.archive_scheduler import ArchiveScheduler
 from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disk_replacement import replace_empty_disks
@@ -103,6 +104,8 @@ async def run_embedded(
             if not read_only:
                 backups = BackupScheduler(node.control, backend.clock, str(first.path.absolute()), "")
                 background.start_soon(partial(backups.run, BACKUP_DELAY_SECONDS))
+                archives = ArchiveScheduler(node.control, backend.clock, is_embedded=True)
+                background.start_soon(partial(archives.run, BACKUP_DELAY_SECONDS))
                 expiry = ExpiryScheduler(node.control, backend.clock, str(first.path.absolute()), "")
                 background.start_soon(partial(expiry.run, BACKUP_DELAY_SECONDS))
                 mirrors = MirrorScheduler(node.control, backend.clock, str(first.path.absolute()), "")

@@ -15,6 +15,7 @@ from pathlib import Path
 import trio
 
 from blockstore.codec.erasure import fastest_kernel
+from blockstore.daemon.archive_scheduler import ArchiveScheduler
 from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import follow_daemon_budget, read_daemon_budget
 from blockstore.daemon.disk_removal_driver import RemoveDiskService
@@ -169,6 +170,7 @@ async def _run(
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(backups.run)
                 nursery.start_soon(expiry.run)
+                nursery.start_soon(ArchiveScheduler(node.control, node.backend.clock, is_embedded=False).run)
                 nursery.start_soon(mirrors.run)
                 nursery.start_soon(node.admission_monitor.run)
                 nursery.start_soon(new_disks.run)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 from blockstore.api.bridge import Bridge
@@ -15,9 +16,17 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.client import archive_control
 from blockstore.client.volume_roles import thaw
 from blockstore.codec.files.backup_file import ArchiveManifest
-from blockstore.codec.messages import ArchiveView, RecallSettings, VolumeView
+from blockstore.codec.messages import (
+    ArchiveCheck,
+    ArchiveView,
+    RecallSettings,
+    RecordArchiveCheck,
+    SetArchiveAccess,
+    VolumeView,
+)
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
+from blockstore.ids import NodeId
 
 OnStage = Callable[[str], OnProgress]
 """Called with a verb when a stage begins. It returns the callback for the progress of that stage."""
@@ -26,7 +35,6 @@ OnStage = Callable[[str], OnProgress]
 class ArchiveSource(BackupSource, Protocol):
     """The methods of the blocking `Store` that archives use."""
 
-    def archives(self) -> list[ArchiveView]: ...
     def delete_logging(self, name: str) -> bool: ...
 
 
@@ -95,6 +103,18 @@ def change_record(
     if updated is None and action != "remove":
         raise _missing(archive.name)
     return updated or archive
+
+
+def store_check(bridge: Bridge, check: ArchiveCheck, *, relocates: bool = False) -> None:
+    """Store the result of a manual check."""
+    build = partial(RecordArchiveCheck, check, relocates=relocates)
+    bridge.run(lambda store: archive_control.change_checks(store.cluster_session(), build, OPERATION_SECONDS))
+
+
+def store_access(bridge: Bridge, location: str, node: int, secret: str, variables: Mapping[str, str]) -> None:
+    """Store the secrets for a repository's scheduled checks, or remove them if `secret` is empty."""
+    build = partial(SetArchiveAccess, location, NodeId(node), secret, tuple(variables.items()))
+    bridge.run(lambda store: archive_control.change_checks(store.cluster_session(), build, OPERATION_SECONDS))
 
 
 def _missing(name: str) -> NotFound:

@@ -278,6 +278,14 @@ class SavedSchedule(msgspec.Struct, frozen=True, array_like=True):
         return format_time_of_day(self.minute)
 
 
+class SavedArchive(msgspec.Struct, frozen=True, array_like=True):
+    """An archive that the store listed, in any repository."""
+
+    name: str
+    repository: str
+    backup_name: str
+
+
 class VersionSet(msgspec.Struct, frozen=True):
     """A backup of a whole store, written by one run."""
 
@@ -298,6 +306,7 @@ class VersionSet(msgspec.Struct, frozen=True):
     numbers: tuple[tuple[str, int], ...] = ()
     """Files of the versions that the run wrote, each with its `VersionRecord.number`. From release 0.3.0 on.
     """
+    archives: tuple[SavedArchive, ...] | None = None  # None if unknown, as before release 0.4.0
 
 
 class SuccessorCluster(msgspec.Struct, frozen=True):

@@ -384,6 +384,27 @@ class ArchiveRecord(_Record, frozen=True, tag=59):
     archive: ArchiveView
 
 
+class ArchiveCheckRecord(_Record, frozen=True, tag=61):
+    """Key `archive-check/<volume name>`: what the checks of an archive have found. From level 6 on."""
+
+    backup_name: str
+    verified: float  # when the archive was last found intact, or 0
+    attempted: float = 0.0
+    outcome: str = ""  # of the last attempt
+    detail: str = ""
+    missing: str = ""  # why the archive counts as missing
+    damage: str = ""
+    needs_reading: bool = False  # only a check that reads all data clears the damage
+
+
+class ArchiveAccessRecord(_Record, frozen=True, tag=62):
+    """Key `archive-access/<repository>`: what `archive watch` has stored. From level 6 on."""
+
+    node: NodeId  # 0 for the leader
+    secret: str
+    environment: tuple[tuple[str, str], ...]
+
+
 ControlRecord = (
     ClusterRecord
     | NodeRecord
@@ -409,6 +430,8 @@ ControlRecord = (
     | DeleteLoggingRecord
     | BucketSettingRecord
     | ArchiveRecord
+    | ArchiveCheckRecord
+    | ArchiveAccessRecord
     | ExpiryRecord
     | PeerRecord
     | MirrorRecord

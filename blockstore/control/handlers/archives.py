@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from blockstore.codec.messages import Archives, ChangeArchive
+from blockstore.codec.messages import Archives, ChangeArchive, Ok, RecordArchiveCheck, SetArchiveAccess
+from blockstore.control import archive_watch
 from blockstore.control.archives import change_archive
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
@@ -42,3 +43,23 @@ async def change(context: CallContext, call: IncomingCall, message: ChangeArchiv
     )
     archive = views.archive(name)
     return Archives(() if archive is None else (archive,)), ()
+
+
+async def record_check(context: CallContext, call: IncomingCall, message: RecordArchiveCheck) -> Response:
+    """Store the result of a manual check."""
+    await context.replica.catch_up(call.deadline)
+    views, now = context.replica.views, context.clock.wall()
+    await submit_change(
+        context, call, message.request, lambda: archive_watch.record_check(views, message, now)
+    )
+    return Ok(), ()
+
+
+async def set_access(context: CallContext, call: IncomingCall, message: SetArchiveAccess) -> Response:
+    """Store or remove the secrets for a repository's scheduled checks."""
+    views, detail = context.replica.views, "stored" if message.secret else "removed"
+    event = audit_event(context, call, "archive-watch", subject=message.repository, detail=detail)
+    await submit_change(
+        context, call, message.request, lambda: archive_watch.set_access(views, message), event
+    )
+    return Ok(), ()

@@ -14,6 +14,7 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
+from blockstore.control.health.archive_checks import check_archive_health
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
 from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
@@ -215,6 +216,7 @@ def run_checks(
     yield from limit_findings(check_snapshot_schedules(views, missed))
     yield from check_backups(views, observed.wall)
     yield from check_expiry(views, observed.cluster_time(views))
+    yield from check_archive_health(views, observed.wall)
     yield from check_mirrors(views, observed.wall)
     yield from check_sites(views)
     heard = {node: machine for node, machine in observed.machines.items() if node in observed.live}

@@ -131,7 +131,7 @@ def _check_subject(views: Views, record: MuteRecord, codes: Mapping[str, str]) -
         case "machine":
             exists = subject in views.machines()
         case "volume":
-            exists = views.volume_by_name(subject) is not None
+            exists = views.volume_by_name(subject) is not None or views.archive(subject) is not None
         case "policy":
             exists = views.policy(subject) is not None
         case _:

@@ -126,7 +126,7 @@ def build_summary(
     if lost := format_volume_names(views, find_lost_volumes(views, observed)):
         says_no_more = lost == (outlook.unknown or outlook.lost) and not outage.has_failures
         text = _paragraph(f"All data in {lost} is lost.", "" if says_no_more else text)
-    for code in ("writes-lost", "volume-waiting", "volume-damaged"):
+    for code in ("archive-damaged", "archive-missing", "writes-lost", "volume-waiting", "volume-damaged"):
         if first := next((fact for fact in facts if fact.code == code), None):
             text = _paragraph(first.what, text)
     if beside and not outage.has_failures:

@@ -15,6 +15,7 @@ KINDS: Final = {
     "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
     "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
     "archive": (CHANGES, "The archive of {volume!r} in {subject!r} was {detail}"),
+    "archive-watch": (CHANGES, "The key for checking the archives in {subject!r} was {detail}"),
     "quota-changed": (CHANGES, "The quota of {volume!r} was {detail}"),
     "expiry-rules": (CHANGES, "The expiry rules of {volume!r} were {detail}"),
     "disk-class": (CHANGES, "The class of disk {subject} was changed to {detail}"),

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
+    ArchiveAccessRecord,
+    ArchiveCheckRecord,
     ArchiveRecord,
     AuditMarkRecord,
     AuthorityRecord,
@@ -101,6 +103,14 @@ def backup_run_key(place: str) -> str:
 def backup_key(volume: VolumeId) -> str:
     """Return the key of the record of a volume's latest backup."""
     return f"backup/{volume:08d}"
+
+
+def archive_access_key(repository: str) -> str:
+    return f"archive-access/{repository}"
+
+
+def archive_check_key(name: str) -> str:
+    return f"archive-check/{name}"
 
 
 def archive_key(name: str) -> str:
@@ -316,6 +326,15 @@ class Views:
         """Return the archive of the volume with this name, or None."""
         record = self._find(archive_key(name), ArchiveRecord)
         return None if record is None else record.archive
+
+    def archive_check(self, name: str) -> ArchiveCheckRecord | None:
+        return self._find(archive_check_key(name), ArchiveCheckRecord)
+
+    def archive_access(self, repository: str) -> ArchiveAccessRecord | None:
+        return self._find(archive_access_key(repository), ArchiveAccessRecord)
+
+    def archive_accesses(self) -> tuple[ArchiveAccessRecord, ...]:
+        return self._all("archive-access/", ArchiveAccessRecord)
 
     def backup_run(self, place: str) -> BackupRunRecord | None:
         """Return the result of the last scheduled backup to a repository, or None."""

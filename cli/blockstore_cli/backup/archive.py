@@ -30,6 +30,7 @@ from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.volume_settings import RULES
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, kind_words
 from blockstore.formatting import escape_name, format_size
+from blockstore_cli.backup.archive_checks import check, unwatch, watch
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
@@ -45,6 +46,11 @@ moved_option = click.option(
 @click.group(cls=SuggestingGroup)
 def archive() -> None:
     """Move cold volumes to a backup repository and recall them."""
+
+
+archive.add_command(check)
+archive.add_command(watch)
+archive.add_command(unwatch)
 
 
 @contextmanager
@@ -104,7 +110,7 @@ def create(name: str, repository: str, yes: bool, key_file: Path | None) -> None
         _report(record),
         f"Archived {name} ({format_size(record.size)}, named snapshots: {record.snapshots:,}). Its only copy "
         f"is now in {record.repository}, so keep that repository and its key safe.\nTo bring it back, run: "
-        f"blockstore archive recall {name}",
+        f"blockstore archive recall {name}\nTo have its files checked daily, see `blockstore archive watch`.",
     )
 
 

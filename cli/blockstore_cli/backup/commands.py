@@ -29,6 +29,7 @@ from blockstore.schedules.normalization import normalize_rules, normalize_zone
 from blockstore.schedules.retention import parse_rules
 from blockstore.schedules.slots import parse_zone
 from blockstore_cli.address import parse_object_address
+from blockstore_cli.backup.archive_checks import record_verification
 from blockstore_cli.backup.holds_and_keys import find_versions, hold, release
 from blockstore_cli.backup.holds_and_keys import key as key_group
 from blockstore_cli.backup.rebuild import rebuild
@@ -237,16 +238,15 @@ def _list_versions(repository: Repository, volume: str, cluster: str) -> None:
     )
 
 
-@backup.command(
-    "verify", cls=LocalCommand, epilog=example("blockstore backup verify /mnt/disk/backups --read-data")
-)
+@backup.command("verify", epilog=example("blockstore backup verify /mnt/disk/backups --read-data"))
 @repository_argument
 @click.option("--read-data", is_flag=True, help="Also read all data and verify its checksums.")
 @key_option
 def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
     """Check a backup repository for missing or damaged files.
 
-    Each damaged file is listed with the versions and objects that it affects.
+    Each damaged file is listed with the versions and objects that it affects. No store is needed. If one is
+    selected, the result counts as a check of its archives in this repository.
     """
     lower_priority()
     files = unlock_repository(repository, key_file)
@@ -271,6 +271,7 @@ def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
                 f"{problem.volume}:{escape_name(name)} in {', '.join(problem.versions)}: {problem.reason}",
             )
         progress.end()
+    record_verification(files, damaged, read_data)
     if damaged:
         schedule_repair(files, damaged.keys())
         print_notice(

@@ -96,6 +96,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         )  # A partly restored bucket gets them too.
         _record_successor(store, files, plan)
         _, has_all_archives = attach_and_report(store, files)
+        other_archives, archive_lines = _describe_other_archives(store, plan)
     for backup in full.backups:
         print_notice(
             "The backup schedule was not restored. To recreate it, run: blockstore backup schedule "
@@ -116,6 +117,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         lines.append(f"Volumes restored: {len(restored):,}. Snapshots are not part of a backup.")
     if plan.archived:
         lines.append(f"These volumes are archived and must be recalled: {', '.join(plan.archived)}.")
+    lines += archive_lines
     if restored_settings.disabled:
         lines.append(f"These buckets have a disabled policy or ACL: {', '.join(restored_settings.disabled)}.")
     if restored_settings.unconfirmed:
@@ -132,6 +134,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             "outdated": outdated,
             "deleted": plan.deleted,
             "archived": plan.archived,
+            "other_archives": other_archives,
             "versions": {name: version.name for name, version in restored.items()},
             "disabled_settings": restored_settings.disabled,
             "unconfirmed_rules": restored_settings.unconfirmed,
@@ -143,6 +146,29 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         click.get_current_context().exit(Corrupt.exit_code)
     if restored_settings.failed:
         click.get_current_context().exit(restored_settings.exit_code)
+
+
+def _describe_other_archives(store: Store, plan: RebuildPlan) -> tuple[list[dict[str, object]], list[str]]:
+    """Return JSON reports and lines of text for the lost store's archives that the new one does not list."""
+    if plan.full_backup.archives is None:
+        print_notice(
+            "This backup does not record archives in other repositories. If there are any, run: "
+            "blockstore archive attach REPOSITORY"
+        )
+    known = {archive.backup_name for archive in store.archives()}
+    volumes = {view.name for view in (*store.buckets(), *store.file_trees(), *store.block_devices())}
+    reports: list[dict[str, object]] = []
+    lines = []
+    for archive in plan.full_backup.archives or ():
+        if archive.backup_name not in known:
+            commands = [
+                f"blockstore archive attach {shlex.quote(archive.repository)}",
+                f"blockstore archive recall {archive.name}{' --as NAME' * (archive.name in volumes)}",
+            ]
+            reports.append({"name": archive.name, "repository": archive.repository, "commands": commands})
+            lines.append(f"{archive.name} had an archive in {archive.repository}. To bring it back, run:")
+            lines += [f"  {command}" for command in commands]
+    return reports, lines
 
 
 def _print_plan(plan: RebuildPlan, repository: str) -> None:
@@ -164,9 +190,11 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
         print_notice(f"Version {path} of {name} is missing or damaged.")
     for name in plan.archived:
         print_notice(f"Skipped the backup of {name} because its archive is newer.")
+    archived = {archive.name for archive in plan.full_backup.archives or ()}
     for name in plan.deleted:
+        reason = "archived" if name in archived else "deleted"
         print_notice(
-            f"Skipped {name} because it was deleted before the last full backup. To restore it, run: "
+            f"Skipped {name} because it was {reason} before the last full backup. To restore it, run: "
             f"blockstore backup restore {shlex.quote(repository)} {name}: {name}:"
         )
 

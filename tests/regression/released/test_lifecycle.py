@@ -63,6 +63,7 @@ def test_archived_tree_is_recalled_with_its_snapshot(
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "released")
     for variable in ("XDG_CONFIG_HOME", "XDG_CACHE_HOME", "XDG_STATE_HOME"):
         monkeypatch.setenv(variable, str(tmp_path / variable))
+    command("--store", directory / "e4", "archive", "check", "cold", "--repository", directory / "r4")
     command("--store", directory / "e4", "archive", "recall", "cold", "--repository", directory / "r4")
     with blockstore.open(directory / "e4") as store:
         cold = store.file_tree("cold")

@@ -34,6 +34,7 @@ from blockstore.control.state.views import backup_run_key, expiry_key, mirror_ke
 from blockstore.ids import ChunkId, DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of
+from tests.unit.control.test_archive_watch import WatchHarness
 from tests.unit.control.test_assignment import with_journal
 from tests.unit.control.test_health import assess_cluster, observed
 from tests.unit.mentions import mentions, numbers_in
@@ -376,6 +377,17 @@ def test_snapshots_that_were_missed() -> None:
     assert missed(1) == mentions("bucket 'v'", "2026-12-21 04:00", "Europe/Berlin")
     assert missed(3) == mentions("2026-12-21 04:00, 2026-12-21 05:00 and 2026-12-21 06:00")
     assert missed(8) == mentions(8, "2026-12-21 04:00", "2026-12-21 11:00", without=("05:00",))
+
+
+@pytest.mark.parametrize(
+    ("code", "outcome"),
+    [("archive-missing", "missing"), ("archive-damaged", "damaged"), ("archive-unchecked", "denied")],
+)
+def test_archives_with_problems(code: str, outcome: str) -> None:
+    state = WatchHarness()
+    state.report(outcome)
+    fact = checks_by_subject(assess_cluster(state.cluster, voters=ALL), code)["logs"]
+    assert (fact.what, fact.advice) == (mentions("/vault", outcome), mentions("archive check logs"))
 
 
 @pytest.mark.parametrize(

@@ -31,19 +31,19 @@ EVERYBODY = """
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
     FetchUsage CheckQuota FetchSetting FetchMarks
-    Watch FetchBucketSettings
+    Watch FetchBucketSettings ListArchives
 """
-CLIENTS = "ListArchives FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
+CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
     JoinKeys SkipSequences ChangeSetting
 """
-WRITERS = "ChangeArchive DeleteVolume ChangePolicy SetSchedule"
+WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
 """`SnapshotHold` is sent as a release here. The `edit` role may place a hold."""
 ADMINS = """
-    ChangeDiskClass ChangePeer ChangeMirror SetSiteRule ListKeyScopes
+    SetArchiveAccess ChangeDiskClass ChangePeer ChangeMirror SetSiteRule ListKeyScopes
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
     CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
