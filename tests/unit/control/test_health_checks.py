@@ -10,7 +10,14 @@ import msgspec
 import pytest
 
 from blockstore import config
-from blockstore.codec.files.control_record import BackupRunRecord, ExpiryRecord, MirrorRecord, UnconfirmedSeal
+from blockstore.codec.files.control_record import (
+    BackupRunRecord,
+    ExpiryRecord,
+    MirrorRecord,
+    SettingsBaseRecord,
+    SiteRecord,
+    UnconfirmedSeal,
+)
 from blockstore.codec.messages import (
     ExpiryRun,
     Fact,
@@ -19,6 +26,8 @@ from blockstore.codec.messages import (
     RepairFacts,
     SetBackupSchedule,
     SetSchedule,
+    SettingsBase,
+    SiteRule,
 )
 from blockstore.control.backups import note_backup, set_backup_schedule
 from blockstore.control.decommission import DepartureChanges, change_node, departure_transaction, remove_node
@@ -30,7 +39,7 @@ from blockstore.control.health.safety import NodeReport
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key
+from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key, settings_base_key, site_key
 from blockstore.ids import ChunkId, DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of
@@ -429,6 +438,18 @@ def test_mirrors_with_problems(code: str, report: MirrorReport, detail: str) -> 
     draft.put(mirror_key(V), MirrorRecord(V, "berlin", "remote", 10.0, 0.0, report))
     cluster.apply(draft.finish(cluster.requests.next()))
     (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL, wall=3_600.0), code).values()
+    assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("'berlin'", detail))
+
+
+@pytest.mark.parametrize(("code", "detail"), [("mirror-missing", "taken"), ("mirror-settings", "quota")])
+def test_sites_that_lack_a_volume_or_setting(code: str, detail: str) -> None:
+    cluster = five_node_cluster()
+    draft = TransactionBuilder(cluster.views)
+    draft.put(mirror_key(V), MirrorRecord(V, "berlin", "remote", 10.0, 0.0))
+    draft.put(site_key("berlin"), SiteRecord("berlin", SiteRule(10.0), (("v", "taken"),)))
+    draft.put(settings_base_key(V), SettingsBaseRecord(V, SettingsBase(differing=("quota",))))
+    cluster.apply(draft.finish(cluster.requests.next()))
+    (fact,) = checks_by_subject(assess_cluster(cluster, voters=ALL), code).values()
     assert (fact.severity, fact.subject, fact.what) == ("warning", "v", mentions("'berlin'", detail))
 
 
