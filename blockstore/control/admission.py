@@ -95,7 +95,7 @@ ALLOWED: dict[type, frozenset[str]] = {
     FetchAdmission: _CLIENTS,
     CreateVolume: _EDITORS,
     DeleteVolume: _WRITERS,
-    ListArchives: _CLIENTS | _NODES,
+    ListArchives: _CLIENTS_AND_NODES,
     RecordArchiveCheck: _WRITERS,
     SetArchiveAccess: _ADMINS,
     ChangeArchive: _WRITERS,
