@@ -85,6 +85,13 @@ class MirrorStatus:
     renamed: tuple[tuple[str, str], ...] = ()
     differing_settings: tuple[str, ...] = ()
 
+    @property
+    def is_near_snapshot_limit(self) -> bool:
+        """Whether the volume has so many snapshots that the status warns."""
+        from blockstore.codec.snapshot_slots import SNAPSHOTS_WARNING
+
+        return self.snapshot_count >= SNAPSHOTS_WARNING
+
 
 @public("blockstore")
 @dataclass(frozen=True)

@@ -10,7 +10,6 @@ from pathlib import Path
 import click
 
 import blockstore
-from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, SNAPSHOTS_WARNING
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
@@ -380,9 +379,9 @@ def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
             f"{entry.name}: run `blockstore mirror add` at {entry.peer} too, or it cannot fail back. This "
             "note then clears at the next cycle or `blockstore mirror sync`."
         )
-    if entry.snapshot_count >= SNAPSHOTS_WARNING:
+    if entry.is_near_snapshot_limit:
         yield (
-            f"{entry.name}: {entry.snapshot_count:,} of {SNAPSHOTS_MAX:,} snapshots are in use, and a full "
+            f"{entry.name}: {entry.snapshot_count:,} snapshots are close to the limit, and a full "
             "mirror skips new ones. Delete some, or use `mirror add --delete-snapshots-after`."
         )
     for name, newest in dict(entry.renamed).items():
