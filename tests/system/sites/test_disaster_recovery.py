@@ -106,7 +106,7 @@ def read_contents(site: Site, suffix: str = "", *, is_diverged: bool = False) ->
         if not is_diverged:
             return volume
         names = [getattr(each, "snapshot_name", each.name) for each in volume.snapshots(**PATIENT)]
-        [name] = [name for name in names if name.startswith("diverged-")]
+        [name] = [name for name in names if re.fullmatch(r"diverged-\d+", name)]
         return volume.at(name, **PATIENT)
 
     with site.connect() as store:
