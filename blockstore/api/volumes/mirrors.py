@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
 from blockstore.client import mirror_control, volume_roles
 from blockstore.client.cluster import ClusterSession, require_volume
+from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
@@ -23,6 +24,7 @@ from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
 from blockstore.codec.role_messages import NO_ROLE, PRIMARY
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,
@@ -33,6 +35,7 @@ from blockstore.errors import (
     kind_words,
 )
 from blockstore.mirroring import pair, pair_driver, partner_driver
+from blockstore.mirroring.continuity import base_name
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
@@ -278,6 +281,30 @@ async def detach(session: VolumeSession, timeout: TimeLimit) -> None:
     await mirror_control.remove_mirror(session, timeout)
     if role.role != NO_ROLE and (await pair_driver.force_promote(session, timeout, detach=True)).lineage:
         await volume_roles.disable_mirroring(session, timeout)
+
+
+async def fetch_kept_state(
+    cluster: ClusterSession, name: str, chosen: str, timeout: TimeLimit = OPERATION_SECONDS
+) -> tuple[str, str, str | None]:
+    """Return a volume's kind, its `chosen` or only snapshot with diverged writes, and the common base."""
+    if (view := await find_volume(cluster, name, timeout)) is None:
+        raise NotFound(f"volume {name!r}", "volume", name)
+    session = VolumeSession(cluster, name, view.kind, view.volume)
+    names = [record.name for record in await fetch_snapshots(session, timeout)]
+    kept = [snapshot for snapshot in names if pair.is_diverged_name(snapshot) and chosen in ("", snapshot)]
+    if not kept:
+        what = f"snapshot {chosen!r}" if chosen else "snapshot"
+        error = NotFound(f"{what} of {name!r} with diverged writes", "snapshot", chosen)
+        error.next_step = (
+            "Only the site that stepped down has one, once it has reached the other site. `blockstore mirror "
+            "status` there names it."
+        )
+        raise error
+    if len(kept) > 1:
+        choices = ", ".join(f"{name}@{snapshot}" for snapshot in kept)
+        raise InvalidRequest(f"{name!r} has diverged several times. Name one of {choices}.")
+    base = base_name(kept[0])
+    return view.kind, kept[0], base if base in names else None
 
 
 def no_mirror(name: str) -> NotFound:

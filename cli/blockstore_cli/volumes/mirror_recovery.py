@@ -53,56 +53,26 @@ def lost_writes(context: click.Context, target: str) -> None:
     Run this at the site that has the snapshot diverged-N or unverified-N. It lists the changes from the last
     state that both sites had to that snapshot, in the format of `snapshot diff`, `fs diff` or `block diff`.
     """
-    from blockstore.mirroring.continuity import base_name
+    from blockstore.api.volumes.mirrors import fetch_kept_state
     from blockstore_cli.trees import history
     from blockstore_cli.volumes import block, snapshot
 
     name, _, chosen = target.partition("@")
-    kind, names = _fetch_snapshot_names(name)
-    kept = _choose_kept(name, chosen, names)
+    with settings().open() as store:
+        kind, kept, base = store.bridge.run(
+            lambda opened: fetch_kept_state(opened.cluster_session(), name, chosen)
+        )
     diff, group = {
         "bucket": (snapshot.diff, "snapshot"),
         "tree": (history.diff, "fs"),
         "block": (block.diff, "block"),
     }[kind]
-    if base_name(kept) not in names:
-        error = NotFound(f"common base of {name}@{kept}", "snapshot", base_name(kept))
+    if base is None:
+        error = NotFound(f"common base of {name}@{kept}", "snapshot", kept)
         error.next_step = (
             "It was deleted, the sites had no common snapshot, or an earlier release kept the state. Compare "
             f"with the current state instead: `blockstore {group} diff {name}@{kept}`."
         )
         raise error
     print_notice(f"Changes in {name}@{kept} since the last state that both sites had:")
-    context.invoke(diff, since=f"{name}@{base_name(kept)}", until=f"{name}@{kept}")
-
-
-def _fetch_snapshot_names(name: str) -> tuple[str, list[str]]:
-    """Return the volume's kind and the names of its snapshots."""
-    from blockstore.api.store import Store
-    from blockstore.client.history import fetch_snapshots
-    from blockstore.config import OPERATION_SECONDS
-
-    async def fetch(opened: Store) -> tuple[str, list[str]]:
-        session = await opened._find_session(name, OPERATION_SECONDS)
-        return session.kind, [record.name for record in await fetch_snapshots(session, OPERATION_SECONDS)]
-
-    with settings().open() as store:
-        return store.bridge.run(fetch)
-
-
-def _choose_kept(name: str, chosen: str, snapshots: list[str]) -> str:
-    from blockstore.mirroring.pair import is_diverged_name
-
-    kept = [snapshot for snapshot in snapshots if is_diverged_name(snapshot) and chosen in ("", snapshot)]
-    if not kept:
-        what = f"snapshot {chosen!r}" if chosen else "snapshot"
-        error = NotFound(f"{what} of {name!r} with diverged writes", "snapshot", chosen)
-        error.next_step = (
-            "Only the site that gave way has one, once it has reached the other site. `blockstore mirror "
-            "status` there names it."
-        )
-        raise error
-    if len(kept) > 1:
-        choices = ", ".join(f"{name}@{snapshot}" for snapshot in kept)
-        raise click.UsageError(f"{name} has diverged several times. Name one of {choices}.")
-    return kept[0]
+    context.invoke(diff, since=f"{name}@{base}", until=f"{name}@{kept}")
