@@ -25,7 +25,10 @@ LEVELS: Final = {
         "Exact diffs and rollbacks; safe inode numbers in restored trees; zones by default; faster failover; "
         "large objects; the audit trail; key rotation; machines; uploads of open files; bucket settings."
     ),
-    6: "Known fragment lengths in takeovers; checks of archives; accepting the loss of a journal's tail.",
+    6: (
+        "Known fragment lengths in takeovers; checks of archives; handovers; mirrored sites, settings, holds "
+        "and undo logs; accepting the loss of a journal's tail."
+    ),
 }
 
 LEVEL: Final = max(LEVELS)

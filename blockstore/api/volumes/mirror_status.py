@@ -57,7 +57,7 @@ class MirrorStatus:
         bytes_per_second: The rate of the current or last transfer.
         error: Why the last cycle failed, or None.
         is_one_way: The peer has not added the mirror, so it would not notice a forced promotion.
-        diverged: The local snapshots that keep the state from before the peer's forced promotion.
+        diverged: The local snapshots that keep a state which the peer may lack.
         delete_snapshots_after: The seconds for which a snapshot outlives its deletion at the primary, or
             None if it is kept.
         snapshot_count: The number of local snapshots. A volume can have 3,000.

@@ -78,6 +78,8 @@ CODES: Mapping[str, str] = {
     "mirror-late": "volume",
     "mirror-diverged": "volume",
     "mirror-one-way": "volume",
+    "mirror-snapshot-limit": "volume",
+    "mirror-reused-name": "volume",
     "disk-slow": "disk",
     "disk-put-back": "disk",
     "disk-missing": "disk",

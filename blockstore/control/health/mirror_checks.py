@@ -114,16 +114,18 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
             "warning",
             f"Snapshot {report.diverged[0]!r} of volume {name!r} may hold writes that peer {peer!r} lacks.",
             0.0,
-            "The peer was promoted by force, so uncopied writes, if any, are only in this snapshot.",
+            "The peer was promoted by force or may have been restored, so these writes would exist only here.",
             "The snapshot has a hold, so nothing deletes it.",
-            "Copy what you need from the snapshot to the primary, then release its hold and delete it.",
+            f"List them with `blockstore mirror lost-writes {name}`, and copy what you need to the primary. "
+            "Then release the hold, and delete the snapshot and its `-base` snapshot.",
             subject=name,
         )
     if condition == "snapshot-limit":
         return Fact(
             "mirror-snapshot-limit",
             "warning",
-            f"Mirrored volume {name!r} has {report.n_snapshots:,} of at most {SNAPSHOTS_MAX:,} snapshots.",
+            f"Volume {name!r}, which is mirrored with peer {peer!r}, has {report.n_snapshots:,} of at most "
+            f"{SNAPSHOTS_MAX:,} snapshots.",
             0.0,
             "At the limit, a primary refuses new snapshots, and a mirror skips them permanently.",
             "The current data is still copied, and the volume can still be promoted.",

@@ -203,7 +203,7 @@ def demote(names: tuple[str, ...], is_all: bool, peer: str | None) -> None:
     """Stop writes to a primary, to begin a planned switchover.
 
     Stop applications, guests and mounts first: their later writes fail. Then run `promote` at the other site.
-    To make the volume writable here again instead, run `promote --force` here.
+    To make the volume writable here again instead, run `cancel-demotion` here.
     """
 
     def report(name: str) -> None:
@@ -243,7 +243,8 @@ def promote(names: tuple[str, ...], is_all: bool, peer: str | None, force: bool,
     With --force, the peer is not needed, and the volume becomes writable in the state that it shows now. The
     command warns if the peer responds within 3 seconds and is a primary. When the old primary reaches this
     site again, it becomes the mirror and keeps its own state as the held snapshot diverged-N. To rehearse a
-    disaster, use a clone instead.
+    disaster, use a clone instead. If this site has not added the mirror, --force only cancels a demotion or
+    detaches the volume.
     """
     check_selection(names, is_all, peer)
     unconfirmed: dict[str, BlockStoreError] = {}  # Without its role, the prompt cannot cover a volume.
@@ -294,8 +295,7 @@ def remove(names: tuple[str, ...], is_all: bool, peer: str | None, keep_existing
     """Stop mirroring at this site, and keep the volume.
 
     The volume keeps its data, snapshots and role, and nothing changes at the peer. A mirror stays read-only:
-    `add` resumes it, and `promote --force` makes it an ordinary, writable volume without affecting the
-    primary. To end a pair, run `remove` at both sites and delete the snapshots named mirror-*.
+    `add` resumes it, and `detach` makes it an ordinary, writable volume.
     """
     check_selection(names, is_all, peer)
     if keep_existing and not is_all:
@@ -387,7 +387,10 @@ def _list_notes(entry: blockstore.MirrorStatus) -> Iterator[str]:
     for name, newest in dict(entry.renamed).items():
         yield f"{entry.name}: the reused snapshot name {name} has older data here. The newest is {newest}."
     for snapshot in entry.diverged:
-        yield f"{entry.name}: snapshot {snapshot} keeps the state from before a forced promotion."
+        yield (
+            f"{entry.name}: snapshot {snapshot} keeps a state that {entry.peer} may lack. See `blockstore "
+            f"mirror lost-writes {entry.name}@{snapshot}`."
+        )
 
 
 def _describe_sync(result: blockstore.MirrorSync) -> str:
@@ -399,7 +402,7 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
         text += f" Changed {format_count(result.changed_keys, 'key')} and copied "
         text += f"{format_size(result.fetched_bytes)}."
     if result.diverged:
-        text += f" The peer was promoted by force. The previous state is the held snapshot {result.diverged}."
+        text += f" The peer may lack the previous state, which is now the held snapshot {result.diverged}."
     if result.skipped:
         text += f" Skipped {format_count(len(result.skipped), 'snapshot')}, because the mirror has too many."
     if result.differing_settings:
@@ -426,10 +429,15 @@ def _describe_loss(name: str, role: str, entry: blockstore.MirrorStatus | None) 
             f"{name} has no peer anymore and will become an ordinary volume. It will lose the writes that it "
             "has not copied, and can never follow its former primary again."
         )
-    peer = entry.peer if entry else "the other site"
+    if entry is None:
+        return (
+            f"{name} is demoted and has no peer here. It will become writable without affecting the other "
+            "site, and will leave the pair if that site has taken over."
+        )
+    peer = entry.peer
     if role == "demoted":
         missing = f"{name} is demoted. If {peer} was promoted meanwhile, its writes will be missing here."
-    elif entry is None or entry.lag_seconds is None:
+    elif entry.lag_seconds is None:
         missing = f"{name} will lose the writes that {peer} accepted since the last completed cycle."
     else:
         missing = f"{name} will lose up to the last {format_duration(entry.lag_seconds)} of writes at {peer}."
@@ -446,7 +454,7 @@ def _describe_removal(entry: blockstore.MirrorStatus) -> str:
         return f"{text}, and it stays writable. Run `blockstore mirror remove` at {entry.peer} too."
     if not entry.is_complete:
         return f"{text}, but its first copy is incomplete. Delete the volume, or add the mirror again."
-    return f"{text}, and it stays read-only. `blockstore mirror promote {name} --force` makes it writable."
+    return f"{text}, and it stays read-only. `blockstore mirror detach {name}` makes it writable."
 
 
 for _command in (cancel_demotion, detach, lost_writes):

@@ -7,6 +7,7 @@ import click
 from blockstore.errors import NotFound
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
+from blockstore_cli.volumes.each_volume import run_for_each
 
 
 @click.command(
@@ -19,9 +20,12 @@ def cancel_demotion(names: tuple[str, ...]) -> None:
     The command is refused once the other site has begun to take over, and never makes that site step down.
     """
     with settings().open() as store:
-        for name in names:
+
+        def cancel(name: str) -> None:
             store.cancel_demotion(name)
             print_result({"name": name, "role": "primary"}, f"{name} is the primary and accepts writes.")
+
+        run_for_each(names, cancel)
 
 
 @click.command(cls=StoreCommand, epilog=example("blockstore mirror detach photos"))
@@ -35,9 +39,12 @@ def detach(names: tuple[str, ...], yes: bool) -> None:
     """
     with settings().open() as store:
         confirm(f"A detached volume can never rejoin its pair.\nDetach {', '.join(names)}", yes)
-        for name in names:
+
+        def detach_one(name: str) -> None:
             store.detach(name)
             print_result({"name": name, "role": None}, f"{name} is an ordinary volume and accepts writes.")
+
+        run_for_each(names, detach_one)
 
 
 @click.command(

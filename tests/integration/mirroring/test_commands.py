@@ -79,7 +79,7 @@ def test_commands_switch_over_force_and_remove(sites, capsys) -> None:
         assert (status["role"], status["diverged"]) == ("mirror", ["diverged-2"])
 
         run(berlin, "mirror remove photos")
-        assert "promote photos --force" in run(munich, "mirror remove photos")
+        assert "detach photos" in run(munich, "mirror remove photos")
         run(munich, "mirror remove photos", NotFound.exit_code)
         with pytest.raises(ReadOnlyVolume):
             copy.put("d", b"3")

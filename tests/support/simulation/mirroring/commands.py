@@ -40,7 +40,7 @@ N_STEPS = 30
 
 async def add(peer, local) -> None:
     await pair_driver.form_pair(peer, local, SECONDS)
-    await mirror_control.add_mirror(local, "peer", VOLUME, SECONDS)
+    await mirror_control.add_mirror(local, "peer", VOLUME, SECONDS, delete_snapshots_after=0)
 
 
 async def remove(peer, local) -> None:
