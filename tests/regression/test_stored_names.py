@@ -50,7 +50,11 @@ ENCODED_BY_NAME: dict[str, type] = {
     "backup benchmark output": CommandCost,
 }
 
-APPENDED_FIELDS = {"node.json disk": ["removing"], "durability assumptions": ["machine_failures_a_year"]}
+APPENDED_FIELDS = {
+    "backup version set": ["archives"],
+    "node.json disk": ["removing"],
+    "durability assumptions": ["machine_failures_a_year"],
+}
 """Optional fields that were added after the release, and that its readers ignore."""
 
 

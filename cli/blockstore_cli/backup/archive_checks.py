@@ -38,7 +38,7 @@ def _is_complete(archive: ArchiveView) -> bool:
 @click.option(
     "--repository",
     metavar="REPOSITORY",
-    help="New location of the repository. It is recorded if the archive is intact there.",
+    help="New location of the repository. Its data is read, and it is recorded if the archive is intact.",
 )
 @key_option
 def check(names: tuple[str, ...], read_data: bool, repository: str | None, key_file: Path | None) -> None:
@@ -49,18 +49,21 @@ def check(names: tuple[str, ...], read_data: bool, repository: str | None, key_f
     """
 
     @cache
-    def open_checker(location: str) -> ArchiveChecker:
-        return ArchiveChecker(unlock_repository(location, key_file), read_data=read_data)
+    def open_checker(location: str, reads: bool) -> ArchiveChecker:
+        return ArchiveChecker(unlock_repository(location, key_file), read_data=reads)
 
     reports, lines, exit_code = [], [], 0
     with settings().open() as store:
         named = [records.fetch_archive(store, name) for name in names]
         if not all(map(_is_complete, named)):
             raise InvalidRequest("An unfinished archive cannot be checked. See `blockstore archive list`.")
+        damaged = {fact.subject for fact in store.status().facts if fact.code == "archive-damaged"}
         for listed in named or filter(_is_complete, store.archives()):
             archive = replace(listed, repository=_normalize(repository)) if repository else listed
+            has_moved = archive.repository != listed.repository
+            reads = read_data or has_moved or archive.name in damaged
             try:
-                result = open_checker(archive.repository).check(archive)
+                result = open_checker(archive.repository, reads).check(archive)
             except BlockStoreError as error:
                 # A cluster's client may lack the directory, and any client may use the wrong S3 endpoint.
                 is_local = settings().is_embedded() and "://" not in archive.repository
@@ -73,6 +76,10 @@ def check(names: tuple[str, ...], read_data: bool, repository: str | None, key_f
                 exit_code = Corrupt.exit_code
             reports.append({"name": result.name, "outcome": result.outcome, "detail": result.detail})
             lines.append(f"{result.name} in {result.repository}: {result.outcome}. {result.detail}".rstrip())
+            if result.outcome == "intact" and has_moved:
+                lines[-1] += " The store now uses this location."
+            elif result.outcome == "intact" and not reads:
+                lines[-1] += " All files exist. To verify their content, pass --read-data."
     print_result({"archives": reports}, "\n".join(lines) or "There are no archives.")
     if exit_code:
         click.get_current_context().exit(exit_code)

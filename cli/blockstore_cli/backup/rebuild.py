@@ -192,9 +192,11 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
         print_notice(f"Skipped the backup of {name} because its archive is newer.")
     archived = {archive.name for archive in plan.full_backup.archives or ()}
     for name in plan.deleted:
-        reason = "archived" if name in archived else "deleted"
+        if name in archived:
+            print_notice(f"Skipped the backup of {name} because it was archived before the last full backup.")
+            continue
         print_notice(
-            f"Skipped {name} because it was {reason} before the last full backup. To restore it, run: "
+            f"Skipped {name} because it was deleted before the last full backup. To restore it, run: "
             f"blockstore backup restore {shlex.quote(repository)} {name}: {name}:"
         )
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 
 import pytest
 from msgspec.structs import replace
@@ -55,8 +56,12 @@ def test_manual_checks_update_the_status(site: BackupSite, store) -> None:
     [pack] = moved.glob("packs/*/*")
     content = pack.read_bytes()
     pack.write_bytes(content[::-1])
+    copy = shutil.copytree(moved, site.directory / "copy")
+    site.command("archive", "check", "cold", "--repository", copy, code=74)
+    assert store.archives()[0].repository == str(moved)
     site.command("archive", "check", "--read-data", code=74)
     wait_until(lambda: codes(store) == ["archive-damaged"])
+    site.command("archive", "check", code=74)
     pack.write_bytes(content)
     site.command("backup", "verify", moved, "--read-data")
     wait_until(lambda: not codes(store))
