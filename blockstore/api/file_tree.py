@@ -48,7 +48,6 @@ from blockstore.api.trees.namespace import DIRECTORY_MODE
 from blockstore.api.trees.path_locks import acquire_lock, keep_renewed, release_lock
 from blockstore.api.trees.path_resolution import WalkResult
 from blockstore.api.trees.removal import OnRemoved, remove_tree
-from blockstore.api.trees.restore import PathRestore
 from blockstore.api.trees.rollback import OnRestored, roll_back
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
@@ -597,6 +596,8 @@ class FileTree(QuotaVolume["FileTree"]):
         Raises:
             FileExistsError: The destination exists and `replace` is false.
         """
+        from blockstore.api.trees.restore import PathRestore
+
         path = path_text(path)
         check_writable(self)
         restoring = PathRestore(self, await self.at(snapshot, timeout=timeout), on_restored, timeout)
