@@ -79,10 +79,11 @@ def went_back(sign: str) -> PreconditionFailed:
     """Return the refusal. Status shows only the start of the message, so the ways out precede the sign."""
     error = PreconditionFailed(
         "The source seems to have been restored from an older copy of its disks, so nothing was copied. To "
-        "keep the mirror's data, run `mirror promote --force` there, or clone a snapshot of it. To discard "
-        f"it, run `mirror remove` there, delete the volume, and add the mirror again. Evidence: {sign}."
+        "continue from the mirror, run `mirror promote --force` at its site. To continue from the source, "
+        "run `mirror demote` and then that command at the source's. The other side keeps a snapshot. "
+        f"Evidence: {sign}."
     )
-    error.next_step = "Compare the two sides, and choose the one whose data should continue."
+    error.next_step = "Choose the side whose data should continue. Both sites must have run `mirror add`."
     return error
 
 

@@ -36,7 +36,7 @@ def next_step(name: str, local: RoleState, peer: RoleState) -> PairStep:
     """Return the next step of the local volume `name`, or raise `PreconditionFailed` if it has none."""
     if not local.lineage or local.lineage != peer.lineage:
         raise _refuse(
-            f"The peer's volume is not a copy of {name!r}. It may have been deleted and created again.",
+            f"The peer's volume is not a copy of {name!r}. It was detached, or deleted and created again.",
             f"Nothing was changed. Run `blockstore mirror remove {name}` to keep the volume as it is, and "
             "mirror the peer's volume under another name with `blockstore mirror add --remote`.",
         )

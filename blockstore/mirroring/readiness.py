@@ -49,6 +49,16 @@ def describe_unpaired(listing: SiteListing, remote: str, step: SiteStep) -> Mirr
     )
 
 
+def describe_lost_peer(record: MirrorView) -> MirrorFinding:
+    """Return the finding for a pair whose other volume was deleted, or lost in a restore."""
+    return MirrorFinding(
+        "failing",
+        record.name,
+        f"{record.peer} no longer has {record.remote}, so {record.name} here may be the only copy.",
+        f"To keep it as an ordinary volume, run `blockstore mirror detach {record.name}`.",
+    )
+
+
 def check_copy(record: MirrorView, local: RoleState) -> Iterator[MirrorFinding]:
     """Yield a finding if the mirror has no state that could be promoted."""
     if not pair.is_complete(local):
@@ -100,6 +110,11 @@ def check_pair(
                 f"{name} is {local.role} here, and {record.peer} has not taken over.",
                 f"Promote it there, or run `blockstore mirror cancel-demotion {name}`.",
             )
+        elif peer_record and peer_record.report and peer_record.report.error:
+            message = f"{record.peer} does not follow {name}. {peer_record.report.error}"
+            yield MirrorFinding(
+                "failing", name, message, f"Run `blockstore mirror sync {record.remote}` there."
+            )
     elif record.report and record.report.error:
         yield _advise_sync("failing", record, f"The last cycle of {name} failed. {record.report.error}")
     elif step is not PairStep.COPY:
@@ -109,14 +124,19 @@ def check_pair(
         yield _advise_sync("late", record, f"The lag of {name} is {lag}.")
 
 
-def check_settings(record: MirrorView, differing: Sequence[str]) -> Iterator[MirrorFinding]:
+def check_settings(
+    record: MirrorView, differing: Sequence[str], *, is_mirror: bool = True
+) -> Iterator[MirrorFinding]:
     """Yield a finding if settings differ."""
     if differing:
         yield MirrorFinding(
             "settings",
             record.name,
             f"These settings of {record.name} differ from those at {record.peer}: {', '.join(differing)}.",
-            f"To take the peer's, run `blockstore mirror sync {record.name} --reset-settings`.",
+            f"To take the peer's, run `blockstore mirror sync {record.name} --reset-settings`."
+            if is_mirror
+            else "If the peer's are right, as after a forced promotion, set them here. Otherwise run "
+            f"`blockstore mirror sync {record.remote} --reset-settings` there.",
         )
 
 

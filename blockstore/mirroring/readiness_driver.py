@@ -50,6 +50,9 @@ class ReadinessProbe:
                 summary = f"{remote.name} of {peer} is not mirrored."
                 self.findings.append(readiness.describe_error("unmirrored", remote.name, summary, error))
         for record in records:
+            if record.remote not in listing.peer_volumes:
+                self.findings.append(readiness.describe_lost_peer(record))
+                continue
             with self._checking(record.name, record.name):
                 await self._compare_pair(record, there, listing.peer_mirrors.get(record.remote))
         with self._checking(readiness.KEYS_SUBJECT, f"The access keys of {peer}"):
@@ -94,9 +97,10 @@ class ReadinessProbe:
         peer = await fetch_role(remote, timeout)
         lag = await self._fetch_lag(record, session, local, peer)
         self.findings += readiness.check_pair(record, local, peer, peer_record, lag)
-        if local.role == MIRROR and local.lineage == peer.lineage:
+        if MIRROR in (local.role, peer.role) and local.lineage == peer.lineage:
             ours, theirs = await fetch_side(session, timeout), await fetch_side(remote, timeout)
-            self.findings += readiness.check_settings(record, settings.find_differing(ours, theirs))
+            differing = settings.find_differing(ours, theirs)
+            self.findings += readiness.check_settings(record, differing, is_mirror=local.role == MIRROR)
 
     async def _fetch_lag(
         self, record: MirrorView, session: VolumeSession, local: RoleState, peer: RoleState

@@ -139,7 +139,8 @@ def plan_renames(
         if older is None:
             yield [rename]
         elif (
-            older.sequence < newer.sequence
+            older.note is not None  # Otherwise, it may have been taken at the mirror.
+            and older.sequence < newer.sequence
             and (name := add_suffix(older.name, older.sequence)) not in by_name
         ):
             yield [SnapshotRevision(older, replace(older, name=name)), rename]

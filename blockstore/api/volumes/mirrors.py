@@ -23,7 +23,7 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
-from blockstore.codec.role_messages import NO_ROLE, PRIMARY
+from blockstore.codec.role_messages import DEMOTED, NO_ROLE, PRIMARY
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     AlreadyExists,
@@ -45,7 +45,7 @@ from blockstore.mirroring.window import Window
 T = TypeVar("T")
 
 PROBE_SECONDS = 3.0
-"""How long `find_live_primaries` waits for each peer."""
+"""How long `find_live_sources` waits for each peer."""
 
 
 @dataclass(slots=True)
@@ -187,13 +187,13 @@ async def _clear_one_way(peer: VolumeSession, local: VolumeSession, timeout: Tim
         await mirror_control.record_report(local, replace(report, is_one_way=False), timeout)
 
 
-async def find_live_primaries(cluster: ClusterSession, names: Sequence[str]) -> set[str]:
-    """Return the named volumes whose peer responds as a primary that a forced promotion would depose.
+async def find_live_sources(cluster: ClusterSession, names: Sequence[str]) -> dict[str, str]:
+    """Return the peer's role for each named volume whose forced promotion would leave writes behind there.
 
     The result is only a warning. A peer that fails or does not respond within `PROBE_SECONDS` is left out,
     so that it never prevents a promotion.
     """
-    live: set[str] = set()
+    live: dict[str, str] = {}
 
     async def probe(here: ClusterSession, peer_name: str, records: list[MirrorView]) -> None:
         async def compare(there: ClusterSession) -> None:
@@ -203,9 +203,10 @@ async def find_live_primaries(cluster: ClusterSession, names: Sequence[str]) -> 
                     session = VolumeSession(here, record.name, record.kind, record.volume)
                     peer = await fetch_role(remote, PROBE_SECONDS)
                     local = await fetch_role(session, PROBE_SECONDS)
-                    is_live = peer.role == PRIMARY and peer.lineage == local.lineage
+                    is_ahead = peer.role == DEMOTED and peer.changed > local.published
+                    is_live = (peer.role == PRIMARY or is_ahead) and peer.lineage == local.lineage
                     if is_live and peer.generation < pair.next_generation(local):
-                        live.add(record.name)
+                        live[record.name] = peer.role
 
         with trio.move_on_after(PROBE_SECONDS), suppress(BlockStoreError):
             access = await mirror_control.fetch_peer_access(here, peer_name, PROBE_SECONDS)
@@ -266,7 +267,7 @@ async def demote(session: VolumeSession, timeout: TimeLimit) -> None:
 async def cancel_demotion(session: VolumeSession, timeout: TimeLimit) -> None:
     """Make a demoted volume the primary again, unless its mirror has taken over."""
     # A forced promotion leaves no trace here, and neither does a planned one by release 0.3.0.
-    is_peer_promoted = bool(await find_live_primaries(session.cluster, [session.name]))
+    is_peer_promoted = bool(await find_live_sources(session.cluster, [session.name]))
     await pair_driver.cancel_demotion(session, timeout, is_peer_promoted=is_peer_promoted)
 
 

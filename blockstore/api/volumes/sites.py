@@ -11,9 +11,10 @@ from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_tri
 from blockstore.client import mirror_control, site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit
+from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.messages import MirrorView, SetSiteRule, SiteRule
+from blockstore.codec.files.control_record import DELETED
+from blockstore.codec.messages import ListVolumes, MirrorView, SetSiteRule, SiteRule
 from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.mirroring import readiness
@@ -69,7 +70,17 @@ async def demote_all(cluster: ClusterSession, peer: str | None, timeout: TimeLim
         await mirrors.demote(session, timeout)
         return None
 
-    return await _run_for_each(cluster, peer, demote, timeout)
+    result = await _run_for_each(cluster, peer, demote, timeout)
+    others = {
+        record.name
+        for record in await _fetch_records(cluster, None, timeout)
+        if peer not in (None, record.peer)
+    }
+    listing = await cluster.control(ListVolumes(), cluster.caller.now() + seconds(timeout))
+    names = {view.name for view in listing.volumes if view.kind != DELETED}
+    unpaired = sorted(names - others - {*result.succeeded, *result.failed, *result.skipped})
+    reason = "It has no mirror at this site, so it was not demoted and stays here."
+    return SiteResult(result.succeeded, result.failed, {**result.skipped, **dict.fromkeys(unpaired, reason)})
 
 
 async def promote_all(

@@ -114,7 +114,7 @@ def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fa
             "warning",
             f"Snapshot {report.diverged[0]!r} of volume {name!r} may hold writes that peer {peer!r} lacks.",
             0.0,
-            "The peer was promoted by force or may have been restored, so these writes would exist only here.",
+            "The peer was promoted by force or may have been restored, so such writes exist only here.",
             "The snapshot has a hold, so nothing deletes it.",
             f"List them with `blockstore mirror lost-writes {name}`, and copy what you need to the primary. "
             "Then release the hold, and delete the snapshot and its `-base` snapshot.",

@@ -241,7 +241,7 @@ def promote(names: tuple[str, ...], is_all: bool, peer: str | None, force: bool,
     The peer's volume must be demoted. Its last writes are copied first, so nothing is lost.
 
     With --force, the peer is not needed, and the volume becomes writable in the state that it shows now. The
-    command warns if the peer responds within 3 seconds and is a primary. When the old primary reaches this
+    command warns if the peer responds within 3 seconds and is ahead. When the old primary reaches this
     site again, it becomes the mirror and keeps its own state as the held snapshot diverged-N. To rehearse a
     disaster, use a clone instead. If this site has not added the mirror, --force only cancels a demotion or
     detaches the volume.
@@ -265,8 +265,8 @@ def promote(names: tuple[str, ...], is_all: bool, peer: str | None, force: bool,
             ]
             if losses:
                 warnings = [
-                    _describe_live_primary(mirrors[name])
-                    for name in _find_live_primaries(store, roles)
+                    _describe_live_source(mirrors[name], peer_role)
+                    for name, peer_role in sorted(_find_live_sources(store, roles).items())
                     if name in mirrors
                 ]
                 if yes:
@@ -329,11 +329,11 @@ def _select(mirrors: list[blockstore.MirrorStatus], name: str) -> blockstore.Mir
     raise error
 
 
-def _find_live_primaries(store: blockstore.Store, roles: dict[str, str | None]) -> list[str]:
-    from blockstore.api.volumes.mirrors import find_live_primaries
+def _find_live_sources(store: blockstore.Store, roles: dict[str, str | None]) -> dict[str, str]:
+    from blockstore.api.volumes.mirrors import find_live_sources
 
     names = [name for name, role in roles.items() if role in ("mirror", "demoted")]
-    return sorted(store.bridge.run(lambda opened: find_live_primaries(opened.cluster_session(), names)))
+    return store.bridge.run(lambda opened: find_live_sources(opened.cluster_session(), names))
 
 
 @contextmanager
@@ -359,7 +359,8 @@ def _describe_added(added: blockstore.MirrorStatus) -> str:
 def _describe_settings(name: str, differing: tuple[str, ...]) -> str:
     return (
         f"{name}: these settings differ from the primary's and were kept: {', '.join(differing)}. To replace "
-        f"them, run `blockstore mirror sync {name} --reset-settings`."
+        f"them, run `blockstore mirror sync {name} --reset-settings`. If they are right, set them at the "
+        "primary too."
     )
 
 
@@ -415,7 +416,12 @@ def _describe_sync(result: blockstore.MirrorSync) -> str:
     return text
 
 
-def _describe_live_primary(entry: blockstore.MirrorStatus) -> str:
+def _describe_live_source(entry: blockstore.MirrorStatus, peer_role: str) -> str:
+    if peer_role == "demoted":
+        return (
+            f"Warning: {entry.peer} is reachable, and {entry.remote} is demoted there with writes that this "
+            "site lacks. They will move to a `diverged` snapshot there. Without --force, they are copied."
+        )
     return (
         f"Warning: {entry.peer} is reachable, and {entry.remote} is a primary there. It will become the "
         f"mirror, and its new writes will move to a `diverged` snapshot at {entry.peer}. To switch without "

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
+from contextlib import ExitStack
+
 import click
 
-from blockstore.errors import NotFound
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes.each_volume import run_for_each
@@ -65,21 +67,26 @@ def lost_writes(context: click.Context, target: str) -> None:
     from blockstore_cli.volumes import block, snapshot
 
     name, _, chosen = target.partition("@")
-    with settings().open() as store:
+    with settings().open() as store, ExitStack() as cleanup:
         kind, kept, base = store.bridge.run(
             lambda opened: fetch_kept_state(opened.cluster_session(), name, chosen)
         )
-    diff, group = {
-        "bucket": (snapshot.diff, "snapshot"),
-        "tree": (history.diff, "fs"),
-        "block": (block.diff, "block"),
-    }[kind]
-    if base is None:
-        error = NotFound(f"common base of {name}@{kept}", "snapshot", kept)
-        error.next_step = (
-            "It was deleted, the sites had no common snapshot, or an earlier release kept the state. Compare "
-            f"with the current state instead: `blockstore {group} diff {name}@{kept}`."
-        )
-        raise error
-    print_notice(f"Changes in {name}@{kept} since the last state that both sites had:")
-    context.invoke(diff, since=f"{name}@{base}", until=f"{name}@{kept}")
+        if base is None:
+            print_notice(
+                f"No common base is left, so this lists how {name}@{kept} differs from the current state. "
+                "That includes the reverse of later changes:"
+            )
+            volume = (
+                store.bucket(name)
+                if kind == "bucket"
+                else store.file_tree(name)
+                if kind == "tree"
+                else store.block_device(name)
+            )
+            base = f"checking-{secrets.token_hex(8)}"
+            volume.snapshot(base)
+            cleanup.callback(volume.delete_snapshot, base)
+        else:
+            print_notice(f"Changes in {name}@{kept} since the last state that both sites had:")
+        diff = {"bucket": snapshot.diff, "tree": history.diff, "block": block.diff}[kind]
+        context.invoke(diff, since=f"{name}@{base}", until=f"{name}@{kept}")

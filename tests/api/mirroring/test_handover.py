@@ -28,6 +28,8 @@ def stores(monkeypatch) -> dict[str, aio.Store]:
         yield opened[name].cluster_session()
 
     monkeypatch.setattr(mirrors, "connect_peer", connect_peer)
+    monkeypatch.setattr("blockstore.api.volumes.sites.connect_peer", connect_peer)
+    monkeypatch.setattr(mirrors, "PROBE_SECONDS", SECONDS)
     return opened
 
 
@@ -166,3 +168,35 @@ async def test_mirror_in_a_third_store_replaces_only_a_lost_one(sites, stores, t
                 await command("data")
         await hamburg.promote("data")
         assert (await shown(hamburg), await shown(munich)) == (("primary", b"first"), ("mirror", b"first"))
+
+
+async def test_switchover_reports_what_it_leaves_behind(sites) -> None:
+    berlin, munich = sites
+    await berlin.add_mirror("data", peer="munich")
+    await put(berlin, b"uncopied")
+    result = await berlin.demote_all()
+    assert (result.succeeded, list(result.skipped)) == (("data",), ["unrelated"])
+    assert await mirrors.find_live_sources(munich.cluster_session(), ["data"]) == {"data": "demoted"}
+    await munich.sync_mirror("data")
+    assert await mirrors.find_live_sources(munich.cluster_session(), ["data"]) == {}
+
+
+async def test_snapshot_of_the_mirror_keeps_its_name(sites) -> None:
+    berlin, munich = sites
+    await munich.add_mirror("data", peer="berlin", delete_snapshots_after=0)
+    await put(berlin, b"later")
+    for store in sites:
+        await (await store.bucket("data")).snapshot("keep")
+    assert (await munich.sync_mirror("data")).renamed
+    assert await (await (await munich.bucket("data")).at("keep")).get("key") == b"first"
+
+
+async def test_check_at_a_forced_primary_finds_settings_that_it_missed(sites) -> None:
+    berlin, munich = sites
+    await berlin.add_mirror("data", peer="munich")
+    await (await berlin.bucket("data")).set_quota(objects=5)
+    await munich.promote("data", force=True)
+    await berlin.sync_mirror("data")
+    assert [problem.code for problem in (await munich.check_mirrors(ignore=["unrelated"])).problems] == [
+        "settings"
+    ]

@@ -54,7 +54,7 @@ async def write(pair: Pair, *keys: str) -> None:
 
 async def check_refused(pair: Pair, sign: str) -> None:
     before = await dump(pair.mirror), await names(pair.mirror), await names(pair.source)
-    with pytest.raises(PreconditionFailed, match=f"older copy.*--force.*mirror remove.*{sign}"):
+    with pytest.raises(PreconditionFailed, match=f"older copy.*--force.*mirror demote.*{sign}"):
         await pair.cycle()
     assert (await dump(pair.mirror), await names(pair.mirror), await names(pair.source)) == before
 

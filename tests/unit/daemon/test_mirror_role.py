@@ -11,7 +11,7 @@ from blockstore.client import volume_roles
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ChangeRole, SnapshotCreate, SnapshotDelete, SnapshotHold
-from blockstore.errors import PermissionDenied
+from blockstore.errors import PermissionDenied, PreconditionFailed
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.volume.journal.roles import STEPS
@@ -41,15 +41,19 @@ async def test_only_the_snapshots_of_mirroring_can_be_changed(tmp_path: Path) ->
         assert {"monday", "mirror-test"} <= {entry.record.name for entry in await bucket.snapshots()}
 
 
-async def test_enabling_is_the_only_step_between_roles(tmp_path: Path) -> None:
+async def test_copier_cannot_change_a_primarys_role(tmp_path: Path) -> None:
     async with running(tmp_path / "store") as item:
         await item.store.create_bucket("photos")
         session = VolumeSession(copier_cluster(item), "photos", "bucket")
         enabled = await volume_roles.enable_mirroring(session, 30)
-        for step in STEPS.keys() - {"enable"}:
+        for step in STEPS.keys() - {"enable", "adopt", "hand-over"}:
             with pytest.raises(PermissionDenied):
                 await session.request(ChangeRole(step, generation=1, name=CYCLE), 30)
+        with pytest.raises(PreconditionFailed):
+            await volume_roles.hand_over(session, enabled, "partner", 30)
         assert await volume_roles.enable_mirroring(session, 30) == enabled
+        adopted = await volume_roles.adopt(session, enabled.lineage, "partner", 30, replaces=False)
+        assert (adopted.role, adopted.partner) == ("primary", "partner")
 
 
 async def test_deleting_the_published_snapshot_changes_no_data(tmp_path: Path) -> None:
