@@ -105,12 +105,12 @@ class Inode(NamedTuple):
 
     @property
     def is_directory(self) -> bool:
-        return stat.S_ISDIR(self.mode)
+        return stat.S_ISDIR(self.mode & 0xFFFF)  # A damaged mode can have 64 bits.
 
     @property
     def is_link(self) -> bool:
         """Whether the inode is a symbolic link."""
-        return stat.S_ISLNK(self.mode)
+        return stat.S_ISLNK(self.mode & 0xFFFF)
 
     @property
     def is_elsewhere(self) -> bool:
