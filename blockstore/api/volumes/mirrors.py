@@ -291,7 +291,7 @@ async def fetch_kept_state(
     if (view := await find_volume(cluster, name, timeout)) is None:
         raise NotFound(f"volume {name!r}", "volume", name)
     session = VolumeSession(cluster, name, view.kind, view.volume)
-    names = [record.name for record in await fetch_snapshots(session, timeout)]
+    names = {record.name: record.sequence for record in await fetch_snapshots(session, timeout)}
     kept = [snapshot for snapshot in names if pair.is_diverged_name(snapshot) and chosen in ("", snapshot)]
     if not kept:
         what = f"snapshot {chosen!r}" if chosen else "snapshot"
@@ -305,6 +305,12 @@ async def fetch_kept_state(
         choices = ", ".join(f"{name}@{snapshot}" for snapshot in kept)
         raise InvalidRequest(f"{name!r} has diverged several times. Name one of {choices}.")
     base = base_name(kept[0])
+    if base not in names and (await fetch_role(session, timeout)).published == names[kept[0]]:
+        refusal = PreconditionFailed(f"{name!r} has no state of its peer yet to compare {kept[0]!r} with.")
+        refusal.next_step = (
+            f"Keep the snapshot, and try again after `blockstore mirror sync {name}` succeeds."
+        )
+        raise refusal
     return view.kind, kept[0], base if base in names else None
 
 

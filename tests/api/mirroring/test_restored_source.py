@@ -10,6 +10,8 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blockstore import aio
+from blockstore.api.volumes.mirrors import fetch_kept_state
+from blockstore.client import volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotDelete
 from blockstore.errors import PreconditionFailed
@@ -161,3 +163,15 @@ async def test_an_unpublished_version_with_a_reused_sequence_is_replaced(tmp_pat
             await write(pair_of(near, far), "key")
             await pair_of(near, far).cycle()
         assert await (await far.bucket(NAME)).get("key") == b"after"
+
+
+async def test_a_kept_state_is_not_compared_with_itself(pair: Pair) -> None:
+    await demote(pair.source)
+    await force_promote(pair.source)
+    await volume_roles.follow(pair.mirror, await volume_roles.fetch_role(pair.source, SECONDS), SECONDS)
+    await pair.interrupt(1)
+    with pytest.raises(PreconditionFailed):
+        await fetch_kept_state(pair.far.cluster_session(), NAME, "")
+    await pair.cycle()
+    kept = await fetch_kept_state(pair.far.cluster_session(), NAME, "")
+    assert kept[1].startswith("unverified-")
