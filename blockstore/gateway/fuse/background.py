@@ -156,4 +156,4 @@ class MountBackgroundTasks:
                     await file.revalidate()
                 await self._state.drop_stale_pages(file)
                 return
-        await self._state.refresh(node)
+        await self._state.refresh(node, only_if_newer=not self._state.is_alone)

@@ -183,6 +183,8 @@ class FileHandlers:
                 await file.catch_up(result[1], None if truncates else result[0])
             if truncates:
                 await truncate(self._state, node, 0, time.time_ns())
+            elif not flags & os.O_TRUNC:  # with it, the kernel blocks the writeback that a drop may need
+                await self._state.page_drops.wait(node.id)
         except BaseException:
             if file.n_open == 1 and file.is_clean:
                 self._state.drop_file(file)
@@ -431,6 +433,7 @@ class FileHandlers:
                 if not will_commit:  # a commit has seen the current version
                     await file.revalidate()
                 await self._state.drop_stale_pages(file)
+                await self._state.page_drops.wait(file.node.id)
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)

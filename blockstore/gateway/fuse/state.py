@@ -23,6 +23,7 @@ from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
+from blockstore.gateway.fuse.page_drops_driver import PageDrops
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
@@ -89,6 +90,7 @@ class MountState:
         self.access = TreeAccess(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = _create_node_table(self.access, export)
+        self.page_drops = PageDrops()
         self.files: set[OpenFile[FuseNode]] = set()  # open or not yet flushed
         self.lost_writes = LostWrites()
         self.incomplete = IncompleteFiles()
@@ -176,11 +178,17 @@ class MountState:
             refuse(errno.ESTALE, "it")
         return result[1].inode
 
-    async def refresh(self, node: FuseNode) -> None:
-        """Refetch an inode and invalidate the kernel's cache, to expose other clients' writes."""
+    async def refresh(self, node: FuseNode, *, only_if_newer: bool = False) -> None:
+        """Refetch an inode and invalidate the kernel's cache, to expose other clients' writes.
+
+        With `only_if_newer`, an open file that has seen the version meanwhile is not invalidated again.
+        """
         result = await node.access.find(node)
         seen = None if result is None else result[1]
         if seen is not None and node.file is not None:
+            if only_if_newer and seen.sequence <= node.file.version:
+                await self.drop_stale_pages(node.file)
+                return
             await node.file.catch_up(seen)
         has_stale_pages = node.file is not None and node.file.has_stale_pages
         if seen is None or content_stamp(seen.inode) != node.cached or has_stale_pages:
@@ -193,7 +201,8 @@ class MountState:
         """Invalidate the kernel's pages and attributes of a file. The caller must not hold its lock."""
         file = node.file
         generation = 0 if file is None else file.generation
-        await self.invalidate_data(node.id)
+        with self.page_drops.track(node.id):
+            await self.invalidate_data(node.id)
         if file is not None:
             file.kernel_generation = max(file.kernel_generation, generation)
 

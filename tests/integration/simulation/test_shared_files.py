@@ -11,6 +11,7 @@ import trio
 from blockstore.codec.messages import Watch
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache import inodes
+from blockstore.gateway.fuse.cache.tree_access import TreeAccess
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.state import MountState
@@ -221,5 +222,42 @@ def test_caller_in_another_pid_namespace_writes_hdf5_files_synchronously(name, s
         await tree.write(name, b"")
         await kernel.write(await open_name(kernel, name), b"mine")
         assert await tree.read(name) == stored
+
+    with_mount(work)
+
+
+@pytest.mark.parametrize("call", ["fsync", "open"])
+@pytest.mark.parametrize("delayed", ["invalidation", "lookup"])
+def test_no_invalidation_of_a_seen_change_follows_the_reply(call, delayed, monkeypatch) -> None:
+    """It would make the kernel ignore the size in the reply to the caller's next GETATTR."""
+
+    async def work(kernel, tree, *_) -> None:
+        async def delay(step: str) -> None:
+            if step == delayed and not began.is_set():
+                began.set()
+                await trio.sleep(2)
+
+        async def invalidate(node: int) -> None:
+            await delay("invalidation")
+            events.append("invalidation")
+
+        async def find_late(*arguments):
+            await delay("lookup")
+            return await find(*arguments)
+
+        await tree.write("/f", b"old")
+        handle, events, began, find = await open_name(kernel, "f"), [], trio.Event(), TreeAccess.find
+        await trio.sleep(1)
+        kernel._operations._state.invalidate_data = invalidate
+        monkeypatch.setattr(TreeAccess, "find", find_late)
+        await write_at(tree, 3, b"new")
+        await began.wait()
+        if call == "open":
+            await open_name(kernel, "f")
+        else:
+            await kernel.request(FuseOp.FSYNC, 0, p.HANDLE_IN.pack(handle) + bytes(8))
+        events.append("reply")
+        await trio.sleep(5)
+        assert events[-1] == "reply"
 
     with_mount(work)
