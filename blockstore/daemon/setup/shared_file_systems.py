@@ -40,18 +40,15 @@ def describe_shared_file_systems(
     """
     paths = {Path(os.path.realpath(directory)): directory for directory in directories}
     ids = {path: _read_future_id(path) for path in paths}
-    others = dict(known)
-    for name, path in read_machine_disks(node_directory):
-        if path in paths:
-            others.pop(name, None)
-        else:
-            others[name] = read_file_system_id(path)
+    local = list(read_machine_disks(node_directory))  # Disks of two clusters can have the same name.
+    others = [(name, file_system) for name, file_system in known if name not in dict(local)]
+    others += [(name, read_file_system_id(path)) for name, path in local if path not in paths]
     root, warnings = read_file_system_id("/"), list[str]()
     for path, directory in paths.items():
         if not ids[path]:
             continue
         names = [str(paths[other]) for other in paths if other != path and ids[other] == ids[path]]
-        names += [name for name, file_system in others.items() if file_system == ids[path]]
+        names += [name for name, file_system in dict.fromkeys(others) if file_system == ids[path]]
         if warning := _describe(directory, names, is_on_root=ids[path] == root):
             warnings.append(warning)
     return warnings

@@ -82,3 +82,10 @@ def test_terminal_is_asked(
         monkeypatch.setattr(module, "sys", terminal)
     assert create_node(disks / "node", disks / "unmounted", answer=answer, options=options).exit_code == code
     assert (disks / "node").exists() == (code == 0)
+
+
+def test_disk_of_another_cluster_with_the_same_name_hides_no_warning(tmp_path: Path, monkeypatch) -> None:
+    disks = [("disk 3", tmp_path), ("disk 3", Path("/proc"))]
+    monkeypatch.setattr(f"{describe_shared_file_systems.__module__}.read_machine_disks", lambda _: disks)
+    [warning] = describe_shared_file_systems([tmp_path / "new"], tmp_path / "node")
+    assert "disk 3" in warning
