@@ -47,6 +47,8 @@ class ReadinessProbe:
                 step = await pairer.fetch_step(listing, remote, is_attended=True)
                 self.findings.append(readiness.describe_unpaired(listing, remote.name, step))
             except BlockStoreError as error:
+                if await pairer.was_deleted(remote, error):
+                    continue
                 summary = f"{remote.name} of {peer} is not mirrored."
                 self.findings.append(readiness.describe_error("unmirrored", remote.name, summary, error))
         for record in records:

@@ -14,7 +14,7 @@ from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import ChangeSite, ListVolumes, RoleState, VolumeView
 from blockstore.control.mirror_records import MIRRORS_MAX
 from blockstore.control.site_records import FAILURES_MAX
-from blockstore.errors import BlockStoreError, InvalidRequest
+from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
 from blockstore.mirroring import pair_driver, partner_driver, site
 from blockstore.mirroring.site import SiteListing, SiteStep
@@ -86,10 +86,15 @@ class SitePairer:
                 else:
                     result.skipped[remote.name] = step
             except BlockStoreError as error:
-                result.failed[remote.name] = error
+                if not await self.was_deleted(remote, error):
+                    result.failed[remote.name] = error
         for name in listing.find_unused_pairings():
             await self._change("forget", name)
         return result
+
+    async def was_deleted(self, remote: VolumeView, error: BlockStoreError) -> bool:
+        """Return True if the error only means that the peer has deleted the volume since the listing."""
+        return isinstance(error, NotFound) and remote.name not in (await self.fetch_listing()).peer_volumes
 
     async def _record(self, volume: VolumeId, remote: str) -> None:
         """Add a mirror record with the rule's options."""

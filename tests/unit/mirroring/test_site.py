@@ -15,6 +15,7 @@ from blockstore.codec.messages import SETTING_NAMES
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
 from blockstore.mirroring import pair_driver, settings_driver
+from blockstore.mirroring.site_driver import SitePairer
 from tests.support.node_harness import running
 from tests.support.waiting import LIMIT_SECONDS
 from tests.unit.daemon.test_mirror_role import copier_cluster
@@ -192,3 +193,17 @@ async def test_check_passes_only_what_it_has_verified(stores, monkeypatch):
     monkeypatch.setattr(sites.SitePairer, "fetch_listing", AsyncMock(side_effect=Unavailable("no link")))
     assert await list_problems("berlin") == {"unreachable"}
     assert [note.code for note in (await munich.check_mirrors()).notes] == ["promotable"]
+
+
+async def test_volume_that_is_deleted_after_the_listing_is_no_failure(stores, monkeypatch):
+    (berlin, munich), fetch_step = stores, SitePairer.fetch_step
+
+    async def delete_first(pairer, listing, remote, **options):
+        await berlin.delete_bucket(remote.name)
+        return await fetch_step(pairer, listing, remote, **options)
+
+    monkeypatch.setattr(SitePairer, "fetch_step", delete_first)
+    await berlin.create_bucket("brief")
+    assert not (await munich.add_all_mirrors(peer="berlin")).failed
+    await berlin.create_bucket("brief")
+    assert "brief" not in {problem.subject for problem in (await munich.check_mirrors()).problems}
