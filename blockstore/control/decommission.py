@@ -17,6 +17,7 @@ nodes is silent. A larger outage is unlikely to be a hardware failure, and rebui
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -175,13 +176,37 @@ class DepartureChanges:
     retired: tuple[NodeRecord, ...] = ()
 
 
+class MemberAges:
+    """How long this process has known each member of the cluster."""
+
+    def __init__(self) -> None:
+        self._nodes: tuple[NodeRecord, ...] = ()
+        self._known_since: dict[NodeId, float] = {}
+
+    def observe(self, nodes: tuple[NodeRecord, ...], now: float) -> None:
+        """Record the current members."""
+        if nodes is not self._nodes:
+            self._nodes = nodes
+            self._known_since = {node.node: self._known_since.get(node.node, now) for node in nodes}
+
+    def seconds(self, node: NodeId, now: float) -> float:
+        """Return the time since the node was first observed, or 0 if it has not been observed yet."""
+        return now - self._known_since.get(node, now)
+
+
 def next_departure(
-    views: Views, silent_seconds: Callable[[NodeId], float], used_bytes: Mapping[DiskId, int], *, urgent: bool
+    views: Views,
+    silent_seconds: Callable[[NodeId], float],
+    used_bytes: Mapping[DiskId, int],
+    *,
+    urgent: bool,
+    member_seconds: Callable[[NodeId], float] = lambda _: math.inf,
 ) -> DepartureChanges | None:
     """Return the disk and node changes that are due, or None if there are none.
 
     `used_bytes` is the usage that live nodes report. `urgent` means that one more failure may lose data,
-    which shortens the wait before a disk is declared lost.
+    which shortens the wait before a disk is declared lost. The silence of a node that was never heard counts
+    from the start of this process, so the node must also have been a member for that long (`member_seconds`).
     """
     after = config.LOST_AFTER_SECONDS
     if urgent:
@@ -198,6 +223,7 @@ def next_departure(
                 returned.append(disk)
             elif disk.state != LOST and seconds > after and may_give_up:
                 lost.append(disk)
+    lost = [disk for disk in lost if member_seconds(disk.node) > after]
     retired = [
         node
         for node in nodes

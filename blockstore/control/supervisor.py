@@ -18,7 +18,7 @@ import trio
 from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
-from blockstore.control.decommission import departure_transaction, next_departure, remove_node
+from blockstore.control.decommission import MemberAges, departure_transaction, next_departure, remove_node
 from blockstore.control.earlier_leases import EarlierLeases
 from blockstore.control.liveness import LeaseGranter, LiveSet, next_failover_at, seconds_to_next_beat
 from blockstore.control.replica import Replica
@@ -27,6 +27,7 @@ from blockstore.control.state.voters import VoterCandidate, VoterConfiguration, 
 from blockstore.errors import BlockStoreError, NotLeader, TransactionConflict
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Clock
+from blockstore.runtime.task_failures import RetryLog, TaskGuard
 
 log = logging.getLogger("blockstore.control")
 
@@ -76,10 +77,13 @@ class Supervisor:
         self._failover = FailoverPlanner(self.granter)
         self._replica, self._clock, self._live, self._event = replica, clock, live, event
         self._seen_live: frozenset[NodeId] = frozenset()
+        self._member_ages = MemberAges()
+        self._failures = RetryLog(log, clock)
 
     def observe_members(self) -> None:
-        """Note which releases could be leading. Every node calls this with each heartbeat."""
+        """Note new members and the releases that could lead. Every node calls this with each heartbeat."""
         replica = self._replica
+        self._member_ages.observe(replica.last_known_views.nodes(), self._clock.now())
         self._earlier_leases.observe(replica.views, replica.raft.applied_voters, self._clock.now())
 
     def on_elected(self) -> None:
@@ -99,11 +103,12 @@ class Supervisor:
     async def run(self) -> None:
         """Run the leader's tasks until they are cancelled by the loss of leadership."""
         self._event("leader", f"Node {self._replica.me} is now the control plane leader.")
+        guard = TaskGuard(self._clock, self._event, self._replica.me)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._assign)
-            nursery.start_soon(self._maintain_voters)
-            nursery.start_soon(self._maintain_tables)
-            nursery.start_soon(self._maintain_disks)
+            nursery.start_soon(guard.run, "failover", self._assign)
+            nursery.start_soon(guard.run, "voter selection", self._maintain_voters)
+            nursery.start_soon(guard.run, "placement groups", self._maintain_tables)
+            nursery.start_soon(guard.run, "disk states", self._maintain_disks)
 
     def _deadline(self) -> float:
         """Return the deadline for an operation that starts now."""
@@ -171,7 +176,7 @@ class Supervisor:
             except NotLeader:
                 await trio.sleep_forever()  # the loss of leadership is about to cancel this task
             except BlockStoreError as error:
-                log.warning("owner_change_retry why=%s", error)
+                self._failures.add("owner_change_retry", error, logging.WARNING)
                 await self._pause()
             else:
                 return True
@@ -201,7 +206,7 @@ class Supervisor:
                 try:
                     await raft.change_members(target.voters, target.learners, self._deadline())
                 except BlockStoreError as error:
-                    log.info("membership_change_failed why=%s", error)
+                    self._failures.add("membership_change_failed", error)
                 else:
                     voters = ", ".join(str(node) for node in sorted(target.voters))
                     self._event(
@@ -231,19 +236,23 @@ class Supervisor:
         """Update the placement group tables whenever disks or nodes change."""
         replica = self._replica
         while True:
-            revision = replica.revision
+            revision, has_failed = replica.revision, False
             for text in tables_due(replica.views):
-                transaction = table_transaction(replica.views, text, replica.next_request())
                 try:
+                    # The disks may have changed during the previous commit, so that the policy does not fit.
+                    transaction = table_transaction(replica.views, text, replica.next_request())
                     await replica.commit_here(transaction, self._deadline())
                 except BlockStoreError as error:
-                    log.info("placement_update_failed policy=%s why=%s", text, error)
+                    self._failures.add(f"placement_update_failed policy={text}", error)
+                    has_failed = True
                 else:
                     self._event(
                         "groups",
                         f"The placement groups of storage policy {text} were updated for the current disks.",
                     )
-            if tables_due(replica.views):
+            if has_failed:  # Building a table is expensive.
+                await self._clock.sleep_until(self._clock.now() + DISKS_SECONDS)
+            elif tables_due(replica.views):
                 await self._pause()
             else:
                 await replica.changed(revision, ("disk/", "node/"))  # a node's zone may change
@@ -263,6 +272,7 @@ class Supervisor:
                 self._reports.missed_seconds,
                 self._reports.used_bytes(),
                 urgent=self._reports.is_endangered(),
+                member_seconds=lambda node: self._member_ages.seconds(node, self._clock.now()),
             )
             if departure is None:
                 continue
@@ -275,7 +285,7 @@ class Supervisor:
                     if removal is not None:
                         await replica.commit_here(removal, self._deadline())
             except BlockStoreError as error:
-                log.info("disk_state_update_failed why=%s", error)
+                self._failures.add("disk_state_update_failed", error)
                 continue
             for disk in departure.lost:
                 text = (

@@ -106,7 +106,7 @@ class SimControlCluster:
         self.machines[1] = machine
         await self.start(1)
 
-    async def join(self, number: int, through: int = 1) -> None:
+    async def join(self, number: int, through: int = 1, *, start: bool = True) -> None:
         machine = self._machine(number)
         at = machine.listening
         message = JoinNode(b"", at.host, at.port, at.bus_port, "", "", b"", (), (GiB,), self.request())
@@ -116,7 +116,8 @@ class SimControlCluster:
         assert response.message.node == number
         bootstrap_node(machine.disk, bytes(response.payload.view), self.rng)
         self.machines[number] = machine
-        await self.start(number)
+        if start:
+            await self.start(number)
 
     async def start(self, number: int) -> None:
         machine = self.machines[number]
