@@ -22,6 +22,7 @@ from blockstore.control.state.views import node_key
 from blockstore.errors import BlockStoreError, RunsElsewhere, TransactionConflict
 from blockstore.ids import DiskId
 from blockstore.runtime.interfaces import Clock, host_port
+from blockstore.runtime.task_failures import TaskGuard
 
 log = logging.getLogger("blockstore.control")
 
@@ -46,6 +47,7 @@ class NodeAnnouncer:
         self.started = trio.Event()
         self._me, self._replica, self._clock, self._generations = replica.me, replica, clock, aging
         self._event, self._fingerprint = event, fingerprint
+        self._guard = TaskGuard(clock, event, replica.me)
         self._machine = ""
 
     async def run(
@@ -66,8 +68,8 @@ class NodeAnnouncer:
                 "node-put-back", f"Node {self._me} was restored from an older copy: {aging.restore_reason}."
             )
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._maintain_record)
-            nursery.start_soon(self._report_capacities, capacities)
+            nursery.start_soon(self._guard.wrap("node record", self._maintain_record))
+            nursery.start_soon(self._guard.wrap("disk capacities", self._report_capacities, capacities))
             nursery.start_soon(self._advance_generation_hourly)
             await aging.is_replaced.wait()
             raise RunsElsewhere(self._me, aging.replaced_at)
@@ -117,8 +119,9 @@ class NodeAnnouncer:
         """Advance the generation hourly, so that a copy of a running node is also recognized as stale."""
         while self._generations.generation:
             await self._clock.sleep_until(self._clock.now() + config.GENERATION_SECONDS)
-            await self._generations.advance()
-            await self._report_level_and_generation()  # on failure, retried when the record next changes
+            await self._guard.run("generation", self._generations.advance)
+            # After a timeout or a conflict, this is retried when the record next changes.
+            await self._guard.run("generation", self._report_level_and_generation)
 
     async def _report_level_and_generation(self) -> bool:
         """Try to update the feature level and generation in the record. Return True if they were outdated."""

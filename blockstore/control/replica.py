@@ -42,6 +42,7 @@ from blockstore.control.state.views import CLUSTER, AddressOverride, Views
 from blockstore.control.state.watches import Prefix, Watches
 from blockstore.errors import (
     BlockStoreError,
+    Busy,
     Corrupt,
     DeadlineExceeded,
     NoSpace,
@@ -90,7 +91,7 @@ class Replica:
         self._on_changed = on_changed
         self._hints = Views(ControlState(), moved)
         self._members_written = 0
-        self._members_wait = False  # the last write failed for lack of space
+        self._members_wait = False  # the last write failed for lack of space or file descriptors
         self._watches = Watches()
         self._n_proposing = 0
         self._outcomes: dict[int, int | TransactionConflict] = {}  # by log index, while proposals wait
@@ -142,8 +143,8 @@ class Replica:
     def save_members(self) -> None:
         """Save the member records if they have changed.
 
-        A full disk is not fatal: the old files remain, which only slows the next start, and the next call
-        retries.
+        A lack of space or file descriptors is not fatal: the old files remain, which only slows the next
+        start, and the next call retries.
         """
         revision = self.state.revision
         if not self.has_state:
@@ -153,7 +154,7 @@ class Replica:
             return
         try:
             write_members(self._disk, self.state)
-        except NoSpace as error:
+        except (NoSpace, Busy) as error:
             if not self._members_wait:
                 log.warning("member_list_write_failed why=%s", error)
             self._members_wait = True

@@ -103,13 +103,13 @@ async def run_embedded(
             await background.open()
             if not read_only:
                 backups = BackupScheduler(node.control, backend.clock, str(first.path.absolute()), "")
-                background.start_soon(partial(backups.run, BACKUP_DELAY_SECONDS))
+                background.start_soon(node.guard.wrap("backups", backups.run, BACKUP_DELAY_SECONDS))
                 archives = ArchiveScheduler(node.control, backend.clock, is_embedded=True)
-                background.start_soon(partial(archives.run, BACKUP_DELAY_SECONDS))
+                background.start_soon(node.guard.wrap("archive checks", archives.run, BACKUP_DELAY_SECONDS))
                 expiry = ExpiryScheduler(node.control, backend.clock, str(first.path.absolute()), "")
-                background.start_soon(partial(expiry.run, BACKUP_DELAY_SECONDS))
+                background.start_soon(node.guard.wrap("expiry", expiry.run, BACKUP_DELAY_SECONDS))
                 mirrors = MirrorScheduler(node.control, backend.clock, str(first.path.absolute()), "")
-                background.start_soon(partial(mirrors.run, BACKUP_DELAY_SECONDS))
+                background.start_soon(node.guard.wrap("mirrors", mirrors.run, BACKUP_DELAY_SECONDS))
             try:
                 async with backend.share():
                     yield backend.program, backend.address

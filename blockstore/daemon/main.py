@@ -163,24 +163,27 @@ async def _run(
             mirrors = MirrorScheduler(
                 node.control, node.backend.clock, f"tcp://{node_file.reached.address}", bundle
             )
+            archives = ArchiveScheduler(node.control, node.backend.clock, is_embedded=False)
             new_disks = AddDiskService(node, node_dir)
             node.on_add_disk = new_disks.take
             removals = RemoveDiskService(node, node_dir)
             node.on_remove_disk = removals.take
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(backups.run)
-                nursery.start_soon(expiry.run)
-                nursery.start_soon(ArchiveScheduler(node.control, node.backend.clock, is_embedded=False).run)
-                nursery.start_soon(mirrors.run)
-                nursery.start_soon(node.admission_monitor.run)
-                nursery.start_soon(new_disks.run)
-                nursery.start_soon(removals.run)
-                nursery.start_soon(DiskWatcher(node).run)
-                nursery.start_soon(_delete_retired_keys, node, node_dir)
+                nursery.start_soon(node.guard.wrap("backups", backups.run))
+                nursery.start_soon(node.guard.wrap("expiry", expiry.run))
+                nursery.start_soon(node.guard.wrap("archive checks", archives.run))
+                nursery.start_soon(node.guard.wrap("mirrors", mirrors.run))
+                nursery.start_soon(node.guard.wrap("admission check", node.admission_monitor.run))
+                nursery.start_soon(node.guard.wrap("adding disks", new_disks.run))
+                nursery.start_soon(node.guard.wrap("removing disks", removals.run))
+                nursery.start_soon(node.guard.wrap("disk probes", DiskWatcher(node).run))
+                nursery.start_soon(node.guard.wrap("deleting old keys", _delete_retired_keys, node, node_dir))
                 nursery.start_soon(_ping_watchdog)
                 nursery.start_soon(collect_periodically, read_resident_bytes, partial(_expected_bytes, node))
                 if budget_bytes is None:
-                    nursery.start_soon(follow_daemon_budget, claim, node.memory)
+                    nursery.start_soon(
+                        node.guard.wrap("memory budget", follow_daemon_budget, claim, node.memory)
+                    )
                 nursery.start_soon(_report_readiness, node, ready_json)
                 stop_signal = await _next_signal(node_file.node, signals)
                 nursery.cancel_scope.cancel()

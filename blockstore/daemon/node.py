@@ -67,6 +67,7 @@ from blockstore.node.server import FragmentServer
 from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.interfaces import DiskIo, IncomingCall, Message, Network
 from blockstore.runtime.roles import authorize_call
+from blockstore.runtime.task_failures import TaskGuard
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.version import RELEASE
 from blockstore.volume.chunks.node_services import OwnerServices
@@ -191,7 +192,7 @@ class StorageNode:
             await self._start_listening(stack)
         peers = PeerRefresher(self.control, backend, self.node_file.cluster, nodes, bus)
         peers.refresh()
-        self._nursery.start_soon(peers.run)
+        self._nursery.start_soon(self.guard.wrap("peer addresses", peers.run))
         if not serves:
             return
         self._start_background_tasks(network)
@@ -258,6 +259,7 @@ class StorageNode:
             fingerprint=backend.fingerprint,
             parts=self._generations,
         )
+        self.guard = TaskGuard(backend.clock, self.control.event, node_file.node)
         self.admission_monitor = AdmissionMonitor(self.control, network, backend.clock, backend.fingerprint)
 
     def _create_data_services(self, network: Network, nodes: NodeTable) -> None:
@@ -326,25 +328,24 @@ class StorageNode:
 
     def _start_background_tasks(self, network: Network) -> None:
         """Start hosting volumes and maintaining disks. Seeded simulations depend on this order."""
-        node_file, backend, nursery, data_disks = (
-            self.node_file,
-            self.backend,
-            self._nursery,
-            self._data_disks,
-        )
+        node_file, backend, nursery = self.node_file, self.backend, self._nursery
+        data_disks, guard = self._data_disks, self.guard
         nursery.start_soon(self._own_volumes)
         if node_file.security != "embedded":
             nursery.start_soon(probe_data_ports, self.control, network, backend.clock, self._probes)
-            nursery.start_soon(balance_owners, self._owner_services, self.host)
+            nursery.start_soon(guard.wrap("owner balancing", balance_owners, self._owner_services, self.host))
         if not backend.is_read_only:
-            nursery.start_soon(self._maintain_reserves)
-            nursery.start_soon(reclaim, self.control, self.disks)
+            nursery.start_soon(guard.wrap("disk reserves", self._maintain_reserves))
+            nursery.start_soon(guard.wrap("space reclamation", reclaim, self.control, self.disks))
             nursery.start_soon(self._repairer.run)
             nursery.start_soon(self._scrubber.run)
+            evict = partial(evict_cold_fragments, self.disks, data_disks, self.host.owns)
+            nursery.start_soon(guard.wrap("page cache", evict, backend.is_memory_short))
             nursery.start_soon(
-                evict_cold_fragments, self.disks, data_disks, self.host.owns, backend.is_memory_short
+                guard.wrap(
+                    "metadata copies", maintain_metadata_copies, self.control, data_disks, backend.clock
+                )
             )
-            nursery.start_soon(maintain_metadata_copies, self.control, data_disks, backend.clock)
         if self._generations is not None:
             nursery.start_soon(self._generations.clear_restore_marks)
         nursery.start_soon(self.memory.run)

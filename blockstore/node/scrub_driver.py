@@ -26,6 +26,7 @@ from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import Clock, DiskIo, IncomingCall
 from blockstore.runtime.roles import authorize_call
+from blockstore.runtime.task_failures import TaskGuard
 
 log = logging.getLogger("blockstore.node")
 
@@ -127,7 +128,7 @@ class _DiskScrubber:
     async def run(self) -> None:
         """Scrub until the task or `scope` is cancelled."""
         with self.scope:
-            await self._scrub()
+            await TaskGuard(self._clock, self._store.report_event).run("scrub", self._scrub)
 
     async def _scrub(self) -> None:
         """Resume from the saved progress and scrub the disk's fragments until cancelled."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from typing import TypeVarTuple
 
 from blockstore.backoff import backoff_delay
 from blockstore.errors import BlockStoreError, ControlLost, RunsElsewhere
@@ -17,12 +18,14 @@ from blockstore.runtime.interfaces import Clock
 
 log = logging.getLogger("blockstore.daemon")
 
-RESTART_SECONDS_MIN = 1.0
-RESTART_SECONDS_MAX = 60.0
+Args = TypeVarTuple("Args")
+
+TASK_RETRY_SECONDS_MIN = 1.0
+TASK_RETRY_SECONDS_MAX = 60.0
 RECOVERED_SECONDS = 600.0
 """A task that has run for this long has recovered. Its next failure is reported as a new one."""
 
-REPEAT_SECONDS = 60.0
+LOG_REPEAT_SECONDS = 60.0
 
 _DELIBERATE_EXITS = (RunsElsewhere, ControlLost)
 
@@ -39,10 +42,12 @@ def find_refusal(error: BaseException) -> BaseException | None:
 class TaskGuard:
     """Restarts background tasks that end with a refusal."""
 
-    def __init__(self, clock: Clock, event: Callable[[str, str], None], node: int) -> None:
-        self._clock, self._event, self._node = clock, event, node
+    def __init__(self, clock: Clock, event: Callable[[str, str], None], node: int = 0) -> None:
+        """Create the guard. Omit `node` if `event` names the origin itself."""
+        self._clock, self._event = clock, event
+        self._origin = f" of node {node}" if node else ""
 
-    async def run(self, name: str, task: Callable[[], Awaitable[object]]) -> None:
+    async def run(self, name: str, task: Callable[[*Args], Awaitable[object]], *args: *Args) -> None:
         """Run `task` until it returns. It must be safe to call again after a failure at any point.
 
         Each failure is logged and doubles the delay. The first of a series is also recorded as an event.
@@ -51,7 +56,7 @@ class TaskGuard:
         while True:
             started_at = self._clock.now()
             try:
-                await task()
+                await task(*args)
             except Exception as error:
                 refusal = find_refusal(error)
                 if refusal is None:
@@ -62,16 +67,20 @@ class TaskGuard:
                 del refusal  # Its traceback refers to this frame.
             else:
                 return
-            delay = backoff_delay(n_failures, RESTART_SECONDS_MIN, RESTART_SECONDS_MAX)
+            delay = backoff_delay(n_failures, TASK_RETRY_SECONDS_MIN, TASK_RETRY_SECONDS_MAX)
             n_failures += 1
             await self._clock.sleep_until(self._clock.now() + delay)
+
+    def wrap(
+        self, name: str, task: Callable[[*Args], Awaitable[object]], *args: *Args
+    ) -> Callable[[], Awaitable[None]]:
+        """Return a function without arguments that calls `run`, for a nursery to start."""
+        return lambda: self.run(name, task, *args)
 
     def _report(self, name: str, refusal: BaseException, *, is_first: bool) -> None:
         log.error("task_failed task=%r why=%s", name, refusal, exc_info=refusal if is_first else None)
         if is_first:
-            self._event(
-                "task-failed", f"The task '{name}' of node {self._node} failed and is retried: {refusal}"
-            )
+            self._event("task-failed", f"The task '{name}'{self._origin} failed and is retried: {refusal}")
 
 
 class RetryLog:
@@ -84,6 +93,6 @@ class RetryLog:
     def add(self, operation: str, error: Exception, level: int = logging.INFO) -> None:
         """Log a failure, unless it repeats a recent one. `operation` must come from a bounded set."""
         key, now = (operation, type(error)), self._clock.now()
-        if now - self._logged_at.get(key, -math.inf) >= REPEAT_SECONDS:
+        if now - self._logged_at.get(key, -math.inf) >= LOG_REPEAT_SECONDS:
             self._logged_at[key] = now
             self._logger.log(level, "%s why=%s", operation, error)

@@ -32,7 +32,7 @@ import zmq
 from zmq.utils import z85
 
 from blockstore.config import BUS_PACK_BYTES_MAX, BUS_PACKS_QUEUED_MAX, HANDSHAKE_SECONDS_MAX
-from blockstore.errors import AddressInUse, InvalidRequest, ProtocolViolation
+from blockstore.errors import AddressInUse, Busy, InvalidRequest, ProtocolViolation
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer, Clock, OnBusMessage
 from blockstore.runtime.net.bus_pack import MESSAGE_BYTES_MAX, encode_packs, unpack
@@ -248,8 +248,13 @@ class RealBus:
 
     def _reconnect(self, node: NodeId, link: _Link, key: bytes) -> None:
         """Replace a link's socket with one that expects the peer to own `key`."""
+        link.last_sent_at = self._clock.now()
+        try:
+            socket = self._connect(node, link.peer, key)
+        except Busy:
+            return  # The old socket keeps trying until the next attempt.
         _close(link.socket)
-        link.key, link.socket, link.last_sent_at = key, self._connect(node, link.peer, key), self._clock.now()
+        link.key, link.socket = key, socket
 
     # --- receiving
 
@@ -378,8 +383,15 @@ class RealBus:
         return socket
 
     def _connect(self, node: NodeId, peer: BusPeer, key: bytes) -> zmq.Socket[bytes] | None:
-        """Create the sending socket for a peer, or return None if ZeroMQ rejects it."""
-        socket = self._socket(zmq.PUSH)
+        """Create the sending socket for a peer, or return None if ZeroMQ rejects it.
+
+        Raises:
+            Busy: No socket can be created now, for example for lack of file descriptors.
+        """
+        try:
+            socket = self._socket(zmq.PUSH)
+        except zmq.ZMQError as error:
+            raise Busy(f"no socket can be opened to node {node} ({error})") from error
         socket.setsockopt(zmq.IMMEDIATE, 1)
         socket.setsockopt(zmq.RECONNECT_IVL, RECONNECT_MS)
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MS_MAX)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import re
 from collections.abc import Iterator
@@ -11,7 +12,7 @@ import trio
 import zmq
 
 from blockstore.config import BUS_PACK_BYTES_MAX
-from blockstore.errors import InvalidRequest
+from blockstore.errors import Busy, InvalidRequest
 from blockstore.ids import MiB, NodeId
 from blockstore.runtime.interfaces import BusPeer
 from blockstore.runtime.loop.real_clock import RealClock
@@ -66,6 +67,26 @@ async def connect(inbox: BusInbox, bus: RealBus, to: NodeId) -> None:
     await inbox.until(lambda: bool(inbox.messages), lambda: bus.send(to, b"hello"))
     bus.send(to, b"connected")
     await inbox.until(lambda: inbox.messages[-1][1] == b"connected")
+
+
+async def test_bus_outlasts_a_lack_of_descriptors(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(_: int) -> None:
+        raise zmq.ZMQError(errno.EMFILE)
+
+    inbox = BusInbox()
+    async with (
+        RealBus(A, inbox, None, reject_all_keys, CLOCK) as a,
+        RealBus(B, BusInbox(), None, reject_all_keys, CLOCK) as b,
+    ):
+        a.set_peers({B: BusPeer("127.0.0.1", b.port)})
+        with monkeypatch.context() as patch:
+            patch.setattr(b, "_socket", refuse)
+            with pytest.raises(Busy):
+                b.set_peers({A: BusPeer("127.0.0.1", a.port)})
+        b.set_peers({A: BusPeer("127.0.0.1", a.port)})
+        monkeypatch.setattr(b, "_socket", refuse)
+        b._reconnect(A, b._links[A], b"")
+        await connect(inbox, b, A)
 
 
 async def test_messages_of_one_tick_are_batched() -> None:
