@@ -64,6 +64,7 @@ def record_presence(
         after = min(after, config.LOST_AFTER_SECONDS_URGENT)
     n_missing = len({disk.disk for disk in views.disks() if disk.missing}.union(missing))
     may_give_up = n_missing <= max(1, len(views.disks()) // LOST_NODES_DIVISOR)
+    may_give_up &= n_missing < len(views.disks())  # Otherwise no disk could take the data.
     draft, is_changed = TransactionBuilder(views), False
     for disk in views.disks_of(node):
         absence = missing.get(disk.disk)

@@ -47,6 +47,15 @@ def why_not_disk(disk: DiskIo, disk_id: DiskId, cluster: str) -> str:
     return "" if superblock.disk == disk_id else f"it holds disk {superblock.disk}"
 
 
+def is_gone(disk: DiskIo) -> bool:
+    """Return True if an open directory was unmounted, moved or deleted. This reads no file."""
+    try:
+        disk.check_present()
+    except DiskFailed:
+        return True
+    return False
+
+
 def describe_error(error: BlockStoreError) -> str:
     """Return the error's message as a phrase."""
     return str(error).rstrip(".")

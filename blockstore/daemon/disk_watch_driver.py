@@ -2,7 +2,8 @@
 
 The node reports a missing disk as suspect in its heartbeats from the first moment, so nothing relies on it
 before the control plane has recorded it as missing. A restart probes every disk again. The last disk in
-service is never detached. The watcher also copies each disk's class from its record to its superblock.
+service is detached only if its directory is gone, because a failing disk may still serve some reads. The
+watcher also copies each disk's class from its record to its superblock.
 """
 
 from __future__ import annotations
@@ -10,26 +11,37 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+import trio
+
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import Superblock
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.decommission import LOST
 from blockstore.control.disk_removal import MissingDisk, record_presence
 from blockstore.control.state.views import disk_key
-from blockstore.daemon.disk_set import describe_error, probe_disk, why_not_disk
+from blockstore.daemon.disk_set import describe_error, is_gone, probe_disk, why_not_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.node_directory import DiskLocation
 from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId
 from blockstore.node.disk.formatting import record_class
+from blockstore.runtime.disk.presence import GONE
 
 log = logging.getLogger("blockstore.daemon")
 
 DISK_PROBE_SECONDS = 1.0
-"""The interval between probes. A disk is detached after two consecutive probes have failed."""
+"""The interval between probes. An unreadable disk is detached after two consecutive failures."""
 
 ATTACH_RETRY_SECONDS = 30.0
 """The pause after a disk passed the probe but could not be recovered, which reads all of its slots."""
+
+
+async def watch_control_directory(node: StorageNode) -> None:
+    """Raise DiskFailed when `control/` is gone, which an idle node would not notice otherwise."""
+    clock = node.backend.clock
+    while True:
+        node.control_disk.check_present()
+        await clock.sleep_until(clock.now() + DISK_PROBE_SECONDS)
 
 
 class DiskWatcher:
@@ -53,8 +65,19 @@ class DiskWatcher:
                     await self._record()
                     await self._record_classes()
             if len(node.node_file.disks) < 2 and len(control.views.disks_of(control.me)) < 2:
-                await control.changed(revision, "disk/")
+                await self._wait_for_change(revision)
             await self._clock.sleep_until(self._clock.now() + DISK_PROBE_SECONDS)
+
+    async def _wait_for_change(self, revision: int) -> None:
+        """Wait until a disk record changes, or the node's only disk needs attention."""
+        control = self._node.control
+        is_recorded_missing = any(disk.missing for disk in control.views.disks_of(control.me))
+        if self._disks.missing or self._returned or is_recorded_missing:
+            return
+        while not any(map(is_gone, self._disks.ios.values())):
+            with trio.move_on_after(DISK_PROBE_SECONDS):
+                await control.changed(revision, "disk/")
+                return
 
     async def _check_disks(self) -> None:
         """Probe each disk once, and detach or attach it."""
@@ -71,15 +94,20 @@ class DiskWatcher:
     async def _detach_if_gone(self, location: DiskLocation) -> None:
         io, cluster = self._disks.ios[location.disk], self._node.node_file.cluster
         why = await io.offload(partial(why_not_disk, io, location.disk, cluster))
-        if not why:
+        if is_gone(io):
+            await self._detach(location, GONE)
+        elif not why:
             self._failed_once.discard(location.disk)
         elif location.disk not in self._failed_once:
             self._failed_once.add(location.disk)
         elif len(self._disks.stores) > 1:
-            self._failed_once.remove(location.disk)
-            opened = self._node.attachment.withdraw(location.disk)
-            self._disks.mark_missing(location, why)
-            await self._node.attachment.close(opened)
+            await self._detach(location, why)
+
+    async def _detach(self, location: DiskLocation, why: str) -> None:
+        self._failed_once.discard(location.disk)
+        opened = self._node.attachment.withdraw(location.disk)
+        self._disks.mark_missing(location, why)
+        await self._node.attachment.close(opened)
 
     async def _attach_if_back(self, location: DiskLocation) -> None:
         node = self._node

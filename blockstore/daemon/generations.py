@@ -181,6 +181,9 @@ class NodeGenerations:
 
     async def _write_absence(self, number: DiskId, generation: DirectoryGeneration) -> None:
         """Record the generation that a missing disk must have. A full disk only makes the check stricter."""
+        if len(self._disks) + len(self._missing) == 1:  # A start neither reads nor removes such a file.
+            self._absences[number] = generation
+            return
         control, name = self._control, absence_name(number)
         try:
             await control.offload(partial(control.replace_file, name, encode_generation(number, generation)))

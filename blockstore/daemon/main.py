@@ -21,19 +21,20 @@ from blockstore.daemon.default_memory import follow_daemon_budget, read_daemon_b
 from blockstore.daemon.disk_removal_driver import RemoveDiskService
 from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.disk_set import may_start_without_disks
-from blockstore.daemon.disk_watch_driver import DiskWatcher
+from blockstore.daemon.disk_watch_driver import DiskWatcher, watch_control_directory
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.network_backend import DaemonBackend
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.online_add_disk import AddDiskService
+from blockstore.daemon.remounting import RemountWaiter
 from blockstore.daemon.setup.addresses import WILDCARD_HOSTS, relocate
 from blockstore.daemon.setup.key_rotation import delete_old_keys, settle_keys
 from blockstore.daemon.setup.machine_name import read_machine_name
 from blockstore.daemon.setup.metrics_address import parse_metrics, read_metrics, save_metrics_address
 from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile
 from blockstore.daemon.setup.start_checks import check_address, check_mounted
-from blockstore.errors import NotAStore
+from blockstore.errors import BlockStoreError, NotAStore
 from blockstore.ids import KiB, MiB, NodeId
 from blockstore.runtime.loop.collector import collect_periodically, short_collections
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
@@ -91,8 +92,19 @@ def run_node(
     move = partial(relocate, listen=listen, advertise=advertise, detect_address=_detect_address)
     start_flags = StartFlags(has_moved=listen is not None or advertise is not None, is_copy=from_copy)
     run = partial(_run, directory, metrics_override, ready_json, accept_empty_disks, move, start_flags)
-    with closing(MemoryClaim()) as claim, short_collections():
-        trio.run(run, budget_bytes, claim, strict_exception_groups=True)
+    remount = RemountWaiter(NodeDirectory(directory))
+    while True:
+        try:
+            with closing(MemoryClaim()) as claim, short_collections():
+                trio.run(run, budget_bytes, claim, remount, strict_exception_groups=True)
+            return
+        except BlockStoreError:
+            if not remount.should_wait():
+                raise
+        if not trio.run(remount.wait):
+            return
+        # The operator's declarations, such as `accept_empty_disks`, applied only to the first start.
+        run = partial(_run, directory, None, False, False, lambda stored: stored, StartFlags())
 
 
 async def _run(
@@ -104,6 +116,7 @@ async def _run(
     start_flags: StartFlags,
     budget_bytes: int | None,
     claim: MemoryClaim,
+    remount: RemountWaiter,
 ) -> None:
     """Prepare the process, run the startup checks, and run the node until a signal stops it."""
     with trio.open_signal_receiver(*shutdown_signals()) as signals:
@@ -151,6 +164,7 @@ async def _run(
                 node_dir.write(node_file)
             if metrics_override is not None:
                 save_metrics_address(node_dir, metrics_override)
+            remount.on_started(node)
             for path in node_dir.find_foreign_disks(node_file):
                 node.report_foreign_disk(path)
             bundle = str(node_dir.bundle.resolve()) if node_file.security == "tls" else ""
@@ -178,6 +192,7 @@ async def _run(
                 nursery.start_soon(node.guard.wrap("removing disks", removals.run))
                 nursery.start_soon(node.guard.wrap("disk probes", DiskWatcher(node).run))
                 nursery.start_soon(node.guard.wrap("deleting old keys", _delete_retired_keys, node, node_dir))
+                nursery.start_soon(watch_control_directory, node)
                 nursery.start_soon(_ping_watchdog)
                 nursery.start_soon(collect_periodically, read_resident_bytes, partial(_expected_bytes, node))
                 if budget_bytes is None:
@@ -186,6 +201,7 @@ async def _run(
                     )
                 nursery.start_soon(_report_readiness, node, ready_json)
                 stop_signal = await _next_signal(node_file.node, signals)
+                remount.on_stopping()
                 nursery.cancel_scope.cancel()
             notify_systemd("STOPPING=1", f"STATUS=Node {node_file.node} is handing over its volumes.")
             node.control.save_members()  # `cluster readdress` reads this file.

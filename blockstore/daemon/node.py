@@ -46,7 +46,7 @@ from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
 from blockstore.daemon.backends import AuthCallbacks, NodeBackend, NodeBus
 from blockstore.daemon.disk_attachment import DiskAttachment
-from blockstore.daemon.disk_set import DiskSet, why_not_disk
+from blockstore.daemon.disk_set import DiskSet, is_gone, why_not_disk
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
@@ -175,7 +175,7 @@ class StorageNode:
         """Start the node until `stack` exits. If `serves` is False, run only the control plane."""
         backend, enter = self.backend, stack.enter_async_context
         self._machine = start_flags.machine
-        control_disk = self._control_disk = await self._open_disks(stack, start_flags)
+        control_disk = self.control_disk = await self._open_disks(stack, start_flags)
         self._generations = await self._read_generations(control_disk, start_flags, serves=serves)
         network = self.network = await enter(backend.open_network(self._admission))
         bus = await enter(backend.open_bus(self._on_bus, self._admission))
@@ -352,7 +352,7 @@ class StorageNode:
 
     async def offload(self, work: Callable[[], None]) -> None:
         """Run blocking work on the node's directory."""
-        await self._control_disk.offload(work)
+        await self.control_disk.offload(work)
 
     async def hand_over(self) -> None:
         """Transfer volumes and control plane leadership to other nodes, within `HAND_OVER_SECONDS_MAX`.
@@ -504,6 +504,9 @@ class StorageNode:
         """Log a disk event and pass it to the control plane, or buffer it during startup."""
         log.warning("disk_event code=%s text=%r", code, text)
         if self._early_events is None:
+            if is_gone(self.control_disk):  # The node stops soon, and acknowledges nothing until then.
+                for fragment_store in self.disks.values():
+                    fragment_store.retire()
             self.control.heartbeats.invalidate_own_report()
             self.control.event(code, text)
         else:

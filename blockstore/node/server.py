@@ -281,7 +281,8 @@ class FragmentServer:
         n_pending, n_fenced = len(self.disks), 0
         failed: BlockStoreError | None = None
         searched = tuple(self.disks) if self._lists_disks() else None
-        if searched is None and self._missing:  # The owner would conclude that the disk has no fragments.
+        # An older owner would conclude that a missing disk has no fragments. A fence also needs a disk.
+        if not searched and self._missing:
             call.fail(self._no_disk(min(self._missing)))
             return
 
@@ -358,7 +359,7 @@ class FragmentServer:
             elif n_pending > 0:
                 one_done(disk.inventory.states(message.chunks))
         if not self.disks:
-            call.respond(FragmentList((), complete=True))
+            call.respond(FragmentList((), complete=is_complete))
 
     def _confirm(self, call: IncomingCall, message: ConfirmDisk) -> None:
         """Pass an owner's confirmation for its volume to the disk and answer the call."""

@@ -518,6 +518,13 @@ class DiskIo(Protocol):
         """Run blocking `work` in a worker thread and return its result."""
         ...
 
+    def check_present(self) -> None:
+        """Raise DiskFailed if the directory was unmounted, moved or deleted.
+
+        From then on, writes and all access by name fail until the disk is opened again.
+        """
+        ...
+
     def free_bytes(self) -> int:
         """Return the free space.
 

@@ -22,19 +22,26 @@ def check_missing_disks(views: Views, live: Collection[NodeId], margin: int | No
     """Yield a finding for each missing disk of a live node. The data survives `margin` more failures."""
     for disk in views.disks():
         if disk.missing and disk.node in live:
+            has_others = not all(other.missing for other in views.disks_of(disk.node))
+            remedy = (
+                f"run `blockstore node remove-disk {disk.disk}`"
+                if has_others
+                else _advise_replacement(views, disk)
+            )
             yield Fact(
                 "disk-missing",
                 "danger" if margin is not None and margin < 1 else "warning",
                 f"Disk {disk.disk} of node {disk.node} is missing: {disk.missing}.",
                 0.0,
-                "The fragments on this disk cannot be read. The node serves from its other disks.",
+                "The fragments on this disk cannot be read. "
+                + ("The node serves from its other disks." if has_others else "The node has no other disk."),
                 "The node attaches the disk as soon as it appears. "
                 + (
                     "Its data is being rebuilt on other disks."
                     if disk.state == "lost"
                     else "If it stays missing, its data is rebuilt on other disks."
                 ),
-                f"Mount the disk again or, if it is dead, run `blockstore node remove-disk {disk.disk}`.",
+                f"Mount the disk again or, if it is dead, {remedy}.",
                 subject=str(disk.disk),
             )
 
@@ -53,15 +60,20 @@ def advise_on_suspect_disk(views: Views, disk: DiskId) -> str:
             "Check the kernel log. If the disk is failing, remove it with `blockstore node remove-disk`, or "
             "drain its node with `blockstore node drain`."
         )
-    replacement = (
+    return (
+        f"This is the only usable disk of node {record.node}. If it was unmounted, mount it again. If this "
+        "finding remains, check the kernel log and restart the node. If the disk is dead, "
+        f"{_advise_replacement(views, record)}."
+    )
+
+
+def _advise_replacement(views: Views, record: DiskRecord) -> str:
+    """Return what to do if a node's last disk is dead, as a phrase."""
+    return (
         f"replace the node: stop it, run `blockstore node remove {record.node}`, and join a new disk with "
         "`blockstore cluster join`"
         if len(views.nodes()) > 1
         else "restore the data from a backup"
-    )
-    return (
-        f"This is the only usable disk of node {record.node}. If it was unmounted, mount it again and "
-        f"restart the node. Otherwise, check the kernel log. If the disk is dead, {replacement}."
     )
 
 

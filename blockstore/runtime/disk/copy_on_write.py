@@ -86,6 +86,9 @@ class CopyOnWriteDisk:
     async def offload(self, work: Callable[[], T]) -> T:
         return await self.real.offload(work)
 
+    def check_present(self) -> None:
+        """Do nothing, because writes go to memory."""
+
     def free_bytes(self) -> int:
         """Return a fixed amount of free space, because writes go to memory."""
         return FREE_BYTES

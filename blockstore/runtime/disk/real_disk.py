@@ -46,6 +46,7 @@ from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.fallocate import allocate, trim
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET, NoSpaceTracker
+from blockstore.runtime.disk.presence import DirectoryPresence
 from blockstore.runtime.disk_latency import LatencySamples
 from blockstore.runtime.file_creation import create_directory, create_temporary_file
 from blockstore.runtime.interfaces import Buffer, DiskFile, FileWrite, Range
@@ -68,6 +69,9 @@ A disk gains little beyond four, a spinning one nothing beyond one.
 N_READERS = 3
 N_METADATA_THREADS = 1
 """One thread creates and removes files, in order."""
+
+PRESENCE_SECONDS = 0.01
+"""How often busy writer threads look up the directory. After each lookup they compete for the GIL again."""
 
 _COALESCE_WINDOW = 4
 
@@ -102,15 +106,6 @@ async def inspect_real_disk(path: Path) -> AsyncGenerator[RealDisk]:
         disk.stop()
 
 
-def _identify(directory: Path) -> tuple[int, int] | None:
-    """Return the directory's device and inode numbers, or None if they cannot be read."""
-    try:
-        stat_result = os.stat(directory)
-    except OSError:
-        return None
-    return stat_result.st_dev, stat_result.st_ino
-
-
 def _sync_file_system(fd: int) -> None:
     """Call `syncfs(2)`, which Python lacks, to sync thousands of files with one call."""
     library = ctypes.CDLL(None, use_errno=True)
@@ -140,7 +135,7 @@ class RealDisk:
     def __init__(self, directory: Path, token: trio.lowlevel.TrioToken) -> None:
         self._directory = directory.absolute()  # file paths are passed to other local processes
         self._path = str(self._directory)
-        self._identity = _identify(self._directory)
+        self._presence = DirectoryPresence(self._path)
         self._token = token
         self._step = current_step()
         self.borrowed = current_inline_loop()
@@ -214,16 +209,22 @@ class RealDisk:
 
     # --- files
 
+    def check_present(self, max_age_seconds: float = 0.0) -> None:
+        """Raise DiskFailed if the directory is gone, or was at any earlier check."""
+        self._presence.check(max_age_seconds)
+
     def _full_path(self, name: str) -> Path:
         """Return a file's path, unless it would lead to a bare mount point or to another disk."""
         assert ".." not in name.split("/"), name
-        if _identify(self._directory) not in (self._identity, None):
-            raise DiskFailed(self._path, "it was unmounted or replaced")
+        self.check_present()
         return self._directory / name
 
     def free_bytes(self) -> int:
         with self._translating("free space query"):
-            stats = os.statvfs(self._path)
+            try:
+                stats = os.statvfs(self._path)
+            finally:
+                self.check_present()  # A bare mount point has the space of its parent.
         return stats.f_bavail * stats.f_frsize
 
     @cached_property
@@ -407,8 +408,8 @@ class RealDisk:
         self._metadata_jobs.put(job)
 
     def _ensure_directory(self, folder: Path) -> None:
-        """Create the directory durably if it is missing."""
-        if not folder.is_dir():
+        """Create a subdirectory durably if it is missing."""
+        if folder != self._directory and not folder.is_dir():
             create_directory(folder)
             _sync_directory(folder.parent)
 
@@ -491,18 +492,18 @@ class RealFile:
 
     def run_inline(self) -> Callable[[], None]:
         """Write one batch in the requesting thread, and leave later writes to a writer thread."""
-        if self._write_batch():
+        if self._write_batch(0.0):
             self.hand_over()
         return self._disk.run_completions
 
     def serve(self) -> None:
         """Write one batch in a writer thread, and requeue the file if more writes have arrived."""
-        has_more = self._write_batch()
+        has_more = self._write_batch(PRESENCE_SECONDS)
         self._disk.wake_loop()  # the loop can run as soon as this thread goes idle
         if has_more:
             self._disk.ready.requeue(self)
 
-    def _write_batch(self) -> bool:
+    def _write_batch(self, presence_seconds: float) -> bool:
         """Write and sync all pending writes. Return True if more arrived meanwhile."""
         with self._lock:
             batch, self._queue = self._queue, []
@@ -512,6 +513,9 @@ class RealFile:
                 for offset, buffers in _coalesce_writes(batch):
                     self._write_run(offset, buffers)
                 os.fdatasync(self._fd)
+                self._disk.check_present(presence_seconds)
+            except DiskFailed as error:
+                self._error = error
             except OSError as error:
                 self._error = self._disk.error_of(error, self._name)
             self._disk.sync_times.end(access, lambda: _n_bytes(batch))
@@ -538,7 +542,11 @@ class RealFile:
         """Return the file's O_DIRECT descriptor, opened on first use, or None."""
         with self._lock:
             if self._direct_fd is None:
-                self._direct_fd = self._disk.direct.open(f"{self._disk.path}/{self._name}")
+                fd = self._disk.direct.open(f"{self._disk.path}/{self._name}")
+                if fd is None or os.path.sameopenfile(fd, self._fd):
+                    self._direct_fd = fd
+                else:  # The path now leads to another store's file.
+                    os.close(fd)
             return self._direct_fd
 
     def write(self, writes: Sequence[FileWrite]) -> None:
@@ -552,6 +560,7 @@ class RealFile:
         except OSError as error:
             self._error = self._disk.error_of(error, self._name)
             raise self._error from error
+        self._disk.check_present()
 
     def drop_cache(self) -> None:
         """Advise the kernel to evict the file from the page cache."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 import trio
@@ -15,8 +15,9 @@ from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.daemon.disk_replacement import replace_empty_disks
+from blockstore.daemon.disk_watch_driver import DiskWatcher, watch_control_directory
 from blockstore.daemon.node import StorageNode, open_node
-from blockstore.daemon.setup.node_directory import NodeFile
+from blockstore.daemon.setup.node_directory import CONTROL, NodeFile
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Address, Peer
 from blockstore.runtime.trio_caller import TrioCaller
@@ -41,10 +42,23 @@ class SimNode:
     n_starts: int = 0
     has_waiters: bool = False
     machine_name: str = ""
+    watches_disks: trio.Event = field(default_factory=trio.Event)
+    """Set by the first unmount. Until then, the watchers would only cost time."""
 
     @property
     def number(self) -> int:
         return self.node_file.node
+
+    def unmount(self, *, with_control: bool = False) -> None:
+        """Unmount all data disks and, with `with_control`, the node's directory, which stops the node."""
+        for location in self.node_file.disks:
+            self.machine.disk(location.directory).is_unmounted = True
+        self.machine.disk(CONTROL).is_unmounted = with_control
+        self.watches_disks.set()
+
+    def mount(self) -> None:
+        for disk in self.machine.disks.values():
+            disk.is_unmounted = False
 
 
 class SimCluster:
@@ -105,12 +119,15 @@ class SimCluster:
             try:
                 await sim_node.machine.live(lambda: self._run(sim_node))
             except BlockStoreError as error:
-                self.n_exits += 1
+                # A daemon waits for its directory instead of exiting.
+                self.n_exits += not sim_node.machine.disk(CONTROL).was_found_gone
                 self.world.log(f"ends by itself: {type(error).__name__}: {error}", sim_node.machine.name)
                 await trio.sleep(REVIVE_SECONDS)
 
     async def _run(self, sim_node: SimNode) -> None:
         life = sim_node.machine.life
+        while any(disk.is_unmounted for disk in sim_node.machine.disks.values()):  # noqa: ASYNC110
+            await trio.sleep(REVIVE_SECONDS)
         self.world.log("starts", sim_node.machine.name)
 
         def write(node_file: NodeFile) -> None:
@@ -129,7 +146,10 @@ class SimCluster:
                 if sim_node.machine.is_on:
                     sim_node.node = node
                     self.world.log("serves", sim_node.machine.name)
-                await trio.sleep_forever()
+                await sim_node.watches_disks.wait()
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(watch_control_directory, node)
+                    nursery.start_soon(DiskWatcher(node).run)
         finally:
             if sim_node.machine.life == life:
                 sim_node.node = None

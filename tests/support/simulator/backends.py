@@ -53,7 +53,9 @@ class SimBackend:
 
     @asynccontextmanager
     async def open_disk(self, directory: str) -> AsyncGenerator[DiskIo]:
-        yield self._machine.disk(directory)
+        disk = self._machine.disk(directory)
+        disk.was_found_gone = False
+        yield disk
 
     inspect_disk = open_disk
 

@@ -110,6 +110,10 @@ class SimDisk:
         self.is_off = False
         self.is_unplugged = False
         """Fail every read, write and sync."""
+        self.is_unmounted = False
+        """Fail every sync and every access by name. Open files stay readable."""
+        self.was_found_gone = False
+        """Keep failing after a remount, until the disk is opened again."""
         self.is_out_of_space = False
         self.never_fills = False
         """Report the whole capacity as free, which saves summing thousands of files at every write."""
@@ -375,6 +379,8 @@ class SimDisk:
     def check(self, operation: Literal["write", "sync", "read"], name: str) -> None:
         if self.is_unplugged:
             raise DiskFailed(self._path, "it is unplugged")
+        if operation == "sync":
+            self.check_present()
         for fault in self._faults:
             if fault.operation == operation and fault.name in (None, name):
                 if fault.n_to_skip == 0:
@@ -421,7 +427,13 @@ class SimDisk:
         await trio.lowlevel.checkpoint()
         return work()
 
+    def check_present(self) -> None:
+        if self.is_unmounted or self.was_found_gone:
+            self.was_found_gone = True
+            raise DiskFailed(self._path, "it was unmounted")
+
     def free_bytes(self) -> int:
+        self.check_present()
         if self.never_fills:
             return self.capacity_bytes
         return max(0, self.capacity_bytes - sum(content.allocated_bytes for content in self._files.values()))
@@ -439,6 +451,7 @@ class SimDisk:
         return sorted(name for name in inside if "/" not in name)
 
     def open(self, name: str, size: int | None = None, room: Sequence[Range] | None = None) -> DiskFile:
+        self.check_present()
         if name not in self._files:
             if size is None:
                 raise NotFound(f"file {name} on {self._path}")
@@ -471,6 +484,7 @@ class SimDisk:
         self.enqueue(job)
 
     def read_file(self, name: str) -> bytes | None:
+        self.check_present()
         if self.is_unplugged:
             self.check("read", name)
         content = self._files.get(name)

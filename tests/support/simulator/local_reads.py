@@ -22,7 +22,7 @@ class SimLocalFiles:
     def read_now(self, path: str, parts: Sequence[tuple[int, memoryview]], *, may_wait: bool = False) -> bool:
         for disk in self._disks():
             folder = f"{disk.path}/"
-            if path.startswith(folder):
+            if path.startswith(folder) and not (disk.is_unmounted or disk.was_found_gone):
                 file = disk.open(path.removeprefix(folder))
                 return all(file.read_now(offset, into) for offset, into in parts)
         raise NotFound(f"file {path}")

@@ -1,0 +1,50 @@
+"""Detection of an open directory that was unmounted, renamed, deleted or replaced.
+
+Open files in such a directory still accept writes and syncs, but the next start would not find their data.
+The path may lead to a bare mount point or to another store. A directory is identified by its device and inode
+numbers, which cannot be reused while its lock file is open.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+
+from blockstore.errors import DiskFailed
+
+GONE = "it was unmounted, moved or deleted"
+
+
+class DirectoryPresence:
+    """Tracks whether a path still leads to the same directory. It is thread-safe."""
+
+    def __init__(self, path: str) -> None:
+        self._path = path
+        self._is_gone = False
+        self._checked_at = time.monotonic()
+        try:
+            self._original: os.stat_result | None = os.stat(path)
+        except OSError:
+            self._original = None  # A directory that is only inspected need not exist.
+
+    def check(self, max_age_seconds: float = 0.0) -> None:
+        """Raise DiskFailed if the directory is gone, or was at any earlier check.
+
+        The path is looked up unless the previous lookup is more recent than `max_age_seconds`.
+        """
+        now = time.monotonic()
+        if now - self._checked_at >= max_age_seconds:
+            self._checked_at = now
+            if self._has_changed():
+                self._is_gone = True
+        if self._is_gone:
+            raise DiskFailed(self._path, GONE)
+
+    def _has_changed(self) -> bool:
+        try:
+            current = os.stat(self._path)
+        except (FileNotFoundError, NotADirectoryError):
+            return self._original is not None
+        except OSError:
+            return False  # This proves nothing, and any access through the path fails too.
+        return self._original is None or not os.path.samestat(current, self._original)

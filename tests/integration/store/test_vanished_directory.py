@@ -1,0 +1,84 @@
+"""The directory of an open disk or embedded store is deleted, moved or replaced."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+import blockstore
+from blockstore.errors import DiskFailed, Unavailable
+from blockstore.ids import MiB
+from blockstore.runtime.disk import real_disk
+from blockstore.runtime.interfaces import FileWrite
+from tests.support.waiting import LIMIT_SECONDS, wait_until
+
+
+@pytest.mark.parametrize(("how", "n_disks"), [("deleted", 1), ("moved", 1), ("replaced", 1), ("moved", 3)])
+def test_no_write_is_acknowledged_after_the_report(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, how: str, n_disks: int
+) -> None:
+    paths, away = [tmp_path / str(number) for number in range(n_disks)], tmp_path / "away"
+    with blockstore.open(paths) as store:
+        bucket = store.create_bucket("b", policy="replicated(1)")
+        bucket.put("before", b"1")
+        paths[0].rename(away)
+        if how == "deleted":
+            shutil.rmtree(away, ignore_errors=True)
+        elif how == "replaced":
+            paths[0].mkdir()
+        wait_until(lambda: "disk-failed" in caplog.text or has_stopped(store))
+        with pytest.raises(Unavailable, match="unmounted, moved or deleted"):
+            bucket.put("after", b"2", timeout=LIMIT_SECONDS)
+    assert not list(paths[0].glob("*"))
+    if how != "deleted":
+        away.rename(paths[0])
+        with blockstore.open(paths) as store:
+            assert store.bucket("b").get("before") == b"1"
+
+
+def has_stopped(store: blockstore.Store) -> bool:
+    try:
+        store.status()
+    except Unavailable:
+        return True
+    return False
+
+
+async def test_write_to_a_replaced_directory_fails_and_spares_the_new_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(real_disk, "PRESENCE_SECONDS", 0.0)
+    path = tmp_path / "disk"
+    path.mkdir()
+    async with real_disk.open_real_disk(path) as disk:
+        file = disk.open("slot", MiB)
+        shutil.copytree(path.rename(tmp_path / "away"), path)
+        send, outcomes = trio.open_memory_channel[object](1)
+        file.submit([FileWrite(0, [b"x" * MiB])], send.send_nowait)
+        outcome = await outcomes.receive()
+        file.close()
+    assert isinstance(outcome, DiskFailed)
+    assert not any((path / "slot").read_bytes())
+
+
+async def test_bare_mount_point_has_no_size(tmp_path: Path) -> None:
+    path = tmp_path / "mount"
+    path.mkdir()
+    async with real_disk.open_real_disk(path) as disk:
+        path.rename(tmp_path / "away")
+        path.mkdir()
+        with pytest.raises(DiskFailed):
+            disk.free_bytes()
+
+
+async def test_directory_is_not_recreated_below_the_mount_point(tmp_path: Path) -> None:
+    path = tmp_path / "disk"
+    path.mkdir()
+    async with real_disk.open_real_disk(path) as disk:
+        path.rename(tmp_path / "away")
+        with pytest.raises(DiskFailed):
+            disk.replace_file("scrub", b"progress")
+    assert not path.exists()
