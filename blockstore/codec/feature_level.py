@@ -26,7 +26,8 @@ LEVELS: Final = {
         "large objects; the audit trail; key rotation; machines; uploads of open files; bucket settings."
     ),
     6: (
-        "Known fragment lengths in takeovers; checks of archives; handovers; mirrored sites, settings, holds "
+        "Known fragment lengths in takeovers; eviction; "
+        "checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail."
     ),
 }
@@ -43,6 +44,7 @@ LEVEL_WITH_FILE_SYSTEMS: Final = 5
 LEVEL_WITH_DISK_CLASSES: Final = 5
 LEVEL_WITH_DISK_REMOVAL: Final = 5
 """The feature level from which disks can be removed, and a node can run without one of its disks."""
+LEVEL_WITH_EVICTION: Final = 6
 LEVEL_WITH_EXACT_DIFFS: Final = 5
 LEVEL_WITH_EXPIRY_RECORDS: Final = 5
 LEVEL_WITH_HANDOVERS: Final = 6

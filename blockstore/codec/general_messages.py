@@ -91,6 +91,16 @@ class Ping(Request[Ok], frozen=True, tag=4):
     """A liveness check that every RPC server responds to."""
 
 
+class Diagnosis(WireStruct, frozen=True, tag=271):
+    """Why the node cannot serve (`control/impairments.py`), or "" if it can. The payload is padding."""
+
+    cause: str = ""
+
+
+class ProbeNode(Request[Diagnosis], frozen=True, tag=270):
+    """A peer's check whether the node can serve, from feature level 6. The payload is padding."""
+
+
 class Vitals(WireStruct, frozen=True, tag=133):
     node: NodeId
     release: str

@@ -117,6 +117,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Owned volumes near their quota, with the used percentage of bytes and of objects (0 if below 90)."""
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()
     """Owned volumes whose takeover waits for a second copy of the journal, with the nodes that have one."""
+    impaired: tuple[tuple[NodeId, str], ...] = ()
+    """Nodes that keep failing the sender's probes, and the causes; () below level 6."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):
@@ -180,7 +182,7 @@ class LinkProbe(WireStruct, frozen=True, tag=95):
 
 
 WireMessage = (
-    Ok | Failed | Hello | Welcome | Ping
+    Ok | Failed | Hello | Welcome | Ping | ProbeNode | Diagnosis
     | FragmentSpec | AppendFragment | FragmentAppended | ReadFragments | FragmentData | Fence | Fenced
     | SealFragment
     | DeleteFragment | ListFragments | FragmentList | RepairFragment | FindFragments

@@ -6,7 +6,7 @@ how it is healed.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from blockstore.codec.files.raft_messages import (
     NO_NODE,
@@ -246,7 +246,7 @@ class RaftLeader:
         late = now - self.heard_quorum_at(now) > ELECTION_SECONDS_MAX
         return late and self.rounds.unanswered >= UNANSWERED_ROUNDS_MIN
 
-    def transfer_target(self, now: float) -> NodeId:
+    def transfer_target(self, now: float, excluded: Collection[NodeId] = ()) -> NodeId:
         """Return the recently heard voter with the longest matching log, or `NO_NODE` if there is none."""
         heard = [
             (progress.match, node)
@@ -255,6 +255,7 @@ class RaftLeader:
             and not progress.doubt
             and now - progress.heard <= ELECTION_SECONDS_MIN
         ]
+        heard = [(match, node) for match, node in heard if node not in excluded]
         return max(heard)[1] if heard else NO_NODE
 
     def is_caught_up(self, node: NodeId, now: float) -> bool:

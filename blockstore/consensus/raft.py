@@ -29,7 +29,7 @@ Damage that leaves no trace causes no doubt. `recovered_logs.py` explains how el
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from blockstore.codec.files.raft_file import HardState
@@ -226,13 +226,13 @@ class Raft:
         leading.send_heartbeat(now)
         return self._ready(now)
 
-    def resign(self, now: float) -> Ready:
-        """Step down and ask the most up-to-date voter to campaign immediately.
+    def resign(self, now: float, excluded: Collection[NodeId] = ()) -> Ready:
+        """Step down and ask the most up-to-date voter outside `excluded` to campaign immediately.
 
         Nothing happens if this node is not the leader or no other voter responds. Uncommitted proposals may
         be lost, as in any change of leader.
         """
-        if self.leading is not None and (successor := self.leading.transfer_target(now)) != NO_NODE:
+        if self.leading is not None and (successor := self.leading.transfer_target(now, excluded)) != NO_NODE:
             self._follow(self.term, NO_NODE, now)
             self._emit(successor, TimeoutNow(self.term))
         return self._ready(now)

@@ -10,7 +10,7 @@ import logging
 import math
 import random
 from collections import deque
-from collections.abc import Awaitable, Callable, Generator
+from collections.abc import Awaitable, Callable, Collection, Generator
 from contextlib import contextmanager
 from functools import partial
 
@@ -314,15 +314,16 @@ class RaftNode:
         while not core.is_durable:
             await self._ticked.wait()
 
-    def resign(self) -> None:
-        """Transfer leadership to another member, which takes a few message delays.
+    def resign(self, excluded: Collection[NodeId] = ()) -> None:
+        """Transfer leadership to a member outside `excluded`, which takes a few message delays.
 
         Nothing happens if this node is not the leader or no other voter responds.
         """
         core = self._core
         if core is None or core.role is not RaftRole.LEADER:
             return
-        self._process_ready(core.resign(self._clock.now()))  # safe: the main task never awaits within a step
+        # This is safe because the main task never awaits within a step.
+        self._process_ready(core.resign(self._clock.now(), excluded))
         if core.leader != self.me:
             message = (
                 "This node is no longer the control plane leader. The change may or may not have been "

@@ -1,8 +1,7 @@
 """Assignment of owners to volumes, for failover and for graceful handover.
 
-An owner is replaced only when it is silent and its lease has certainly expired (`liveness.py`), so a slow
-node keeps its volumes. The lease of a removed node must expire too, because the node may not know of its
-removal.
+An owner is replaced only when it is silent or evicted, and its lease has certainly expired (`liveness.py`).
+The lease of a removed node must expire too, because the node may not know of its removal.
 
 The new owner is a live node, preferably one with a local replica of the open journal that it will replay.
 Ties go to the node that owns the fewest volumes. If a node's volumes need several transactions, those that
@@ -21,6 +20,7 @@ from msgspec.structs import replace
 from blockstore.codec.files.control_record import Transaction, VolumeRecord, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.config import RAFT_COMMAND_BYTES_MAX
+from blockstore.control.impairments import BLOCKED_PORT, evicted_nodes
 from blockstore.control.liveness import LeaseGranter
 from blockstore.control.state.views import Views, volume_key
 from blockstore.ids import NodeId, RequestId, VolumeId
@@ -81,6 +81,9 @@ def plan_moves(
         if owner and (is_live_member or owner not in expired):
             continue
         orphans += views.volumes_of(owner)
+    for owner in evicted_nodes(views):
+        if owner in live and owner in expired:
+            orphans += volumes_to_evict(views, owner, eligible)
     for volume in _by_urgency(orphans, requested):
         owner, new_owner = volume.owner, choose_owner(views, eligible, volume, load)
         if not new_owner:
@@ -92,6 +95,21 @@ def plan_moves(
         if len(moves) == MOVES_MAX:
             break
     return _limit_to_one_transaction(views, moves)
+
+
+def volumes_to_evict(views: Views, node: NodeId, eligible: Collection[NodeId]) -> list[VolumeRecord]:
+    """Return the volumes of an evicted node that another node can serve better.
+
+    Behind a blocked port, no other node could read a journal that only this node has, whereas local clients
+    can still use the volume.
+    """
+    if node in eligible:
+        return []
+    volumes = views.volumes_of(node)
+    if evicted_nodes(views)[node] != BLOCKED_PORT:
+        return list(volumes)
+    local = {0, *(disk.disk for disk in views.disks_of(node))}
+    return [volume for volume in volumes if not any(local.issuperset(part.disks) for part in volume.journal)]
 
 
 def plan_handover(views: Views, eligible: Collection[NodeId], leaving: NodeId) -> tuple[OwnerChange, ...]:
@@ -154,6 +172,9 @@ class FailoverPlanner:
         requested: Collection[VolumeId] = (),
     ) -> tuple[tuple[OwnerChange, ...], Transaction] | None:
         """Return the next moves and their transaction, or None if no volume can be reassigned now."""
+        self._granter.withheld = frozenset(
+            node for node in evicted_nodes(views) if volumes_to_evict(views, node, heirs or live)
+        )
         owners = views.owner_counts()
         moves = plan_moves(views, live, self._granter.expired_nodes(owners, now), heirs, requested)
         if not moves:

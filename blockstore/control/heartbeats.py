@@ -15,6 +15,7 @@ import msgspec
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.control.announcer import NodeAnnouncer
+from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.health.checks import MachineInfo
 from blockstore.control.health.links import Connectivity, LinkWatch
 from blockstore.control.health.repair_speed import RepairSpeed
@@ -131,6 +132,12 @@ class HeartbeatExchange:
         """Return the reports of the peers whose own heartbeats arrive."""
         return {node: self.reports[node] for node in self._live.reporting(now) if node in self.reports}
 
+    def weigh_probes(self) -> ProbeVerdict:
+        """Combine the probe results of this node and of the peers whose heartbeats arrive."""
+        now = self._clock.now()
+        reports = self._peer_reports(now) | {self._me: self._own_report or NodeReport()}
+        return ProbeVerdict(self._replica.views, self._live.live(now), reports)
+
     def _members_digest(self) -> int:
         return members_digest(self._replica.views)
 
@@ -166,6 +173,7 @@ class HeartbeatExchange:
             lost_volumes=beat.lost_volumes,
             near_quota=beat.near_quota,
             waiting_volumes=beat.waiting_volumes,
+            impaired=beat.impaired,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -295,6 +303,7 @@ class HeartbeatExchange:
             lost_volumes=facts.lost_volumes if level >= LEVEL_WITH_DAMAGED_VOLUMES else (),
             near_quota=facts.near_quota,  # empty below level 5, where no quota can be set
             waiting_volumes=facts.waiting_volumes,  # older releases ignore it
+            impaired=facts.impaired,
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

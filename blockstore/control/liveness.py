@@ -179,6 +179,8 @@ class LeaseGranter:
         self._granted: dict[NodeId, float] = {}  # expiry on this node's clock
         self._unknown_until = float("inf")  # expiry of leases that earlier leaders may have granted
         self._barred: dict[NodeId, int] = {}  # number of in-flight transactions that move the node's volumes
+        self.withheld: frozenset[NodeId] = frozenset()
+        """The evicted nodes that get no lease, so that their volumes can move once the last one expires."""
 
     def on_elected(self, now: float, earlier_expire_by: float = math.inf) -> None:
         """Reset all grants, and allow those of earlier leaders one lease period or until the given time."""
@@ -200,6 +202,8 @@ class LeaseGranter:
         the next leader. This one always waits a full lease before it moves the node's volumes.
         """
         if node in self._barred or now >= leading_until:
+            return None
+        if node in self.withheld:
             return None
         self._granted[node] = now + config.NODE_LEASE_SECONDS
         return min(config.NODE_LEASE_SECONDS, leading_until + OVERHANG_SECONDS - now)

@@ -32,6 +32,7 @@ from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
 from blockstore.control.credentials import JOIN, check_join_credential
 from blockstore.control.dispatcher import ControlDispatcher
+from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
 from blockstore.control.health.archive_checks import archive_metrics
 from blockstore.control.health.checks import ClusterObservation, MachineInfo
@@ -43,6 +44,7 @@ from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
 from blockstore.control.heartbeats import HeartbeatExchange
+from blockstore.control.impairments import evicted_nodes
 from blockstore.control.liveness import seconds_to_next_beat
 from blockstore.control.metrics import health_metrics, member_metrics
 from blockstore.control.relay.exchange import is_relayed
@@ -134,6 +136,8 @@ class ControlPlane:
             self._replica, clock, bus, self._live, self._announcer, self._supervisor,
             release=release, cluster=cluster, build_report=build_report,
         )  # fmt: skip
+        self.leaseless_seconds = 0.0
+        """How long this node has had no lease although it sent heartbeats."""
         self._late_seconds = 0.0  # total delay of heartbeats
         self._listed: frozenset[str] = frozenset()
         self._listing = (-1, -1)  # revisions at which credentials and nodes last changed
@@ -229,7 +233,7 @@ class ControlPlane:
     async def resign(self) -> None:
         """Transfer leadership before this node stops, and wait briefly for another leader."""
         if self.is_leader:
-            self._replica.raft.resign()
+            self._replica.raft.resign(evicted_nodes(self.views))
             until = self._clock.now() + RESIGN_SECONDS_MAX
             while self.leader in (0, self.me) and self._clock.now() < until:
                 await self._clock.sleep_until(self._clock.now() + RESIGN_POLL_SECONDS)
@@ -313,6 +317,10 @@ class ControlPlane:
     def eligible_owners(self) -> frozenset[NodeId]:
         """Return the live nodes that should own volumes."""
         return eligible_owners(self.views, self.live_nodes(), self.slow_disks())
+
+    def weigh_probes(self) -> ProbeVerdict:
+        """Return which nodes their peers find unable to serve. Only the leader has all reports."""
+        return self.heartbeats.weigh_probes()
 
     def on_lookup(self, volume: VolumeId, owner: NodeId) -> None:
         """Record that a client asked this node for a volume's owner."""
@@ -522,11 +530,22 @@ class ControlPlane:
             self._live.on_running(self._clock.now())
             self._supervisor.observe_members()
             self.heartbeats.beat()
+            self._check_own_fitness()
             self._calls.wake()
             self._replica.save_members()
             due = self._clock.now() + seconds_to_next_beat(self._clock.wall())
             await self._clock.sleep_until(due)
             self._late_seconds += max(0.0, self._clock.now() - due)
+
+    def _check_own_fitness(self) -> None:
+        """Track the lease, and pass on the leadership if the peers find this node unable to serve.
+
+        Resigning needs no disk. It is not the supervisor's task, which a hung log may keep from starting.
+        """
+        is_leaseless = self.has_started and not self.lease_valid(self._clock.now())
+        self.leaseless_seconds = self.leaseless_seconds + config.HEARTBEAT_SECONDS if is_leaseless else 0.0
+        if self.leader == self.me and self.me in (impaired := self.weigh_probes().evictable):
+            self._replica.raft.resign(impaired)
 
     def _on_leadership(self, leads: bool) -> None:
         """Start or stop the supervisor when this node gains or loses leadership."""

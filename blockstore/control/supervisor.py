@@ -20,6 +20,8 @@ from blockstore.codec.files.control_record import Transaction
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
 from blockstore.control.decommission import MemberAges, departure_transaction, next_departure, remove_node
 from blockstore.control.earlier_leases import EarlierLeases
+from blockstore.control.eviction import ProbeVerdict
+from blockstore.control.eviction_driver import Evictor
 from blockstore.control.liveness import LeaseGranter, LiveSet, next_failover_at, seconds_to_next_beat
 from blockstore.control.replica import Replica
 from blockstore.control.state.group_table import table_transaction, tables_due
@@ -51,6 +53,10 @@ class ClusterReports(Protocol):
 
     def eligible_owners(self) -> frozenset[NodeId]:
         """Return the live nodes that should own volumes."""
+        ...
+
+    def weigh_probes(self) -> ProbeVerdict:
+        """Return which nodes their peers find unable to serve."""
         ...
 
     def requested_volumes(self) -> frozenset[VolumeId]:
@@ -128,9 +134,10 @@ class Supervisor:
     # --- owners
 
     async def _assign(self) -> None:
-        """Plan and commit changes of volume owners until cancelled."""
-        views = self._replica.views
+        """Evict nodes, and plan and commit changes of volume owners, until cancelled."""
+        views, evictor = self._replica.views, Evictor(self._replica, self._clock, self._event)
         while True:
+            await evictor.update(self._reports.weigh_probes())
             now = self._clock.now()
             live = self._live.live(now)
             self._report_liveness_changes(live)
@@ -265,8 +272,8 @@ class Supervisor:
         while True:
             await self._clock.sleep_until(self._clock.now() + DISKS_SECONDS)
             views = replica.views
-            if replica.me not in self._reports.eligible_owners():
-                replica.raft.resign()  # each commit would wait for a slow disk
+            if replica.me not in (eligible := self._reports.eligible_owners()):
+                replica.raft.resign(replica.raft.voters - eligible)  # commits may wait for its disk or port
             departure = next_departure(
                 views,
                 self._reports.missed_seconds,

@@ -93,6 +93,10 @@ class NodeBackend(Protocol):
         """Return the metrics of the process and its connections."""
         ...
 
+    async def can_connect(self, address: Address, timeout_seconds: float) -> bool:
+        """Return True if the address accepts a new TCP connection in time."""
+        ...
+
     async def probe_address(self, host: str, port: int, word: bytes) -> str:
         """Explain why the address does not respond with the token `word`.
 

@@ -9,10 +9,11 @@ from blockstore.daemon.setup.node_directory import CONTROL, NodeDirectory, NodeF
 from blockstore.runtime.buffers import BufferPool
 from blockstore.runtime.disk.real_disk import inspect_real_disk, open_real_disk
 from blockstore.runtime.file_creation import create_directory
-from blockstore.runtime.interfaces import DiskIo, Peer
+from blockstore.runtime.interfaces import Address, DiskIo, Peer
 from blockstore.runtime.loop.idle_clock import current_clock
 from blockstore.runtime.machine.memory import is_memory_short
 from blockstore.runtime.net.memory_rpc import MemoryNetwork
+from blockstore.runtime.net.reachability import can_connect
 from blockstore.volume.memory.shares import split_budget
 
 
@@ -33,6 +34,10 @@ class BaseBackend:
 
     def is_memory_short(self) -> bool:
         return is_memory_short()
+
+    async def can_connect(self, address: Address, timeout_seconds: float) -> bool:
+        """Return True if the address accepts a new TCP connection in time."""
+        return await can_connect(address.host, address.port, timeout_seconds)
 
     def inspect_disk(self, directory: str) -> AbstractAsyncContextManager[DiskIo]:
         """Open a disk directory of this node for reading."""

@@ -35,12 +35,13 @@ from blockstore.codec.messages import (
     JoinNode,
     Ok,
     Ping,
+    ProbeNode,
     Vitals,
 )
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
-from blockstore.control.health.data_ports import ProbeHistory
 from blockstore.control.health.safety import NodeReport
+from blockstore.control.impairments import ProbeHistory
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
@@ -50,7 +51,7 @@ from blockstore.daemon.disk_set import DiskSet, is_gone, why_not_disk
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
-from blockstore.daemon.port_probe import probe_data_ports
+from blockstore.daemon.port_probe import answer_probe, probe_data_ports
 from blockstore.daemon.reclaim import reclaim
 from blockstore.daemon.reports import build_node_report, build_vitals, find_dependents
 from blockstore.daemon.setup.log_check import check_log
@@ -332,7 +333,7 @@ class StorageNode:
         data_disks, guard = self._data_disks, self.guard
         nursery.start_soon(self._own_volumes)
         if node_file.security != "embedded":
-            nursery.start_soon(probe_data_ports, self.control, network, backend.clock, self._probes)
+            nursery.start_soon(probe_data_ports, self.control, network, backend, self._probes)
             nursery.start_soon(guard.wrap("owner balancing", balance_owners, self._owner_services, self.host))
         if not backend.is_read_only:
             nursery.start_soon(guard.wrap("disk reserves", self._maintain_reserves))
@@ -459,6 +460,8 @@ class StorageNode:
             return
         if isinstance(call.message, Ping):
             call.respond(Ok())
+        elif isinstance(call.message, ProbeNode):
+            answer_probe(call, self.control, self.control_disk, self._data_disks.values())
         elif isinstance(call.message, FetchVitals):
             if call.peer.role == "join":  # A joining node needs only the node ID.
                 call.respond(Vitals(self.node_file.node, "", 0.0, "", "", "", 0, ()))

@@ -8,11 +8,11 @@ from pathlib import Path
 
 from blockstore.codec.disk_messages import DiskDependents
 from blockstore.codec.erasure import fastest_kernel
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Vitals
-from blockstore.control.health.data_ports import ProbeHistory
 from blockstore.control.health.disk_loss import single_out, split_dependents
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
+from blockstore.control.impairments import ProbeHistory
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.disk_set import DiskSet
@@ -73,6 +73,7 @@ def build_node_report(
             disk for disk, fragment_store in disks.items() if fragment_store.inventory.is_copy
         ),
         unreachable=probes.unreachable,
+        impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
     )
 
 

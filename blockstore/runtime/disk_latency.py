@@ -29,6 +29,7 @@ class LatencySamples:
         self._ids = count()
         self._in_flight: dict[int, float] = {}  # start time by operation ID
         self._completed: deque[float] = deque(maxlen=SAMPLES_MAX)
+        self._ended_at = float("-inf")
 
     def begin(self) -> int:
         """Start timing an operation and return the ID to pass to `end`."""
@@ -40,7 +41,8 @@ class LatencySamples:
         """Record the duration of an operation. Failed ones count too, because a dying disk fails slowly."""
         started = self._in_flight.pop(number, None)
         if started is not None:
-            seconds = self._now() - started
+            self._ended_at = ended = self._now()
+            seconds = ended - started
             if seconds > FAST_SECONDS:
                 seconds = max(FAST_SECONDS, seconds - n_bytes() / BYTES_PER_SECOND)
             self._completed.append(seconds)
@@ -51,7 +53,18 @@ class LatencySamples:
         now = self._now()
         return ended, [now - started for started in list(self._in_flight.values())]
 
+    def ages(self) -> tuple[float, float]:
+        """Return the age of the oldest operation in flight (or 0), and the time since the last one ended."""
+        now = self._now()
+        return now - min(list(self._in_flight.values()), default=now), now - self._ended_at
+
     def forget(self) -> None:
         """Discard all samples and in-flight operations."""
         self._in_flight.clear()
         self._completed.clear()
+
+
+def stalled_seconds(*kinds: LatencySamples) -> float:
+    """Return how long some operation of these kinds has been in flight while none has ended."""
+    ages = [kind.ages() for kind in kinds]
+    return min(max(oldest for oldest, _ in ages), min(since_last for _, since_last in ages))

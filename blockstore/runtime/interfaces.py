@@ -556,6 +556,11 @@ class DiskIo(Protocol):
         ...
 
     @property
+    def metadata_times(self) -> LatencySamples:
+        """Latency samples of the queued operations that create, allocate, rename and remove files."""
+        ...
+
+    @property
     def read_times(self) -> LatencySamples:
         """Latency samples of reads, excluding those served from the page cache."""
         ...

@@ -217,6 +217,15 @@ class AuthorityRecord(_Record, frozen=True, tag=11):
     certificate: str  # PEM
 
 
+class EvictionRecord(_Record, frozen=True, tag=70):
+    """Key `eviction/<node id>`: a node that is or recently was unable to serve. From feature level 6."""
+
+    node: NodeId
+    cause: str = ""  # One of `control.impairments.CAUSES`. Empty once the node has been readmitted.
+    since: float = 0.0  # Unix time of the last eviction.
+    count: int = 0  # The number of recent evictions.
+
+
 class MuteRecord(_Record, frozen=True, tag=30):
     """Key `mute/<code> <subject>`: a muted health check."""
 
@@ -422,6 +431,7 @@ ControlRecord = (
     | BackupRunRecord
     | BackupRecord
     | MuteRecord
+    | EvictionRecord
     | RotatedCredentialRecord
     | ExtendedKeyRecord
     | NodeKeyRecord

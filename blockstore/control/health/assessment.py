@@ -23,7 +23,7 @@ from blockstore.control.health.checks import ClusterObservation, run_checks
 from blockstore.control.health.class_space import assess_classes
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute, with_node_mutes
-from blockstore.control.health.port_stop_rule import why_ports_forbid_stop
+from blockstore.control.health.port_stop_rule import list_nodes, why_ports_forbid_stop
 from blockstore.control.health.rebalancing import assess_rebalancing
 from blockstore.control.health.safety import DataSafety, NodeReport
 from blockstore.control.health.summary import SEVERITIES, FailureMargins, build_summary, format_volume_names
@@ -35,6 +35,8 @@ CODES: Mapping[str, str] = {
     "no-leader": "",
     "node-down": "node",
     "machine-down": "machine",
+    "node-evicted": "node",
+    "node-impaired": "node",
     "link-cut": "link",
     "port-unreachable": "node",
     "disk-suspect": "disk",
@@ -148,6 +150,8 @@ def why_not_stop(views: Views, observed: ClusterObservation, safety: DataSafety,
         return why
     if why := why_ports_forbid_stop(node, observed.blocked_ports()):
         return why
+    if (unfit := observed.unfit(views)) and node not in unfit:
+        return f"{list_nodes(sorted(unfit))} cannot serve"
     if needing := safety.volumes_needing(node):
         return f"{format_volume_names(views, needing)} would be unreadable"
     if unknown := safety.unknown | safety.outdated:

@@ -14,6 +14,7 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
+from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.health.archive_checks import check_archive_health
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
@@ -25,6 +26,7 @@ from blockstore.control.health.disk_checks import (
     describe_nearly_full,
     missing_disks,
 )
+from blockstore.control.health.eviction_checks import check_evictions, find_unfit
 from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
 from blockstore.control.health.journal_checks import check_lost_writes, check_waiting_volumes
 from blockstore.control.health.links import Link, check_links
@@ -132,6 +134,9 @@ class ClusterObservation:
     address_advice: str = ""  # what to do about voters that are not at their recorded addresses
     second_hand: Mapping[NodeId, int] = field(default_factory=dict[NodeId, int])
     """The live nodes whose reports are relayed and cover only disks, and how many volumes each serves."""
+    _unfit: list[frozenset[NodeId]] = field(
+        default_factory=list[frozenset[NodeId]], init=False, compare=False
+    )
 
     def needs_recovery(self) -> bool:
         """Return True if too few voters have a complete log to elect a leader, even if all are started."""
@@ -150,6 +155,16 @@ class ClusterObservation:
     def blocked_ports(self) -> dict[NodeId, list[NodeId]]:
         """Map each node with an unreachable data port to the nodes that cannot reach it."""
         return find_blocked_ports(self.live, self.reports, self.cut)
+
+    def weigh_probes(self, views: Views) -> ProbeVerdict:
+        """Return which nodes their peers find unable to serve."""
+        return ProbeVerdict(views, self.live, self.reports)
+
+    def unfit(self, views: Views) -> frozenset[NodeId]:
+        """Return the live nodes that are evicted or fail probes."""
+        if not self._unfit:  # A status asks once for every node.
+            self._unfit.append(find_unfit(views, self.weigh_probes(views)))
+        return self._unfit[0]
 
     def safety(self, views: Views) -> DataSafety:
         """Compute the fault tolerance of the stored data from this observation."""
@@ -183,6 +198,7 @@ def run_checks(
             yield _node_down(views, node, observed, margin)
     if observed.leader or not observed.is_doubtful:  # Otherwise this node sends no heartbeats on any link.
         yield from check_links(views, observed.cut_since, observed.voters, observed.live, observed.leader)
+    yield from check_evictions(views, observed.weigh_probes(views), margin)
     yield from check_data_ports(views, observed.blocked_ports())
     yield from check_missing_disks(views, observed.live, margin)
     for disk in sorted(suspect_disks(observed) - missing_disks(views)):

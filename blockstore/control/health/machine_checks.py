@@ -11,6 +11,7 @@ from statistics import median_low
 
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.messages import Fact
+from blockstore.control.health.eviction_checks import describe_ownership
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
 from blockstore.ids import DiskId, NodeId
@@ -61,8 +62,7 @@ def check_slow_disks(views: Views, slow: Iterable[DiskId]) -> Iterable[Fact]:
             f"Disk {disk} of node {node} is much slower than most other disks.",
             0.0,
             "Its data is readable and still counts toward redundancy.",
-            "New data goes to other disks if there are enough. Other nodes serve the volumes of node "
-            f"{node} while the disk is slow.",
+            f"New data goes to other disks if there are enough. {describe_ownership(views, node)}",
             "Check for other load on the disk, and check the kernel log and `smartctl -a`. If the disk "
             f"stays slow, run `blockstore node drain {node}`.",
             subject=str(disk),

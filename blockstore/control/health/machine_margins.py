@@ -37,7 +37,7 @@ def assess_machines(views: Views, observed: ClusterObservation, safety: DataSafe
         domains = safety.available_topology.of_class(policy.disk_class).domains(policy.domain).values()
         machines = [{views.machine_of(disk.node) for disk in disks} for disks in domains]
         margins.append(_write_margin(machines, policy.min_write))
-    if observed.cut_since or observed.blocked_ports():
+    if observed.cut_since or observed.blocked_ports() or observed.unfit(views):
         margins.append(0)
     return MachineMargins(tolerance.machine_margin, min(margins))
 

@@ -24,6 +24,7 @@ from msgspec.structs import replace
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import FaultTolerance, RepairFacts
+from blockstore.control.impairments import evicted_disks
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -72,6 +73,7 @@ class NodeReport:
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
+    impaired: tuple[tuple[NodeId, str], ...] = ()  # peers that fail its probes: see `control/impairments.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:
@@ -87,6 +89,7 @@ def classify_disks(views: Views, live: Collection[NodeId], suspect: Collection[D
     A silent disk that was restored from an older copy counts as failing, because it may lack any fragment.
     """
     available, silent, failing = dict[DiskId, NodeId](), dict[DiskId, NodeId](), dict[DiskId, NodeId]()
+    suspect = evicted_disks(views).union(suspect)
     for disk in views.disks():
         if disk.missing:  # It may be dead.
             failing[disk.disk] = disk.node

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from blockstore.control.impairments import evicted_nodes
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId, NodeId
 
@@ -31,8 +32,12 @@ def eligible_owners(views: Views, live: frozenset[NodeId], slow: Collection[Disk
     """Return the live nodes that should own volumes.
 
     An owner constantly waits for its local disks, so nodes with a slow disk are excluded unless no other node
-    is eligible.
+    is eligible. Evicted nodes are the very last resort.
     """
+    if evicted := evicted_nodes(views):
+        others = live.difference(evicted)
+        if any(node.state == "active" and node.node in others for node in views.nodes()):
+            live = others
     if not slow:
         return live
     quick = live.difference(views.node_of_disk(disk) for disk in slow)

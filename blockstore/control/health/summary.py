@@ -25,8 +25,9 @@ from blockstore.control.health.machine_margins import assess_machines, has_machi
 from blockstore.control.health.no_leader import RECOVERY_ADVICE
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.health.shared_machine_checks import find_dead_machines
+from blockstore.control.impairments import CAUSES, evicted_nodes
 from blockstore.control.state.views import Views
-from blockstore.ids import VolumeId
+from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.class_needs import add_disk_command
 
 NAMES_MAX = 3
@@ -42,6 +43,10 @@ _NON_DATA_CHECKS = {
     "clock-wrong": ("The clock of node {} is wrong.", "Synchronize it."),
     "no-voter-to-spare": ("The control plane would lose its quorum if another voter failed.", ""),
     "voters-on-one-machine": ("The control plane would lose its quorum if machine {} failed.", ""),
+    "node-impaired": (
+        "Node {} sends heartbeats, but may be unable to serve.",
+        "Check its disks and network.",
+    ),
     "link-cut": ("Nodes {} cannot reach each other.", "Check the network between them."),
     "port-unreachable": ("The data port of node {} is unreachable.", "Check the firewall."),
     "node-leaving": ("Node {} is being drained.", ""),
@@ -82,7 +87,7 @@ class FailureMargins:
             served = min(served, len(observed.voters & observed.live) - n_voters // 2 - 1)
             if observed.cut_since:
                 served = min(served, majority_survives(observed.voters, observed.live, observed.cut_since))
-        if observed.blocked_ports():
+        if observed.blocked_ports() or observed.unfit(views):
             served = min(served, 0)
         lost, machines = format_volume_names(views, safety.lost()), assess_machines(views, observed, safety)
         return cls(unit, kept, served, tolerance.is_whole, unknown, lost, machines, has_machine_groups(views))
@@ -208,6 +213,7 @@ class _Outage:
     missing: tuple[int, ...]  # the disks among `disks` that are missing
     machines: tuple[str, ...]  # machines with several nodes, all of which are down
     single: tuple[int, ...]  # the nodes in `silent` that are on none of these machines
+    evicted: tuple[int, ...]  # live nodes that cannot serve
 
     def name_silent(self) -> str:
         """Name the machines and the further nodes that are down."""
@@ -216,13 +222,16 @@ class _Outage:
 
     @property
     def has_failures(self) -> bool:
-        """Whether any node is down or was never started, or any disk is failing."""
-        return bool(self.silent or self.unused or self.disks)
+        """Whether any node is down, evicted or was never started, or any disk is failing."""
+        return bool(self.silent or self.unused or self.disks or self.evicted)
 
     def phrases(self) -> list[str]:
         """Return one phrase each for nodes that are down, nodes never started and failing disks."""
         phrases = [f"{self.name_silent()} {_is((*self.machines, *self.single))} down"] if self.silent else []
         phrases += [f"{_format_ids('node', self.unused)} never started"] if self.unused else []
+        phrases += (
+            [f"{_format_ids('node', self.evicted)} {_is(self.evicted)} evicted"] if self.evicted else []
+        )
         failing = [disk for disk in self.disks if disk not in self.missing]
         for disks, state in ((self.missing, "missing"), (failing, "failing")):
             phrases += [f"{_format_ids('disk', disks)} {_is(disks)} {state}"] if disks else []
@@ -240,6 +249,7 @@ def _find_outage(views: Views, observed: ClusterObservation) -> _Outage:
         tuple(sorted(suspect_disks(observed) & missing_disks(views))),
         tuple(sorted(machines)),
         tuple(node.node for node in offline if node.incarnation and node.machine not in machines),
+        tuple(sorted(observed.live.intersection(evicted_nodes(views)))),
     )
 
 
@@ -252,6 +262,9 @@ def _remedy(views: Views, observed: ClusterObservation, out: _Outage, outlook: F
         return f"Mount or remove {_format_ids('disk', out.missing)}."
     if out.disks:
         return f"Check {_format_ids('disk', out.disks)}."
+    if out.evicted:
+        first = NodeId(out.evicted[0])
+        return f"Check node {first}: {CAUSES[evicted_nodes(views)[first]]}."
     if out.unused:
         return f"Start or remove {_format_ids('node', out.unused)}."
     stuck = next((repair for repair in repairs_of(observed) if repair.stuck), None)

@@ -32,6 +32,7 @@ from blockstore.codec.files.control_record import (
     DeletedVolumeRecord,
     DeleteLoggingRecord,
     DiskRecord,
+    EvictionRecord,
     ExpiryRecord,
     MirrorRecord,
     MuteRecord,
@@ -66,6 +67,10 @@ def node_key(node: NodeId) -> str:
 
 def disk_key(disk: DiskId) -> str:
     return f"disk/{disk:08d}"
+
+
+def eviction_key(node: NodeId) -> str:
+    return f"eviction/{node:08d}"
 
 
 def policy_key(text: str) -> str:
@@ -525,6 +530,10 @@ class Views:
     def delete_logging(self) -> tuple[VolumeId, ...]:
         """Return the volumes whose deletions are logged."""
         return tuple(record.volume for record in self._all("log-deletes/", DeleteLoggingRecord))
+
+    def evictions(self) -> tuple[EvictionRecord, ...]:
+        """Return the records of the nodes that are or recently were evicted."""
+        return self._all("eviction/", EvictionRecord)
 
     def mutes(self) -> tuple[MuteRecord, ...]:
         """Return all mutes, including expired ones that have not been deleted yet."""

@@ -77,6 +77,7 @@ class CopyOnWriteDisk:
     def __init__(self, real: RealDisk) -> None:
         self.real = real
         self.sync_times, self.read_times = real.sync_times, real.read_times
+        self.metadata_times = real.metadata_times
         self._contents: dict[str, _Content | None] = {}  # None marks a removed file
 
     @property

@@ -144,9 +144,10 @@ class RealDisk:
         self.ready = ThreadPool(RealFile.serve, N_WRITERS, f"{name} writer")
         self.direct = DirectIo()
         self.sync_times, self.read_times = LatencySamples(time.monotonic), LatencySamples(time.monotonic)
+        self.metadata_times = LatencySamples(time.monotonic)
         self._no_space = NoSpaceTracker()
         self._reads = ThreadPool(self._do_job, N_READERS, f"{name} reader")
-        self._metadata_jobs = ThreadPool(self._do_job, N_METADATA_THREADS, f"{name} maker")
+        self._metadata_jobs = ThreadPool(self._do_metadata_job, N_METADATA_THREADS, f"{name} maker")
         self._done: deque[Callable[[], None]] = deque()
         self._wake_lock = threading.Lock()
         self._waking = False
@@ -171,6 +172,11 @@ class RealDisk:
     def _do_job(self, job: Job) -> None:
         """Run a job and queue the completion callback that it returns."""
         self.complete((job(),))
+
+    def _do_metadata_job(self, job: Job) -> None:
+        access = self.metadata_times.begin()
+        self._do_job(job)
+        self.metadata_times.end(access, int)
 
     def complete(self, calls: Iterable[Callable[[], None]]) -> None:
         """Schedule `calls` to run in the event loop, in order. Thread-safe."""

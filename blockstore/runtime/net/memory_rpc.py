@@ -72,6 +72,7 @@ class RpcTransport(Protocol):
         *,
         may_repeat: bool,
         about: Message = None,
+        payload_bytes: int = 0,
     ) -> None:
         """Call `deliver` later: at most once, or any number of times if `may_repeat` is set.
 
@@ -102,6 +103,7 @@ class LosslessTransport:
         *,
         may_repeat: bool,
         about: Message = None,
+        payload_bytes: int = 0,
     ) -> None:
         """Schedule `deliver` for the end of the current step or for the delivery task."""
         if not self._queue and self._step is not None and self._step.is_open:
@@ -293,7 +295,9 @@ class MemoryChannel:
         self._bytes += size
         budget = deadline - network.clock.now()
         deliver = partial(self._deliver, call_id, message, _request_view(payload) if size else None, budget)
-        network.transport.transmit(self._source, self._target, deliver, may_repeat=True, about=message)
+        network.transport.transmit(
+            self._source, self._target, deliver, may_repeat=True, about=message, payload_bytes=size
+        )
 
     @trio.lowlevel.enable_ki_protection
     async def call(self, message: Message, payload: Sequence[Buffer], deadline: float) -> RpcResponse:
@@ -332,8 +336,12 @@ class MemoryChannel:
     def send_response(self, call_id: int, answer: RpcResponse | BlockStoreError) -> None:
         """Transmit a call's response or error back to the caller."""
         deliver = partial(self.complete, call_id, answer)
-        about = answer.message if isinstance(answer, RpcResponse) else answer
-        self._network.transport.transmit(self._target, self._source, deliver, may_repeat=False, about=about)
+        about, size = (
+            (answer.message, len(answer.payload.view)) if isinstance(answer, RpcResponse) else (answer, 0)
+        )
+        self._network.transport.transmit(
+            self._target, self._source, deliver, may_repeat=False, about=about, payload_bytes=size
+        )
 
     def _find_refusal(self, size: int, deadline: float) -> BlockStoreError | None:
         """Return the error that prevents sending a request now, or None."""

@@ -7,12 +7,12 @@ and compares the two.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 import trio
 
-from blockstore.errors import AddressInUse, InvalidRequest
+from blockstore.errors import AddressInUse, BlockStoreError, InvalidRequest
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.net.sockets import connect_tcp, listen_tcp
 
@@ -74,3 +74,11 @@ async def probe_address(host: str, port: int, token: bytes) -> str:
             return "the connection was lost"
         return "" if received == token else "a different process is listening there"
     return "the connection timed out"
+
+
+async def can_connect(host: str, port: int, timeout_seconds: float) -> bool:
+    """Return True if the port accepts a new TCP connection in time."""
+    with trio.move_on_after(timeout_seconds), suppress(OSError, BlockStoreError):
+        (await connect_tcp(host, port)).close()
+        return True
+    return False

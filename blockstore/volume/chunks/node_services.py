@@ -9,6 +9,7 @@ from typing import Protocol
 
 from blockstore.chunk.client import ChunkReader, NodeTable
 from blockstore.control.capacities import count_sharing
+from blockstore.control.impairments import evicted_disks
 from blockstore.control.service import ControlPlane
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId, NodeId
@@ -103,12 +104,12 @@ class OwnerServices:
         return frozenset(disk.disk for disk in self.control.views.disks() if disk.state == "active")
 
     def suspect_disks(self) -> frozenset[DiskId]:
-        """Return the disks that have failed a write, sync or read since their node started."""
-        return self.control.suspect_disks()
+        """Return the disks that have had an I/O error since their node started, or that are evicted."""
+        return self.control.suspect_disks() | evicted_disks(self.control.views)
 
     def slow_disks(self) -> frozenset[DiskId]:
-        """Return the disks that are much slower than most."""
-        return self.control.slow_disks()
+        """Return the disks that are much slower than most, or whose node was evicted for not serving them."""
+        return self.control.slow_disks() | evicted_disks(self.control.views)
 
     def unhealthy_disks(self) -> frozenset[DiskId]:
         """Return the suspect and slow disks, which are avoided if there are enough others."""

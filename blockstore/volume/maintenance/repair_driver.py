@@ -21,6 +21,7 @@ from blockstore.codec.messages import (
     ChunkReports,
     RepairFragment,
 )
+from blockstore.control.impairments import evicted_disks
 from blockstore.control.state.disk_loads import build_disk_loads
 from blockstore.control.state.group_table import topology_of
 from blockstore.errors import BlockStoreError, DeadlineExceeded
@@ -478,6 +479,8 @@ class RepairDriver:
         home = None
         if self._policy.k == 1:
             node_of_disk, me = self._services.control.views.node_of_disk, self._services.me
+            owners = self._services.control.eligible_owners()
+            eligible_disks = {disk for disk in eligible_disks if node_of_disk(disk) in owners}
             home = find_preferred_owner(self._table.small_value_bytes(), eligible_disks, node_of_disk, me)
         if home is not None and home == self._better_owner:
             await self._hand_over_to(home)
@@ -488,7 +491,7 @@ class RepairDriver:
         """Return the free bytes of each disk that can accept fragments."""
         control = self._services.control
         used = control.used_bytes()
-        refusing = control.full_disks()
+        refusing = control.full_disks() | evicted_disks(control.views)
         if not poor_too:
             refusing |= self._services.unhealthy_disks()
         return {

@@ -22,6 +22,7 @@ from blockstore.codec.messages import Compare, RepairFacts, VolumeCall
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import OwnerChange, move_transaction, plan_handover
 from blockstore.control.deleted_parents import is_deleted_parent
+from blockstore.control.impairments import evicted_nodes
 from blockstore.control.state.views import volume_key
 from blockstore.errors import (
     BlockStoreError,
@@ -291,6 +292,8 @@ class VolumeHost:
         successors = control.eligible_owners()
         if record is None or (record.state == "active" and me in successors):
             return False
+        if me in evicted_nodes(control.views):
+            return False  # The leader moves the volumes.
         return bool(plan_handover(control.views, successors, me))
 
     async def _report_slow_disk(self) -> None:
@@ -544,7 +547,7 @@ class VolumeHost:
         """Assign the volume to `home` after its owner has stopped. On failure, the volume stays here."""
         control, me = self._services.control, self._services.me
         record = control.views.volume(volume)
-        if record is None or record.owner != me or home not in control.live_nodes():
+        if record is None or record.owner != me or home not in control.eligible_owners():
             return
         try:
             await self._assign_owners((OwnerChange(volume, me, home, record.epoch + 1),))

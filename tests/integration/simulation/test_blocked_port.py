@@ -2,45 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
-
 import pytest
 import trio
 
 from blockstore.codec.messages import Status
-from blockstore.runtime.interfaces import Message
+from blockstore.control.eviction import PROBATION_SECONDS
 from tests.support.simulation.large_cluster import LargeCluster
 from tests.support.simulation.scenario import SimScenario, run
-from tests.support.simulator.world import SimulatedWorld
+from tests.support.simulator.packet_filter import ANY
 
 DETECTION_SECONDS = 10.0
 
 
-def block_requests(
-    patch: pytest.MonkeyPatch,
-    case: SimScenario | LargeCluster,
-    target: int,
-    sources: Collection[int] | None = None,
-) -> None:
-    """Drop requests to the data port of `target`: from the nodes `sources`, or from all other machines."""
-    carry = SimulatedWorld.carry_rpc
-    blocked = case.cluster.node(target).machine
-    senders = None if sources is None else [case.cluster.node(number).machine for number in sources]
-
-    def filtered(
-        world: SimulatedWorld,
-        source: str,
-        destination: str,
-        deliver: Callable[[], None],
-        is_request: bool,
-        about: Message,
-    ) -> None:
-        sender, receiver = world._at[source], world._at[destination]
-        is_filtered = sender is not blocked if senders is None else sender in senders
-        if not (is_request and receiver is blocked and is_filtered):
-            carry(world, source, destination, deliver, is_request, about)
-
-    patch.setattr(SimulatedWorld, "carry_rpc", filtered)
+def block_requests(case: SimScenario | LargeCluster, target: int, source: int | None = None) -> None:
+    """Drop requests to the data port of `target`: from the node `source`, or from all other machines."""
+    sender = ANY if source is None else case.cluster.node(source).machine.name
+    case.cluster.world.packet_filter.blocked_data_ports.add((sender, case.cluster.node(target).machine.name))
 
 
 def stoppable(status: Status) -> set[int]:
@@ -54,14 +31,14 @@ def test_only_the_blocked_node_may_stop(blocked_path: str) -> None:
         leader = (await case.store.status()).leader
         follower, other = sorted({1, 2, 3} - {leader})
         target = leader if blocked_path == "to the leader" else follower
-        with pytest.MonkeyPatch.context() as patch:
-            block_requests(patch, case, target, [other] if blocked_path == "between followers" else None)
-            await trio.sleep(DETECTION_SECONDS)
-            status = await case.store.status()
+        block_requests(case, target, other if blocked_path == "between followers" else None)
+        await trio.sleep(DETECTION_SECONDS)
+        status = await case.store.status()
+        case.cluster.world.packet_filter.blocked_data_ports.clear()
         assert stoppable(status) <= {target}
         assert status.severity >= 1
         assert [fact.subject for fact in status.facts if fact.code == "port-unreachable"] == [str(target)]
-        await trio.sleep(DETECTION_SECONDS)
+        await trio.sleep(DETECTION_SECONDS + PROBATION_SECONDS)
         await case.settled()
         status = await case.store.status()
         assert (stoppable(status), status.severity) == ({1, 2, 3}, 0)

@@ -22,6 +22,7 @@ from blockstore.volume.serving.owner_lifecycle import VolumeOwner
 from tests.integration.simulation.test_blocked_port import block_requests, stoppable
 from tests.support.simulation import settings
 from tests.support.simulation.cut_links import cut_links_in
+from tests.support.simulation.impairments import impaired
 from tests.support.simulation.large_cluster import LargeCluster, fail_leader_machine, run_large
 
 N_NODES = 7
@@ -233,11 +234,25 @@ def test_late_journal_member_is_probed_out_of_turn(monkeypatch: pytest.MonkeyPat
     run_relayed(script)
 
 
-def test_blocked_data_port_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocked_data_port_is_found() -> None:
     async def script(case: LargeCluster) -> None:
         source, target = case.learners()
-        block_requests(monkeypatch, case, target, [source])
+        block_requests(case, target, source)
         await case.status_when(lambda status: stoppable(status) == {target}, 20.0)
+
+    run_relayed(script)
+
+
+@pytest.mark.parametrize("fault", ["large packets lost inbound", "blocked bus port"])
+def test_impaired_node_is_evicted_and_readmitted(fault: str) -> None:
+    def evicted(status) -> list[str]:
+        return [fact.subject for fact in status.facts if fact.code == "node-evicted"]
+
+    async def script(case: LargeCluster) -> None:
+        victim = case.learners()[0]
+        async with impaired(case.cluster.node(victim), fault):
+            await case.status_when(lambda status: evicted(status) == [str(victim)], 20.0)
+        await case.status_when(lambda status: not evicted(status), 20.0)
 
     run_relayed(script)
 

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from blockstore.control.health.assessment import check_removal, why_not_stop
+from blockstore.control.impairments import evicted_nodes
 from blockstore.daemon.node import StorageNode
 from blockstore.errors import LastCopy, Unavailable
 from blockstore.ids import ChunkId, DiskId, VolumeId
@@ -258,8 +259,19 @@ def _has(fragment: Fragment | None, needed: _RequiredChunk) -> bool:
     return fragment.durable >= needed.length
 
 
+def _is_impaired(member: SimNode, node: StorageNode) -> bool:
+    """Return True during a fault that leads to an eviction, and during the probation that follows it."""
+    return (
+        member.machine.world.packet_filter.is_active
+        or any(disk.is_stalled or disk.is_unmounted for disk in member.machine.disks.values())
+        or bool(evicted_nodes(node.control.views))
+    )
+
+
 def _is_calm(running: Running, owners: list[VolumeOwner]) -> bool:
-    """Return True if all nodes agree, all volumes are served and no slow disk delays reports."""
+    """Return True if all nodes agree and can serve, all volumes are served and no disk is slow."""
+    if any(_is_impaired(member, node) for member, node in running):
+        return False
     if any(disk.more_seconds for member, _ in running for disk in member.machine.disks.values()):
         return False
     volumes = {volume.volume for volume in running[0][1].control.views.volumes()}

@@ -24,6 +24,7 @@ from tests.support.simulation.cluster import SimCluster, SimNode
 from tests.support.simulation.control_loss import lose_control, recover_control
 from tests.support.simulation.cut_links import check_cut_link_status
 from tests.support.simulation.faults import ClusterFaultInjector
+from tests.support.simulation.impairments import impair_a_node
 from tests.support.simulation.machines import draw_layout
 from tests.support.simulation.monitor import ClusterMonitor
 from tests.support.simulation.node_restore import RestoreInjector
@@ -69,6 +70,8 @@ DEVICES_IN = 2
 OUTAGE_SHARE = 0.5
 """Fraction of the seeds whose random faults are followed by outages and by reads that wait at old owners."""
 N_OUTAGES = 3
+SEEDS_TO_ONE_IMPAIRED, IMPAIRED_IN = 4, 1
+"""In seeds with this remainder, a node then sends heartbeats for a while without being able to serve."""
 DEVICE_PACE_SECONDS = 0.05
 IDLE_BUCKET = "idle"
 """The bucket whose only client pauses long enough for it to hibernate."""
@@ -363,6 +366,10 @@ class _Seed:
         self._outcome.recovery_seconds = seconds
         world.log(f"everything answers and writes after {seconds:.1f} s")
         await self._slow_disk.end(store)
+        if self._seed % SEEDS_TO_ONE_IMPAIRED == IMPAIRED_IN and self._seed not in REGRESSION_SEEDS:
+            self._outcome.conditional_faults["nodes evicted"] = await impair_a_node(
+                self._cluster, self._workloads[0][1], random.Random(f"impairment {self._seed}"), watch.accuse
+            )
         if not await self._inject_outages(store, faults):
             nursery.cancel_scope.cancel()
             return

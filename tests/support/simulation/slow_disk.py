@@ -48,6 +48,8 @@ class SlowDiskInjector:
 
     async def begin(self) -> None:
         await trio.sleep(self._rng.uniform(0, BEGIN_SECONDS_MAX))
+        if self._all_is_over.is_set():
+            return
         self._node = sim_node = self._rng.choice(self._cluster.nodes)
         self._directory = self._rng.choice(sim_node.node_file.disks).directory
         seconds, with_control = self._rng.choice(ACCESS_SECONDS), self._rng.random() < 0.5

@@ -77,6 +77,12 @@ class SimBackend:
     def trust(self, authorities: Sequence[str]) -> None:
         pass  # there is no TLS
 
+    async def can_connect(self, address: Address, timeout_seconds: float) -> bool:
+        is_open = self._machine.world.can_connect(self._machine, address)
+        if not is_open:
+            await self.clock.sleep_until(self.clock.now() + timeout_seconds)
+        return is_open
+
     async def probe_address(self, host: str, port: int, word: bytes) -> str:
         return ""
 

@@ -67,7 +67,7 @@ class _Job(NamedTuple):
 
     @property
     def is_metadata(self) -> bool:
-        """True if the job creates, resizes, renames or removes a file. Its latency is not sampled."""
+        """True if the job creates, resizes, renames or removes a file."""
         return self.takes_time and self.times is None
 
 
@@ -100,10 +100,12 @@ class SimDisk:
         self._jobs: deque[_Job] = deque()
         now = (lambda: 0.0) if clock is None else clock.now
         self.sync_times, self.read_times = LatencySamples(now), LatencySamples(now)
+        self.metadata_times = LatencySamples(now)
         self._access: tuple[LatencySamples, int] | None = None  # The access in progress.
         self._is_timed = False  # Whether the next step's latency was applied.
         self._life = 0  # Incarnation; older handles are invalid.
         self._stalled_until = 0.0
+        self._stalled_write = -1
         self._work: trio.Event | None = None
         self._after = after
         self._is_busy = False
@@ -155,6 +157,8 @@ class SimDisk:
         self._jobs.clear()
         self.sync_times.forget()
         self.read_times.forget()
+        self.metadata_times.forget()
+        self._stalled_write = -1
         self._access = None
         self._is_busy = False
         self._life += 1
@@ -331,6 +335,8 @@ class SimDisk:
             self._begin_access()
             pause = self.rng.uniform(*self.latency_seconds) + self.more_seconds if takes_time else 0.0
             self._is_timed = takes_time
+            if self.is_stalled and self._stalled_write < 0:  # A write hangs too, before its sync is queued.
+                self._stalled_write = self.metadata_times.begin()
             if self._clock is not None:
                 pause = max(pause, self._stalled_until - self._clock.now())
             after(pause, partial(self._work_on, after, self._life))
@@ -341,6 +347,8 @@ class SimDisk:
         if self._clock is not None and self._clock.now() < self._stalled_until:
             self._schedule_next(after)
             return
+        self.metadata_times.end(self._stalled_write, int)
+        self._stalled_write = -1
         takes_time = False
         while self._jobs and not takes_time and life == self._life:
             if self.more_seconds and self._jobs[0].takes_time and not self._is_timed:
@@ -356,7 +364,7 @@ class SimDisk:
     def _begin_access(self) -> None:
         """Start timing the next job with latency, unless one is in progress."""
         if self._access is None:
-            times = next((job.times for job in self._jobs if job.takes_time), None)
+            times = next((job.times or self.metadata_times for job in self._jobs if job.takes_time), None)
             self._access = None if times is None else (times, times.begin())
 
     def _end_access(self) -> None:

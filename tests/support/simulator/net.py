@@ -54,6 +54,9 @@ class SimRpcCarrier:
     def reconnect(self, source: str, target: str) -> None:
         self._cut.discard((source, target))
 
+    def connects(self, first: str, second: str) -> bool:
+        return self._cut.isdisjoint([(first, second), (second, first)])
+
     def reconnect_all(self) -> None:
         self._cut.clear()
 
@@ -72,6 +75,7 @@ class SimRpcCarrier:
         *,
         may_repeat: bool,
         about: Message = None,
+        payload_bytes: int = 0,
     ) -> None:
         if source == target:
             self._agenda.at(self._clock.now(), deliver)

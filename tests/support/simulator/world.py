@@ -27,6 +27,7 @@ from tests.support.simulator.clock import MachineClock
 from tests.support.simulator.disk import PowerLost, SimDisk
 from tests.support.simulator.net import LinkFaults
 from tests.support.simulator.net import SimRpcCarrier as LaneCarrier
+from tests.support.simulator.packet_filter import PacketFilter
 from tests.support.simulator.scheduler import Freezer, simulated_time
 
 HELD_MAX = 20_000
@@ -82,6 +83,7 @@ class SimulatedWorld:
         self.listeners: dict[tuple[str, int], MemoryListener] = {}
         self.rpc = LaneCarrier(self.clock, self.fork(), LinkFaults(), agenda=self.agenda)
         self.bus = BusCarrier(self.fork(), self.clock, BusFaults(), agenda=self.agenda)
+        self.packet_filter = PacketFilter()
         self.spy: Spy | None = None
         self.holder: RequestHolder | None = None
         self._at: dict[str, SimMachine] = {}  # by name and by address
@@ -144,7 +146,13 @@ class SimulatedWorld:
     # --- Message transport for `memory_net.Carrier` and `memory_bus.Carrier`
 
     def carry_rpc(
-        self, source: str, target: str, deliver: Callable[[], None], may_repeat: bool, about: Message
+        self,
+        source: str,
+        target: str,
+        deliver: Callable[[], None],
+        may_repeat: bool,
+        about: Message,
+        payload_bytes: int,
     ) -> None:
         sender, receiver = self._at[source], self._at[target]
         if not sender.is_on:
@@ -156,6 +164,10 @@ class SimulatedWorld:
         self.trace.add(self.clock.now(), f"{sender.name} {receiver.name} {type(about).__name__}".encode())
         if receiver.has_lost_quorum:
             return
+        if not self.packet_filter.passes_rpc(
+            sender.name, receiver.name, about, payload_bytes, may_repeat, self.clock.now()
+        ):
+            return
         guarded = receiver.guard(deliver, even_off=may_repeat)
         if self.holder is None or not self.holder(sender, receiver, guarded):
             self.rpc.transmit(sender.name, receiver.name, guarded, may_repeat=may_repeat)
@@ -164,7 +176,19 @@ class SimulatedWorld:
         if not self._by_node[sender].is_on:
             return False
         self.trace.add(self.clock.now(), message)
+        source, target = self._by_node[sender], self._by_node.get(to)
+        if target and not self.packet_filter.passes_bus(
+            source.name, target.name, len(message), self.clock.now()
+        ):
+            return False
         return self.bus.transmit(sender, to, message)
+
+    def can_connect(self, source: SimMachine, address: Address) -> bool:
+        """Return True unless a blocked port or a cut link would drop a new connection."""
+        target = self._at[str(address)].name
+        return self.packet_filter.passes_connection(source.name, target) and self.rpc.connects(
+            source.name, target
+        )
 
     def hang_up(self, machine: SimMachine) -> None:
         """Notify all peers that their connections to `machine` have closed."""
@@ -367,8 +391,9 @@ class _Port:
         *,
         may_repeat: bool,
         about: Message = None,
+        payload_bytes: int = 0,
     ) -> None:
-        self._world.carry_rpc(source, target, deliver, may_repeat, about)
+        self._world.carry_rpc(source, target, deliver, may_repeat, about, payload_bytes)
 
     async def run(self) -> None:
         await trio.sleep_forever()  # The event queue delivers the messages.

@@ -36,6 +36,7 @@ from blockstore.control.health.assessment import CODES, Health, assess_health
 from blockstore.control.health.checks import MachineInfo
 from blockstore.control.health.journal_checks import check_lost_writes
 from blockstore.control.health.safety import NodeReport
+from blockstore.control.impairments import LARGE_PACKETS
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -45,6 +46,7 @@ from tests.unit.control.cluster_state import ControlStateHarness, build_owner_re
 from tests.unit.control.summary import state_of
 from tests.unit.control.test_archive_watch import WatchHarness
 from tests.unit.control.test_assignment import with_journal
+from tests.unit.control.test_eviction import Leader
 from tests.unit.control.test_health import assess_cluster, observed
 from tests.unit.mentions import mentions, numbers_in
 
@@ -564,6 +566,25 @@ def test_unreachable_data_port_is_a_warning() -> None:
     assert (checks_by_subject(health, "port-unreachable").keys(), health.severity) == ({"3"}, 1)
 
 
+def test_impaired_node_is_reported_and_its_own_complaints_are_not() -> None:
+    reported = {number: NodeReport(impaired=((2, LARGE_PACKETS),)) for number in (1, 3, 4)}
+    reported[2] = NodeReport(impaired=((1, LARGE_PACKETS),))
+    result = checks_by_subject(
+        assess_cluster(five_node_cluster(), reports=reported, voters=ALL), "node-impaired"
+    )
+    assert result.keys() == {"2"}
+    assert (result["2"].what, result["2"].advice) == (mentions("nodes 1, 3, 4"), mentions("MTU"))
+
+
+def test_evicted_node_is_not_relied_on() -> None:
+    cluster = five_node_cluster()
+    Leader(cluster).observe(10, {2: [1, 3, 4]})
+    health = assess_cluster(cluster, voters=ALL)
+    fact = checks_by_subject(health, "node-evicted")["2"]
+    assert (fact.what, fact.meaning) == (mentions("hangs"), mentions("still owns 1 volume"))
+    assert health.sentence == mentions("node 2", "evicted", without=("fully",))
+
+
 def test_slow_disk_is_reported_unless_most_are_slow() -> None:
     slow = {number: NodeReport(slow=(DiskId(number),)) for number in (2, 3, 4)}
     health = assess_cluster(five_node_cluster(), reports={2: slow[2]}, voters=ALL)
@@ -573,7 +594,7 @@ def test_slow_disk_is_reported_unless_most_are_slow() -> None:
         "warning",
         mentions("disk 2", "node 2"),
         mentions("readable"),
-        mentions("node 2", "volumes"),
+        mentions("node 2", "still owns 1 volume"),
         mentions("smartctl -a", "blockstore node drain 2"),
     )
     assert state_of(health.sentence) == "redundant"

@@ -55,9 +55,10 @@ ADMINS_AND_NODES = """
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
-    CompareFragments FetchDiskDependents
+    CompareFragments FetchDiskDependents ProbeNode
 """
 RESPONSES = """
+    Diagnosis
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes
