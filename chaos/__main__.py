@@ -4,6 +4,7 @@
     python -m chaos --seed 7 --faults 20 --kinds kill,freeze
     python -m chaos --kinds all --at-once 2
     python -m chaos --minutes 60 --kinds all
+    python -m chaos --minutes 20 --kinds none     only the load; fails if a node is evicted
 
 `--kinds all` selects every fault that this machine supports. Partitions, full disks and power cuts need root.
 They use private namespaces and disks (chaos/network.py, chaos/disks.py), which disappear however the run
@@ -44,7 +45,7 @@ FAULTS_PER_ROUND = 30
 def main() -> int:
     options = _options()
     kinds, skipped = _kinds(options.kinds)
-    if not kinds:
+    if skipped and not kinds:
         print(
             f"None of the faults {options.kinds} is supported on this machine: "
             f"{next(iter(skipped.values()))}",
@@ -89,7 +90,8 @@ def _rounds(
 
 
 def _round(options: argparse.Namespace, kinds: Sequence[FaultKind], seed: int, n_faults: int) -> RoundResult:
-    arguments = f"--seed {seed} --faults {n_faults} --kinds {','.join(kinds)} --at-once {options.at_once}"
+    arguments = f"--seed {seed} --faults {n_faults} --kinds {','.join(kinds) or 'none'}"
+    arguments += f" --at-once {options.at_once}"
     if options.nodes != 6:
         arguments += f" --nodes {options.nodes}"
     _print_progress(
@@ -152,7 +154,8 @@ def _options() -> argparse.Namespace:
     parser.add_argument(
         "--kinds",
         default="kill",
-        help="comma-separated fault kinds, or 'all' for every kind that this machine supports (default kill)",
+        help="comma-separated fault kinds, 'all' for every kind that this machine supports, or 'none' to "
+        "check that load alone evicts no node (default kill)",
     )
     parser.add_argument(
         "--at-once",
@@ -171,9 +174,9 @@ def _options() -> argparse.Namespace:
     )
     parser.add_argument("--json", action="store_true", help="print the report as JSON")
     options = parser.parse_args()
-    requested = set(options.kinds.split(","))
+    requested = set() if options.kinds == "none" else set(options.kinds.split(","))
     if options.kinds != "all" and not requested <= set(KINDS):
-        parser.error(f"--kinds must be 'all' or a comma-separated list of: {', '.join(KINDS)}")
+        parser.error(f"--kinds must be 'all', 'none' or a comma-separated list of: {', '.join(KINDS)}")
     if not 6 <= options.nodes <= 200:
         parser.error("--nodes must be between 6, the minimum for ec(4,2), and 200")
     if not 1 <= options.at_once <= CONCURRENT_FAULTS_MAX:

@@ -19,7 +19,11 @@ from chaos.network import PORT, NamespaceNetwork, address
 class ChaosCluster:
     """A context manager that starts the daemons on entry and stops them and their hosts on exit."""
 
-    def __init__(self, directory: Path, n_nodes: int, *, plain: bool, with_hosts: bool) -> None:
+    def __init__(
+        self, directory: Path, n_nodes: int, *, plain: bool, with_hosts: bool, separate_disks: bool = False
+    ) -> None:
+        """With `separate_disks`, a host's loop device holds only its data, and not the node's directory."""
+        self.has_separate_disks = separate_disks
         self._directory, self._n_nodes, self._plain = directory, n_nodes, plain
         self._with_hosts = with_hosts
         self._stack = ExitStack()
@@ -55,7 +59,8 @@ class ChaosCluster:
         cluster = LocalCluster(directory, "tls", [])
         disks: list[LoopDisk] = []
         for host in self.lab.hosts:
-            disk = LoopDisk(directory / f"node-{host}.image", directory / f"node-{host}")
+            name = f"disk-{host}" if self.has_separate_disks else f"node-{host}"
+            disk = LoopDisk(directory / f"{name}.image", directory / name)
             disk.make()
             stack.callback(disk.unmount)
             disks.append(disk)
@@ -76,10 +81,13 @@ class ChaosCluster:
         listen = f"{address(host)}:{PORT}"
         wrapper = self.lab.wrapper(host)
         assert cluster.credentials is not None
-        arguments = ["init", str(disk.path), "--name", "chaos", "--credentials-out", str(cluster.credentials)]
+        directory = cluster.directory / f"node-{host}"
+        arguments = ["init", str(directory), "--name", "chaos", "--credentials-out", str(cluster.credentials)]
         if host > 1:
             store = f"tcp://{cluster.nodes[0].address}"
-            arguments = ["join", str(disk.path), "--store", store, "--credentials", str(cluster.credentials)]
+            arguments = ["join", str(directory), "--store", store, "--credentials", str(cluster.credentials)]
+        if self.has_separate_disks:
+            arguments += ["--disk", str(disk.path)]
         command = [*wrapper, sys.executable, "-m", "blockstore_cli.main", "cluster", *arguments]
         result = subprocess.run(
             [*command, "--listen", listen, "--zone", f"zone-{host}"],
@@ -89,7 +97,7 @@ class ChaosCluster:
         )
         if result.returncode:
             raise Unavailable(f"Could not create a node on host {host}: {result.stderr.strip()}")
-        node = LocalNode(NodeId(host), disk.path, listen, wrapper)
+        node = LocalNode(NodeId(host), directory, listen, wrapper)
         cluster.nodes.append(node)
         return node
 

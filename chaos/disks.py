@@ -1,8 +1,8 @@
-"""A small ext4 file system for each node, to test full disks and power failures.
+"""A small ext4 file system for each node, to test full, hung and unmounted disks and power failures.
 
 Each is a loop device over a sparse file. A power cut uses the ext4 shutdown ioctl without flushing the log,
 after which nothing reaches the device. The next mount replays the ext4 journal, and unsynced data is gone.
-`lab.why_unsupported` checks the prerequisites.
+`network.why_unsupported` checks the prerequisites.
 """
 
 from __future__ import annotations
@@ -11,7 +11,8 @@ import fcntl
 import os
 import struct
 import subprocess
-from contextlib import suppress
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from blockstore.ids import KiB, MiB
@@ -23,6 +24,11 @@ EXT4_IOC_SHUTDOWN = 0x8004587D
 WITHOUT_FLUSHING_THE_LOG = 2
 BALLAST = "ballast"
 FREE_BYTES_LEFT = 64 * KiB
+
+FREEZE_UNTIL_EOF = (
+    "trap '' HUP INT TERM PIPE; fsfreeze --freeze . || exit; echo; read _; fsfreeze --unfreeze ."
+)
+"""A separate process thaws the disk even if this one is killed. Until then, the daemon cannot exit."""
 
 
 class LoopDisk:
@@ -45,6 +51,41 @@ class LoopDisk:
 
     def unmount(self) -> None:
         _run("umount", str(self.path))
+
+    @contextmanager
+    def frozen(self) -> Generator[None]:
+        """Make all writes to the file system hang during the block."""
+        self._check_mounted()
+        with subprocess.Popen(
+            ["sh", "-c", FREEZE_UNTIL_EOF],
+            cwd=self.path,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        ) as freezer:
+            assert freezer.stdout is not None
+            if not freezer.stdout.readline():
+                raise OSError(f"could not freeze {self.path}")
+            yield
+        if freezer.returncode:
+            raise OSError(f"could not thaw {self.path}")
+
+    @contextmanager
+    def unmounted(self) -> Generator[None]:
+        """Detach the file system during the block, and check that the mount point stays empty."""
+        self._check_mounted()
+        _run("umount", "--lazy", str(self.path))
+        try:
+            yield
+            if names := os.listdir(self.path):
+                raise OSError(f"{names} appeared below the bare mount point {self.path}")
+        finally:
+            self.mount()  # If files are still open, this reuses their loop device.
+
+    def _check_mounted(self) -> None:
+        """Refuse a bare mount point, because a fault would hit the machine's own file system."""
+        if not self.path.is_mount():
+            raise OSError(f"{self.image} is not mounted at {self.path}")
 
     def cut_power(self) -> None:
         """Discard all writes that have not reached the device. Then kill its users, unmount and mount."""

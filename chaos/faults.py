@@ -20,6 +20,7 @@ from chaos.bit_rot import Flip, rot_file, rot_fragments
 from chaos.cluster import ChaosCluster, host_of
 from chaos.file_damage import DAMAGES, copy_fragments, damage_fragment, read_fragments, read_open_journals
 from chaos.network import CLIENT, NamespaceNetwork
+from chaos.partial_faults import partial_fault
 from chaos.schedule import WITH_WAITING_READS, Fault
 from chaos.waiting_reads import WaitingReads
 
@@ -89,6 +90,9 @@ class FaultInjector:
                 await self._start(node)
             case "damage":
                 await self._damage(node, fault)
+            case "hang" | "mtu" | "port" | "unmount":
+                async with partial_fault(self._site, fault.kind, node.node):
+                    await trio.sleep(fault.hold)
             case "pause":
                 await self._read_across(node, _frozen(node, fault.hold))
             case "isolate":  # from all nodes, and half of the time also from the client

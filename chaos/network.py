@@ -7,7 +7,7 @@ sockets would bypass it. In its own namespace each daemon has a different `host_
 
 The link from A to B is cut by giving A a nonexistent MAC address for B, so packets vanish silently. This
 takes milliseconds, needs no packet filter and affects established connections. A link is slowed with a token
-bucket (htb) for its destination.
+bucket (htb) for its destination. Selected packets are dropped at the bridge, by a queue of length zero.
 
 The whole run has its own mount and network namespace (`enter`). The kernel therefore removes its interfaces,
 mounts and loop devices with the last process, even after `kill -9`. `why_unsupported` checks for root and the
@@ -21,7 +21,8 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -30,11 +31,12 @@ CLIENT = 0
 """The host number of the test program itself."""
 
 PORT = 7440
-TOOLS = ("unshare", "nsenter", "ip", "tc", "mount", "umount", "mkfs.ext4")
+TOOLS = ("unshare", "nsenter", "ip", "tc", "mount", "umount", "mkfs.ext4", "fsfreeze")
 INSIDE = "BLOCKSTORE_CHAOS_LAB"
 FAST, SLOW = "10gbit", "1:2"
 BURST = "1mb"
 UNUSED_MAC_ADDRESS = "02:00:00:00:ff:ff"
+DATA_PORT_FILTERS = (f"ip dport {PORT} 0xffff",)
 
 PROBE = """
 set -e
@@ -70,10 +72,10 @@ def is_inside() -> bool:
     return INSIDE in os.environ
 
 
-def enter(arguments: Sequence[str]) -> None:
+def enter(arguments: Sequence[str], module: str = "chaos") -> None:
     """Re-execute this program with `arguments` in new namespaces, keeping the same process."""
     assert not is_inside()
-    command = [*UNSHARE, sys.executable, "-m", "chaos", *arguments]
+    command = [*UNSHARE, sys.executable, "-m", module, *arguments]
     os.execvpe(command[0], command, os.environ | {INSIDE: "1"})
 
 
@@ -114,6 +116,7 @@ class NamespaceNetwork:
     ) -> None:
         """Remove the hosts, so that the program can create new ones."""
         for host in self.hosts:
+            _run("ip", "link", "delete", f"veth{host}")  # Closing sockets can keep the namespace alive.
             _run("ip", "netns", "delete", _namespace(host))
         _run("ip", "link", "delete", "br0")
         _run("umount", "/run/netns")
@@ -151,6 +154,25 @@ class NamespaceNetwork:
     def fast(self, sender: int) -> None:
         _run("tc", *_in(sender), "qdisc", "delete", "dev", _device(sender), "root")
 
+    @contextmanager
+    def dropping(self, receiver: int, filters: Sequence[str]) -> Generator[None]:
+        """Silently drop the packets for `receiver` that match any of the tc-u32(8) filters."""
+        device = f"veth{receiver}"
+        _run("tc", "qdisc", "add", "dev", device, "root", "handle", "1:", "htb")
+        try:
+            commands = [
+                f"class add dev {device} parent 1: classid 1:1 htb rate {FAST} quantum 60000",
+                f"qdisc add dev {device} parent 1:1 pfifo limit 0",
+                *(
+                    f"filter add dev {device} protocol ip parent 1: u32 match {rule} flowid 1:1"
+                    for rule in filters
+                ),
+            ]
+            _batch(("tc", "-batch", "-"), commands)
+            yield
+        finally:
+            _run("tc", "qdisc", "delete", "dev", device, "root")
+
     def _point(self, links: Sequence[tuple[int, int]], hardware: Callable[[int], str]) -> None:
         for sender in sorted({sender for sender, _ in links}):
             _ip(
@@ -161,6 +183,17 @@ class NamespaceNetwork:
                     if source == sender
                 ],
             )
+
+
+def length_filters(bytes_max: int) -> list[str]:
+    """Return filters for longer IP packets. A lower MTU would not stop segments that the kernel has merged.
+
+    A filter only compares bits. A number is larger if it has a one in the highest bit that differs.
+    """
+    bits = (1 << position for position in range(16))
+    return [
+        f"u16 {(bytes_max | bit) & -bit:#x} {0xFFFF & -bit:#x} at 2" for bit in bits if not bytes_max & bit
+    ]
 
 
 def address(host: int) -> str:

@@ -106,6 +106,8 @@ class ChaosReport:
                 "overwrites by its successor."
             )
         problems = self.problems
+        if not counts and not problems:
+            lines.append("No fault was injected, and no node was evicted.")
         lines += [f"VIOLATION: {problem}" for problem in problems[:VIOLATIONS_SHOWN]]
         if len(problems) > VIOLATIONS_SHOWN:
             lines.append(f"… and {len(problems) - VIOLATIONS_SHOWN} more.")

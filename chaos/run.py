@@ -18,6 +18,7 @@ from chaos.block_workload import BlockWorkload
 from chaos.cluster import ChaosCluster
 from chaos.faults import FaultInjector
 from chaos.history import BucketHistory
+from chaos.partial_faults import EVICTED
 from chaos.schedule import LASTING, SIGNAL_KINDS, WITH_WAITING_READS, Fault, FaultStep, TargetRole
 from chaos.waiting_reads import WaitingReads
 from chaos.workload import LoadSettings, Workload, WriteGaps
@@ -25,6 +26,8 @@ from chaos.workload import LoadSettings, Workload, WriteGaps
 POLICIES = {"copies": "replicated(3)", "coded": "ec(4,2)"}
 SETTLE_SECONDS_MAX = 30.0
 REPAIR_SECONDS_MAX = 180.0
+READMISSION_SECONDS_MAX = 900.0
+"""The delay of a readmission doubles with each eviction of the node."""
 DAMAGE_CODES = {"fragments-damaged", "under-protected", "disk-put-back", "volume-waiting", "writes-lost"}
 DEFAULT_LOAD = LoadSettings()
 
@@ -141,6 +144,8 @@ class _Run:
                 nursery.start_soon(workload.run)
             for number, step in enumerate(steps):
                 await self._run_step(number, step, numbering)
+                if not any(planned.faults for planned in steps) and await self._report_evictions():
+                    break
                 if self._count_violations() > len(self._verdict.violations):
                     self._log("   stopping early because of a violation")
                     break
@@ -178,7 +183,7 @@ class _Run:
         for workload in self._workloads.values():
             await workload.snapshot(f"before-{number}")
         targets = await self._targets(step.faults)
-        for workload in self._workloads.values():
+        for workload in self._workloads.values() if targets else ():
             workload.gaps.begin_fault()
         async with trio.open_nursery() as nursery:
             for target in targets:
@@ -188,6 +193,8 @@ class _Run:
             nursery.start_soon(numbering.snapshot, f"during-{number}")
         await self._faults.restart_exited()
         await self._wait_until_live()
+        if targets:
+            await self._wait_until_readmitted()
         if any(fault.kind in LASTING for fault in step.faults):
             await self._wait_until_repaired()
         gaps = {name: workload.gaps.longest_now() for name, workload in self._workloads.items()}
@@ -199,7 +206,9 @@ class _Run:
             gaps,
         )
         self._verdict.struck.append(result)
-        description = "; ".join(f"{target.fault}: node {target.node.node}" for target in targets)
+        description = (
+            "; ".join(f"{target.fault}: node {target.node.node}" for target in targets) or "no fault"
+        )
         self._log(f"{number + 1}. {description}; longest gap between writes {result.longest_gap:.2f} s")
 
     async def _targets(self, faults: Sequence[Fault]) -> list[_Target]:
@@ -230,6 +239,28 @@ class _Run:
                     self._log(f"status request failed, retrying: {error}")
                 await trio.sleep(0.1)
         self._violate(f"some nodes are still not live after {SETTLE_SECONDS_MAX:.0f} s")
+
+    async def _wait_until_readmitted(self) -> None:
+        """Wait until no node is evicted. Otherwise the next step could exceed what the policies tolerate."""
+        with trio.move_on_after(READMISSION_SECONDS_MAX):
+            while True:
+                try:
+                    if all(fact.code != EVICTED for fact in (await self._store.status()).facts):
+                        return
+                except BlockStoreError as error:
+                    self._log(f"status request failed, retrying: {error}")
+                await trio.sleep(0.5)
+        self._violate(f"a node is still evicted after {READMISSION_SECONDS_MAX:.0f} s")
+
+    async def _report_evictions(self) -> bool:
+        """Report each eviction since the cluster started as a violation. Return True if there was one."""
+        evictions = [event.text for event in await self._store.past_events() if event.code == EVICTED]
+        evictions = evictions or [
+            fact.what for fact in (await self._store.status()).facts if fact.code == EVICTED
+        ]
+        for text in evictions:
+            self._violate(f"a node was evicted without a fault: {text}")
+        return bool(evictions)
 
     async def _wait_until_repaired(self) -> None:
         """Start a scrub and wait until all damage is repaired. The clients keep running."""

@@ -32,6 +32,10 @@ FaultKind = Literal[
     "damage",
     "pause",
     "isolate",
+    "hang",
+    "mtu",
+    "port",
+    "unmount",
 ]
 TargetRole = Literal["leader", "owner", "anyone"]
 
@@ -52,6 +56,10 @@ DESCRIPTIONS: dict[FaultKind, str] = {
     "damage": "all nodes crash, one disk's open journals are damaged, and the nodes boot in two waves",
     "pause": "an owner gets SIGSTOP, its key is overwritten, and reads wait in its sockets until SIGCONT",
     "isolate": "an owner is partitioned, its key is overwritten, and reads reach it when the partition heals",
+    "hang": "a node's file system is frozen, so that all writes to it hang",
+    "mtu": "packets over 1,400 bytes are dropped on their way to a node",
+    "port": "a node's data port is blocked, while its heartbeats continue",
+    "unmount": "a node's file system is unmounted while the daemon runs",
 }
 KINDS: tuple[FaultKind, ...] = tuple(DESCRIPTIONS)
 SIGNAL_KINDS: tuple[FaultKind, ...] = (
@@ -67,6 +75,8 @@ SIGNAL_KINDS: tuple[FaultKind, ...] = (
 """Faults that need only processes and files. The others need namespaces and loop devices (`network.py`)."""
 LASTING: tuple[FaultKind, ...] = ("rot", "wipe", "damage")
 """Faults that leave damage to repair."""
+PARTIAL: tuple[FaultKind, ...] = ("hang", "mtu", "port", "unmount")
+"""Faults that leave a daemon running, but unable to serve (`partial_faults.py`)."""
 ALONE: tuple[FaultKind, ...] = ("blackout", "damage")
 WITH_WAITING_READS: tuple[FaultKind, ...] = ("pause", "isolate")
 """Faults that target the owner of a quiet bucket (`waiting_reads.py`)."""
@@ -77,10 +87,12 @@ HOLD_SECONDS: dict[FaultKind, tuple[float, float]] = {
     "full": (4.0, 8.0),  # A full disk only matters when a new slot is created.
     "rot": (1.0, 2.0),
     "damage": (3.0, 5.0),  # The first wave needs time for an election and for takeovers.
+    **dict.fromkeys(PARTIAL, (4.0, 16.0)),  # Some end before the eviction, and some after it.
 }
 """The shortest and longest duration by fault kind."""
 USUAL_HOLD_SECONDS = (0.5, 3.0)
 PAUSE_SECONDS = (0.8, 1.8)
+QUIET_STEP_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,8 +129,13 @@ def plan(
     hold: tuple[float, float] | None = None,
     pause: tuple[float, float] = PAUSE_SECONDS,
 ) -> list[FaultStep]:
-    """Return a schedule that uses every kind and role about equally. `hold` overrides the durations."""
+    """Return a schedule that uses every kind and role about equally. `hold` overrides the durations.
+
+    Without kinds, the schedule has `n_faults` steps that only pause.
+    """
     assert 1 <= at_once <= CONCURRENT_FAULTS_MAX
+    if not kinds:
+        return [FaultStep(QUIET_STEP_SECONDS, ())] * n_faults
     rng = random.Random(seed)
     faults: list[Fault] = []
     while len(faults) < n_faults:
