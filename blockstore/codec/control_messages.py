@@ -188,6 +188,16 @@ class JoinNode(Request[JoinResponse], frozen=True, tag=68):
     disk_class: str = ""  # The class of the node's disks. Nodes below level 5 would ignore it.
 
 
+class ReplaceNodes(JoinNode, frozen=True, tag=194):
+    """A request to the leader to add a node and remove dead ones atomically, at feature level 6.
+
+    It has its own tag because an older node would ignore added fields and remove nothing.
+    """
+
+    replaces: tuple[NodeId, ...] = ()  # Those that have already been removed are ignored.
+    accept_loss: bool = False
+
+
 class PeerHistory(WireStruct, frozen=True):
     """What a node remembers about the earlier starts of a peer (`control/generation.py`)."""
 
@@ -548,6 +558,7 @@ class CreateCredential(Request[Ok], frozen=True, tag=76):
     request: RequestId
     node_fingerprint: str = ""  # For the role join, the fingerprint of the accompanying node certificate.
     further_fingerprints: tuple[str, ...] = ()  # Those of further node certificates for the same machine.
+    replaces: tuple[NodeId, ...] = ()  # For the role join, the nodes that it may replace. Requires level 6.
 
 
 class RevokeCredential(Request[Ok], frozen=True, tag=77):

@@ -62,3 +62,9 @@ class FetchDiskDependents(Request[DiskDependents], frozen=True, tag=192):
     """A node's request for the volumes of the receiving node that depend on a disk."""
 
     disk: DiskId
+
+
+class FetchNodeDependents(Request[DiskDependents], frozen=True, tag=195):
+    """The same request for all disks of several nodes together, at feature level 6."""
+
+    nodes: tuple[NodeId, ...]

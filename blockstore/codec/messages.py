@@ -213,7 +213,7 @@ WireMessage = (
     | FetchMirrorSettings | MirrorSettings | ChangeMirrorSettings
     | FetchMirrors | Mirrors | ChangePeer | ChangeMirror | RecordMirrorReport | FetchPeerAccess | PeerAccess
     | MuteFact | UnmuteFact | FetchVitals | Vitals | AddDisk | DiskAdded | CheckDisk | DiskWarnings
-    | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents
+    | RemoveDisk | DiskRemoval | FetchDiskDependents | DiskDependents | FetchNodeDependents | ReplaceNodes
     | SetSchedule | ListSchedules | Schedules | SetBackupSchedule | NoteBackup
     | FetchBucketSettings | BucketSettings | SetBucketSetting
 )  # fmt: skip

@@ -58,6 +58,7 @@ from blockstore.codec.messages import (
     RecordExpiryRun,
     RecordMirrorReport,
     RegisterNodeKey,
+    ReplaceNodes,
     RevokeCredential,
     RotateCredential,
     SetArchiveAccess,
@@ -103,6 +104,7 @@ ALLOWED: dict[type, frozenset[str]] = {
     ChangePolicy: _WRITERS,
     SetSchedule: _WRITERS,
     JoinNode: _ADMINS | _JOINERS,
+    ReplaceNodes: _ADMINS | _JOINERS,  # `replacement.check_request` limits a join credential to its nodes
     ChangeNode: _ADMINS,
     ChangeZone: _ADMINS,
     ChangeMachine: _ADMINS,

@@ -394,11 +394,13 @@ def join_node(
     level: int = 0,
     machine: str = "",
     disk_class: str = "",
+    replaced_nodes: Collection[NodeId] = (),
 ) -> Transaction:
     """Build a transaction that adds a node and its disks.
 
     The disks enter the placement groups later (`tables_due`). While members run older releases, the machine's
-    name is left for the node to record later (`update_level`).
+    name is left for the node to record later (`update_level`). The node may take an address of
+    `replaced_nodes`, which the caller removes in the same transaction.
     """
     _check_listening(listening)
     check_zone(zone)
@@ -416,13 +418,17 @@ def join_node(
     for member in views.nodes():
         if secure and member.fingerprint == fingerprint:
             raise AlreadyExists(f"node with this certificate (node {member.node})")
-        if member.host == listening.host:
+        if member.host == listening.host and member.node not in replaced_nodes:
             for port in sorted({member.port, member.bus_port} & {listening.port, listening.bus_port}):
-                raise AlreadyExists(f"node at {listening.host}:{port} (node {member.node})")
+                raise AlreadyExists(
+                    f"node at {listening.host}:{port} (node {member.node}). If that node is dead, pass "
+                    f"`--replace {member.node}` to take its place"
+                )
     draft = TransactionBuilder(views)
     node = NodeId(draft.take_ids("node", 1)[0])
     record = _node_record(node, 0, listening, zone, fingerprint, "active", level)
-    draft.put(node_key(node), replace(record, machine=_recordable_machine(views, machine)))
+    machine = machine if replaced_nodes else _recordable_machine(views, machine)  # No older member remains.
+    draft.put(node_key(node), replace(record, machine=machine))
     for number, capacity in zip(draft.take_ids("disk", len(disk_bytes)), disk_bytes, strict=True):
         draft.put(disk_key(DiskId(number)), DiskRecord(DiskId(number), node, capacity, disk_class=disk_class))
     return draft.finish(request)

@@ -67,6 +67,7 @@ from blockstore.codec.messages import (
     RecordExpiryRun,
     RecordMirrorReport,
     RegisterNodeKey,
+    ReplaceNodes,
     RevokeCredential,
     RotateCredential,
     Schedules,
@@ -94,6 +95,7 @@ from blockstore.control.handlers import (
     expiry,
     mirrors,
     nodes,
+    replacement_driver,
     rotation,
     schedules,
     settings,
@@ -226,6 +228,7 @@ class ControlDispatcher:
         surroundings: ClusterObserver,
     ) -> None:
         self._replica, self._clock, self._events, self._surroundings = replica, clock, events, surroundings
+        self._network = network
         self._context = CallContext(replica, clock, surroundings)
         self._leader_query = LeaderQuery(replica, network, clock, surroundings.live_nodes)
         self._startup = StartupDiagnosis(replica, clock, surroundings)
@@ -319,6 +322,9 @@ class ControlDispatcher:
                 self._start(call, lambda: schedules.set_backup_schedule(context, call, message))
             case NoteBackup():
                 self._start(call, lambda: schedules.note_backup(context, call, message))
+            case ReplaceNodes():
+                network = self._network
+                self._start(call, lambda: replacement_driver.replace_nodes(context, network, call, message))
             case JoinNode():
                 self._start(call, lambda: nodes.join_node(context, call, message))
             case ChangeNode():

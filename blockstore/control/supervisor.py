@@ -25,6 +25,7 @@ from blockstore.control.eviction_driver import Evictor
 from blockstore.control.liveness import LeaseGranter, LiveSet, next_failover_at, seconds_to_next_beat
 from blockstore.control.replica import Replica
 from blockstore.control.state.group_table import table_transaction, tables_due
+from blockstore.control.state.membership_audit import with_drain_event
 from blockstore.control.state.voters import VoterCandidate, VoterConfiguration, next_membership
 from blockstore.errors import BlockStoreError, NotLeader, TransactionConflict
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -290,6 +291,7 @@ class Supervisor:
                 for node in departure.retired:
                     removal = remove_node(views, node=node.node, request=replica.next_request())
                     if removal is not None:
+                        removal = with_drain_event(views, removal, node, replica.me, self._clock.wall())
                         await replica.commit_here(removal, self._deadline())
             except BlockStoreError as error:
                 self._failures.add("disk_state_update_failed", error)

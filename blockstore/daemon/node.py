@@ -21,7 +21,7 @@ from pathlib import Path
 import trio
 
 from blockstore.chunk.client import ChunkReader, NodeTable
-from blockstore.codec.disk_messages import FetchDiskDependents, RemoveDisk
+from blockstore.codec.disk_messages import FetchDiskDependents, FetchNodeDependents, RemoveDisk
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
@@ -471,8 +471,8 @@ class StorageNode:
             self._change_disks(call, self.on_add_disk, _CANNOT_ADD_TO_EMBEDDED)
         elif isinstance(call.message, RemoveDisk):
             self._change_disks(call, self.on_remove_disk, _CANNOT_REMOVE_FROM_EMBEDDED)
-        elif isinstance(call.message, FetchDiskDependents):
-            self._report_dependents(call, call.message.disk)
+        elif isinstance(call.message, FetchDiskDependents | FetchNodeDependents):
+            self._report_dependents(call, call.message)
         else:
             call.fail(unsupported_request(type(call.message).__name__))
 
@@ -490,12 +490,14 @@ class StorageNode:
         else:
             call.fail(Busy("this node is still starting"))
 
-    def _report_dependents(self, call: IncomingCall, disk: DiskId) -> None:
-        """Tell a node which of the volumes served here would lose data without its disk."""
+    def _report_dependents(
+        self, call: IncomingCall, query: FetchDiskDependents | FetchNodeDependents
+    ) -> None:
+        """Tell a node which of the volumes served here would lose data without certain disks."""
         if not authorize_call(call, ("node",)):
             return
         call.payload.release()
-        call.respond(find_dependents(self.control, self.host, disk))
+        call.respond(find_dependents(self.control, self.host, query))
 
     # --- Exchanging state with the control plane
 

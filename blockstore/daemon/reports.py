@@ -6,18 +6,17 @@ import platform
 import resource
 from pathlib import Path
 
-from blockstore.codec.disk_messages import DiskDependents
+from blockstore.codec.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Vitals
-from blockstore.control.health.disk_loss import single_out, split_dependents
+from blockstore.control.health.disk_loss import single_out, single_out_nodes, split_dependents
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.impairments import ProbeHistory
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.disk_set import DiskSet
 from blockstore.daemon.setup.node_directory import NodeFile
-from blockstore.ids import DiskId
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.interfaces import Clock
 from blockstore.runtime.machine.encryption import read_encryption
@@ -108,9 +107,15 @@ def locate_disks(control: ControlPlane) -> DiskLocations:
     return classify_disks(control.views, control.live_nodes(), control.suspect_disks())
 
 
-def find_dependents(control: ControlPlane, host: VolumeHost, disk: DiskId) -> DiskDependents:
-    """Return which of the volumes served here would lose data without the disk."""
+def find_dependents(
+    control: ControlPlane, host: VolumeHost, query: FetchDiskDependents | FetchNodeDependents
+) -> DiskDependents:
+    """Return which of the volumes served here would lose data without the disk or the nodes."""
     damaged = {other.disk: n for other in control.views.disks() if (n := control.n_damaged(other.disk))}
+    if isinstance(query, FetchNodeDependents):
+        where = single_out_nodes(locate_disks(control), query.nodes)
+        return split_dependents(control.views, host.survivals(where, damaged), 0)
+    disk = query.disk
     tolerances = host.survivals(single_out(locate_disks(control), disk), damaged)
     n_leaving = sum(dict(facts.leaving).get(disk, 0) for facts in host.repairs())
     return split_dependents(control.views, tolerances, n_leaving)

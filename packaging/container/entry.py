@@ -4,6 +4,8 @@
     start [OPTION...]      Create a node if /data has none, then run `blockstore node start` with the options.
     health                 Exit with 0 if the node is an active member of its cluster, and with 1 otherwise.
     credential NAME ROLE   Create a credential and write it to standard output.
+    credential NAME join NODE
+                           The same for a join credential with which `start` replaces the dead node NODE.
     client KEY ARG...      Run `blockstore ARG...` with a private copy of the credential file KEY.
 
 `start` is safe to interrupt and repeat. It reads these environment variables:
@@ -48,6 +50,8 @@ EXIT_USAGE = 64
 RESPONSE_SECONDS = 3.0
 POLL_SECONDS = 0.5
 RETRY_SECONDS = 10.0
+REPLACES = "Replaces: "
+"""The first line of a join credential can name a dead node, because all pods have the same environment."""
 
 
 def main() -> int:
@@ -58,6 +62,8 @@ def main() -> int:
             return check_health()
         case ["credential", name, role]:
             return print_credential(name, role)
+        case ["credential", name, "join", node]:
+            return print_credential(name, "join", node)
         case ["client", key, *arguments]:
             run_client(Path(key), arguments)
     log(str(__doc__))
@@ -126,14 +132,15 @@ def check_health() -> int:
     return 0 if response.status == 200 else 1
 
 
-def print_credential(name: str, role: str) -> int:
+def print_credential(name: str, role: str, replaced: str = "") -> int:
     """Create a credential and print it. The image has neither `cat` nor the `tar` that `kubectl cp` needs."""
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "made.pem")
         create = [COMMAND, "credential", "create", name, "--role", role, "--out", str(path)]
+        create += [f"--replace={replaced}"] if replaced else []
         code = subprocess.call(create, stdout=subprocess.DEVNULL)
         if code == 0:
-            sys.stdout.write(path.read_text())
+            sys.stdout.write((f"{REPLACES}{replaced}\n" if replaced else "") + path.read_text())
     return code
 
 
@@ -195,12 +202,12 @@ def is_cluster_reachable(peers: list[str]) -> bool:
 def join(credential: Path, arguments: list[str]) -> None:
     """Retry until the node has joined: names may resolve late, or the credential may be replaced."""
     while True:
-        content = wait_for(credential)
+        options, content = split_join_options(wait_for(credential))
         # A mounted secret belongs to root and is group-readable, but the command requires a private file.
         with tempfile.NamedTemporaryFile(suffix=".pem") as private:
             private.write(content)
             private.flush()
-            command = [COMMAND, "cluster", "join", *arguments, "--credentials", private.name]
+            command = [COMMAND, "cluster", "join", *arguments, *options, "--credentials", private.name]
             if subprocess.call(command, stdout=subprocess.DEVNULL) == 0:
                 break
         log(f"Joining with {credential} failed. Retrying in {RETRY_SECONDS:.0f} s.")
@@ -210,6 +217,14 @@ def join(credential: Path, arguments: list[str]) -> None:
         log("This node has joined the cluster.")
     except OSError:
         log(f"This node has joined. Delete the secret mounted at {credential}, which contains its key.")
+
+
+def split_join_options(content: bytes) -> tuple[list[str], bytes]:
+    """Return the options that the first line of a join credential asks for, and the credential itself."""
+    line, _, rest = content.partition(b"\n")
+    if not line.startswith(REPLACES.encode()):
+        return [], content
+    return [f"--replace={line.decode(errors='replace').removeprefix(REPLACES).strip()}"], rest
 
 
 def wait_for(credential: Path, role: str = "join") -> bytes:

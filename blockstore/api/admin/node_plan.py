@@ -69,7 +69,7 @@ def plan_node(status: Status, action: Action, node: int, successor: int = 0) -> 
             domains_text = f"{len(domains)} {policy.domain}{'' if len(domains) == 1 else 's'}"
             raise InvalidRequest(
                 f"Without node {node}, the cluster would have {domains_text}, but storage policy {text} "
-                f"needs {policy.n}. Add a node with `blockstore cluster join` first."
+                f"needs {policy.n}. {_advise(leaving, 'Add a node with `blockstore cluster join` first.')}"
             )
     n_bytes = sum(used for _, _, used, _ in leaving.disks)
     free_bytes = sum(capacity - used for member in remaining for _, capacity, used, _ in member.disks)
@@ -95,6 +95,7 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
     needed = {"", *(policy.disk_class for policy in policies)}
     affected = sorted(name for name in needed if _disks_of_class(leaving, name))
     receivers: set[int] = set()
+    advice = _advise(leaving, "Add such disks first.")
     for disk_class in affected:
         others = [
             (member, disk, capacity - used)
@@ -105,7 +106,7 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
         scope = describe_class(disk_class)
         if not others:
             raise InvalidRequest(
-                f"Without node {leaving.node}, no usable disk {scope} would remain. Add such disks first."
+                f"Without node {leaving.node}, no usable disk {scope} would remain. {advice}"
             )
         for policy in (policy for policy in policies if policy.disk_class == disk_class):
             units = {
@@ -115,7 +116,7 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
                 raise InvalidRequest(
                     f"Without node {leaving.node}, the cluster would have "
                     f"{describe_domains(policy, len(units), has_classes=True)}, but storage policy {policy} "
-                    f"needs {policy.n}. Add such disks first."
+                    f"needs {policy.n}. {advice}"
                 )
         n_bytes = sum(used for _, _, used, _ in _disks_of_class(leaving, disk_class))
         if n_bytes > (free_bytes := sum(free for _, _, free in others)):
@@ -125,6 +126,13 @@ def _check_classes(status: Status, leaving: NodeStatus, remaining: list[NodeStat
             )
         receivers.update(member.node for member, _, _ in others)
     return [member for member in remaining if member.node in receivers or not affected]
+
+
+def _advise(leaving: NodeStatus, if_running: str) -> str:
+    """Return what to do if the cluster cannot spare the node."""
+    if leaving.live:
+        return if_running
+    return f"If the node is dead, replace it with `blockstore cluster join --replace {leaving.node}`."
 
 
 def _disks_of_class(node: NodeStatus, disk_class: str) -> list[tuple[DiskId, int, int, str]]:

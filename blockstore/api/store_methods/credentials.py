@@ -9,10 +9,11 @@ from blockstore.api.store_methods.base import StoreBase
 from blockstore.client import access_keys
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.feature_level import LEVEL_WITH_MACHINES, LEVEL_WITH_MIRRORS
+from blockstore.codec.feature_level import LEVEL_WITH_MACHINES, LEVEL_WITH_MIRRORS, LEVEL_WITH_REPLACEMENT
 from blockstore.codec.messages import (
     CreateCredential,
     CredentialView,
+    FetchView,
     ListCredentials,
     RevokeCredential,
 )
@@ -20,6 +21,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     InvalidRequest,
 )
+from blockstore.ids import NodeId
 
 
 class CredentialMethods(StoreBase):
@@ -33,6 +35,7 @@ class CredentialMethods(StoreBase):
         *,
         hosts: Sequence[str] = (),
         nodes: int = 1,
+        replace: Sequence[int | str] = (),
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> CredentialView:
         """Create a credential and write it to a PEM file.
@@ -50,9 +53,12 @@ class CredentialMethods(StoreBase):
             hosts: The host names and addresses of an NBD gateway that will present this credential as its TLS
                 certificate.
             nodes: The number of nodes that a `"join"` credential admits, all on one machine. At most 64.
+            replace: The IDs of the nodes, or the name of the machine, that a `"join"` credential may replace
+                with `cluster join --replace`.
 
         Raises:
             InvalidRequest: The store does not use credentials, or an argument is invalid.
+            NotFound: A node or machine in `replace` does not exist.
         """
         from blockstore.client import credentials  # Slow to import and rarely needed.
         from blockstore.control.credentials import check_join_nodes
@@ -75,6 +81,7 @@ class CredentialMethods(StoreBase):
             )
         if role == "mirror":
             await self._cluster.require_level(LEVEL_WITH_MIRRORS, "the role mirror", timeout)
+        replaces = await self._fetch_replaced_nodes(role, replace, timeout) if replace else ()
         node_fingerprint = ""
         further: list[str] = []
         if role != "join":
@@ -88,7 +95,7 @@ class CredentialMethods(StoreBase):
                 lambda: credentials.issue_for_joining(issuer_path, name, file_path, nodes)
             )
         message = CreateCredential(
-            name, role, fingerprint, self._cluster.next_request(), node_fingerprint, tuple(further)
+            name, role, fingerprint, self._cluster.next_request(), node_fingerprint, tuple(further), replaces
         )
         try:
             if role in ("edit", "join"):  # An older node would report an unknown role.
@@ -99,6 +106,24 @@ class CredentialMethods(StoreBase):
             os.unlink(file_path)
             raise
         return CredentialView(name, role, fingerprint, False)
+
+    async def _fetch_replaced_nodes(
+        self, role: str, targets: Sequence[int | str], timeout: TimeLimit
+    ) -> tuple[NodeId, ...]:
+        """Return the IDs of the nodes that a new join credential may replace."""
+        from blockstore.control.node_selection import select_nodes
+
+        if isinstance(targets, str | bytes | int):
+            raise InvalidRequest(f"replace must be a list. Pass [{targets!r}].")
+        if role != "join":
+            raise InvalidRequest("Only a credential with the role 'join' names nodes to replace.")
+        view = await self._control(FetchView(), timeout)
+        if view.level < LEVEL_WITH_REPLACEMENT:
+            raise InvalidRequest(
+                "A node runs an older release that does not support join credentials that replace nodes. "
+                "Upgrade all remaining nodes, and join with an admin credential."
+            )
+        return tuple(node.node for node in select_nodes(view.nodes, targets))
 
     async def create_access_key(
         self,

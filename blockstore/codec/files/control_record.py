@@ -178,6 +178,13 @@ class ExtendedKeyRecord(RotatedCredentialRecord, frozen=True, tag=46):
     sealed: tuple[tuple[str, bytes], ...] = ()  # Fingerprints and their secrets (`codec/sealed_secret.py`).
 
 
+class ReplacementGrantRecord(_Record, frozen=True, tag=48):
+    """Key `replacement-grant/<name>`: the nodes that a join credential may replace. Written from level 6."""
+
+    fingerprint: str  # A later credential of the same name has another.
+    nodes: tuple[NodeId, ...]
+
+
 class CounterRecord(_Record, frozen=True, tag=8):
     """Key `counter/<what>`: the next ID to allocate."""
 
@@ -434,6 +441,7 @@ ControlRecord = (
     | EvictionRecord
     | RotatedCredentialRecord
     | ExtendedKeyRecord
+    | ReplacementGrantRecord
     | NodeKeyRecord
     | AuditRecord
     | AuditMarkRecord

@@ -15,7 +15,7 @@ from blockstore.codec.messages import (
     Ok,
     RevokeCredential,
 )
-from blockstore.control import credentials
+from blockstore.control import credentials, replacement
 from blockstore.control.admission import decide_admission
 from blockstore.control.credentials import JOIN
 from blockstore.control.handlers.context import CallContext, Response
@@ -26,7 +26,7 @@ from blockstore.runtime.interfaces import IncomingCall
 async def create_credential(context: CallContext, call: IncomingCall, message: CreateCredential) -> Response:
     """Register the certificate of a new credential."""
 
-    def build() -> Transaction:
+    def register() -> Transaction:
         if message.role == JOIN:
             return credentials.create_join_credential(context.replica.views, message, context.clock.wall())
         return credentials.create_credential(
@@ -37,7 +37,13 @@ async def create_credential(context: CallContext, call: IncomingCall, message: C
             request=message.request,
         )
 
-    event = audit_event(context, call, "credential-created", subject=message.name, detail=message.role)
+    def build() -> Transaction:
+        return replacement.with_grant(context.replica.views, register(), message)
+
+    detail = message.role
+    if message.replaces:
+        detail += f" (for replacing {replacement.describe_nodes(message.replaces)})"
+    event = audit_event(context, call, "credential-created", subject=message.name, detail=detail)
     if await submit_change(context, call, message.request, build, event):
         context.surroundings.event(
             "credential-created", f"Credential {message.name!r} was created with the role {message.role}."

@@ -56,6 +56,10 @@ class ClusterObserver(Protocol):
         """Return True if the node is live, or if this process started too recently to know."""
         ...
 
+    def missed_seconds(self, node: NodeId) -> float:
+        """Return how long neither this node nor any peer has heard from `node`."""
+        ...
+
     def is_in_doubt(self) -> bool:
         """Return True if a node has just fallen silent here and peers may not have noticed yet."""
         ...

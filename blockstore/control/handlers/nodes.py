@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from blockstore.codec.files.control_record import CredentialRecord, Transaction
+from collections.abc import Callable, Collection, Mapping
+
+from blockstore.codec.files.control_record import AuditRecord, CredentialRecord, NodeRecord, Transaction
 from blockstore.codec.messages import (
     ChangeDiskClass,
     ChangeMachine,
@@ -12,15 +14,19 @@ from blockstore.codec.messages import (
     JoinResponse,
     Ok,
 )
-from blockstore.control import commands, credentials, decommission, disk_classes
+from blockstore.control import commands, credentials, decommission, disk_classes, replacement
 from blockstore.control.commands import NodeEndpoints
 from blockstore.control.credentials import JOIN
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.health.assessment import check_removal
 from blockstore.control.health.safety import NodeReport
+from blockstore.control.health.summary import format_volume_names
 from blockstore.control.state.class_guard import check_classes_remain
+from blockstore.control.state.membership_audit import describe_location, with_membership_events
+from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
+from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.policy import DEFAULT_CLASS, normalize_class
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.net.tls import fingerprint_of
@@ -29,8 +35,16 @@ GONE = "gone"
 """The requested state that removes a node's record."""
 
 
-async def join_node(context: CallContext, call: IncomingCall, message: JoinNode) -> Response:
-    """Add a node to the cluster and respond with its IDs and a snapshot of the state."""
+async def join_node(
+    context: CallContext,
+    call: IncomingCall,
+    message: JoinNode,
+    approve_removals: Callable[[], Mapping[NodeId, AuditRecord]] = dict,
+) -> Response:
+    """Add a node to the cluster and respond with its IDs and a snapshot of the state.
+
+    `approve_removals` returns the nodes that the same transaction removes, each with its audit event.
+    """
     views = context.replica.views
     fingerprint = ""
     if message.certificate:
@@ -59,6 +73,7 @@ async def join_node(context: CallContext, call: IncomingCall, message: JoinNode)
         existing = views.node_by_fingerprint(fingerprint) if fingerprint else None
         if existing is not None and existing.incarnation == 0:
             return None  # a retry after a lost response: the node has not started yet
+        removals = approve_removals()
         joining = commands.join_node(
             views,
             listening=listening,
@@ -69,7 +84,12 @@ async def join_node(context: CallContext, call: IncomingCall, message: JoinNode)
             level=message.level,
             machine=message.machine,
             disk_class=message.disk_class,
+            replaced_nodes=removals,
         )
+        location = describe_location(message.host, message.port, message.machine)
+        event = audit_event(context, call, "node-joined", subject=str(views.next_id("node")), detail=location)
+        joining = replacement.with_removals(views, joining, removals)
+        joining = with_membership_events(views, joining, *removals.values(), event)
         if credential is None:
             return joining
         return credentials.consume_join_credential(views, credential, joining, fingerprint)
@@ -110,7 +130,7 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
     if message.state not in (*decommission.NODE_STATES, GONE):
         raise InvalidRequest(f"{message.state!r} is not a valid node state.")
 
-    def build() -> Transaction | None:
+    def build_change() -> Transaction | None:
         if message.state != GONE:
             return decommission.change_node(views, node=node, state=message.state, request=message.request)
         if views.node(node) is None:
@@ -135,11 +155,40 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
             check_removal(views, observed.safety(views), node)
         return decommission.remove_node(views, node=node, request=message.request)
 
+    def build() -> Transaction | None:
+        change = build_change()
+        return change and with_membership_events(views, change, _change_event(context, call, message))
+
     if await submit_change(context, call, message.request, build):
         context.surroundings.event(
             "node-changed", f"The state of node {node} was set to {message.state!r} by {call.peer}."
         )
     return Ok(), ()
+
+
+def _change_event(context: CallContext, call: IncomingCall, message: ChangeNode) -> AuditRecord:
+    views, node = context.replica.views, message.node
+    record, how = views.node(node), "was removed"
+    if message.state != GONE or record is None:
+        return audit_event(context, call, "node-state", subject=str(node), detail=message.state)
+    if message.accept_loss:
+        safety = context.surroundings.observed().safety(views)
+        how += describe_accepted_loss(views, {*safety.only_on(node), *safety.unknown, *safety.unread})
+    return removal_event(context, call, "node-removed", record, how)
+
+
+def removal_event(
+    context: CallContext, call: IncomingCall, code: str, record: NodeRecord, how: str
+) -> AuditRecord:
+    """Return the audit event for a node that leaves the cluster. `how` continues the sentence."""
+    location = describe_location(record.host, record.port, record.machine)
+    return audit_event(context, call, code, subject=str(record.node), detail=f"{location} {how}")
+
+
+def describe_accepted_loss(views: Views, volumes: Collection[VolumeId]) -> str:
+    """Return the part of an audit event that records `--accept-loss` and the volumes that may lose data."""
+    effect = f"giving up data in {format_volume_names(views, volumes)}" if volumes else "no data was at risk"
+    return f" using --accept-loss ({effect})"
 
 
 async def change_zone(context: CallContext, call: IncomingCall, message: ChangeZone) -> Response:

@@ -338,7 +338,8 @@ def _node_down(views: Views, node: NodeRecord, observed: ClusterObservation, mar
             )
             + _describe_margin(margin),
             shortage if n_left and shortage else progress,
-            f"Restart the node, or remove it with `blockstore node remove {node.node}`.",
+            f"Restart the node, replace it with `blockstore cluster join --replace {node.node}`, or remove "
+            f"it with `blockstore node remove {node.node}`.",
             subject=str(node.node),
         )
     rebuild_note = (
@@ -374,7 +375,8 @@ def _machine_down(views: Views, name: str, observed: ClusterObservation, margin:
         "Chunks with a fragment on this machine have reduced redundancy until they are rebuilt."
         + _describe_margin(margin),
         f"{progress} {_describe_shortage(views, observed)}".rstrip(),
-        "Restart the machine and its nodes, or remove each node with `blockstore node remove`.",
+        "Restart the machine and its nodes, replace it with `blockstore cluster join --replace`, or remove "
+        "each node with `blockstore node remove`.",
         subject=name,
     )
 

@@ -70,8 +70,8 @@ def advise_on_suspect_disk(views: Views, disk: DiskId) -> str:
 def _advise_replacement(views: Views, record: DiskRecord) -> str:
     """Return what to do if a node's last disk is dead, as a phrase."""
     return (
-        f"replace the node: stop it, run `blockstore node remove {record.node}`, and join a new disk with "
-        "`blockstore cluster join`"
+        f"replace the node: stop it, and join a new disk with `blockstore cluster join --replace "
+        f"{record.node}`"
         if len(views.nodes()) > 1
         else "restore the data from a backup"
     )

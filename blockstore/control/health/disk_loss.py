@@ -1,4 +1,4 @@
-"""Which volumes lose data if a missing or failing disk is given up.
+"""Which volumes lose data if a missing or failing disk is given up, or if dead nodes are replaced.
 
 Each node answers for the volumes that it serves, from their chunk tables. As for the removal of a node,
 fragments on offline nodes count, and those on other missing, failing or unverified disks do not. A volume
@@ -8,7 +8,7 @@ I/O.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
 from blockstore.codec.disk_messages import DiskDependents
@@ -46,6 +46,20 @@ def single_out(where: DiskLocations, disk: DiskId) -> DiskLocations:
     return DiskLocations(without_disk(where.nodes), where.zones, without_disk(where.silent), failing)
 
 
+def single_out_nodes(where: DiskLocations, nodes: Collection[NodeId]) -> DiskLocations:
+    """Return locations in which all disks of the nodes are failing disks of one node.
+
+    Unlike in `single_out`, other offline nodes are not relied on, because they may have died with these.
+    """
+    available = {disk: node for disk, node in where.nodes.items() if node not in nodes}
+    failing = {
+        disk: _NO_NODE if node in nodes else node
+        for disk, node in {**where.nodes, **where.silent, **where.suspect}.items()
+        if disk not in available
+    }
+    return DiskLocations(available, where.zones, {}, failing)
+
+
 def split_dependents(
     views: Views, tolerances: Iterable[tuple[tuple[VolumeId, ...], FaultTolerance]], n_leaving: int
 ) -> DiskDependents:
@@ -59,6 +73,13 @@ def split_dependents(
 def assess_disk_loss(
     views: Views, where: DiskLocations, disk: DiskId, answers: Mapping[NodeId, DiskDependents]
 ) -> DiskLoss:
+    """Return what giving up the disk would lose."""
+    return assess_loss(views, single_out(where, disk), answers)
+
+
+def assess_loss(
+    views: Views, singled_out: DiskLocations, answers: Mapping[NodeId, DiskDependents]
+) -> DiskLoss:
     """Combine the nodes' answers. Those from a former owner or about another set of disks are ignored."""
     losing, known, digest = set[VolumeId](), set[VolumeId](), members_digest(views)
     for node, answer in answers.items():
@@ -66,7 +87,7 @@ def assess_disk_loss(
             owned = {volume.volume for volume in views.volumes_of(node)}
             losing |= owned.intersection(answer.dependent)
             known |= owned.intersection(answer.independent)
-    unknown, singled_out = set[VolumeId](), single_out(where, disk)
+    unknown = set[VolumeId]()
     for volume in views.volumes():
         is_written = volume.root is not None or bool(volume.journal)
         if is_written and volume.volume not in known:

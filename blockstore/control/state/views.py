@@ -42,6 +42,7 @@ from blockstore.codec.files.control_record import (
     PairingRecord,
     PeerRecord,
     PolicyRecord,
+    ReplacementGrantRecord,
     ScheduleRecord,
     SettingsBaseRecord,
     SiteRecord,
@@ -130,6 +131,10 @@ def name_key(name: str) -> str:
 
 def credential_key(name: str) -> str:
     return f"credential/{name}"
+
+
+def replacement_grant_key(name: str) -> str:
+    return f"replacement-grant/{name}"
 
 
 def next_key_key(node: NodeId) -> str:
@@ -374,6 +379,9 @@ class Views:
     def next_key(self, node: NodeId) -> NodeKeyRecord | None:
         """Return the keys that a node is about to switch to, or None."""
         return self._find(next_key_key(node), NodeKeyRecord)
+
+    def replacement_grant(self, name: str) -> ReplacementGrantRecord | None:
+        return self._find(replacement_grant_key(name), ReplacementGrantRecord)
 
     def audit_mark(self, volume: VolumeId) -> AuditMarkRecord | None:
         """Return the position up to which a volume's journal is in the audit trail, or None."""

@@ -7,13 +7,15 @@ Other nodes know a node only by its advertised address. Without the checks, a no
 from __future__ import annotations
 
 import secrets
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 import trio
 
 from blockstore.codec import credential
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES
+from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_REPLACEMENT
 from blockstore.codec.frame import FrameWire
+from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     FetchView,
     FetchVitals,
@@ -21,21 +23,25 @@ from blockstore.codec.messages import (
     JoinNode,
     JoinResponse,
     NodeView,
+    ReplaceNodes,
     View,
     Vitals,
 )
 from blockstore.config import OPERATION_SECONDS
+from blockstore.control.replacement import still_running
 from blockstore.daemon.setup.node_directory import NodeEndpoint
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import (
     BlockStoreError,
     Busy,
     ConnectionLost,
+    DeadlineExceeded,
     InvalidRequest,
     PermissionDenied,
     ProtocolViolation,
     Unavailable,
 )
+from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Address, Network, RpcChannel
 from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.reachability import TOKEN_BYTES, serve_token
@@ -50,6 +56,7 @@ PROBE_SECONDS = 3.0
 PROBE_PAUSE_SECONDS = 0.2
 START_SECONDS = 20.0
 """The timeout for probing a node that is still starting on a busy machine."""
+_SILENCE = (ConnectionLost, DeadlineExceeded)
 
 
 def new_probe_token() -> bytes:
@@ -73,15 +80,18 @@ async def join(
     clock = RealClock()
     network = _open_network(clock, bundle)
     deadline = clock.now() + OPERATION_SECONDS
-    last_error: BlockStoreError = Unavailable("no node was contacted")
+    last_error: BlockStoreError = ConnectionLost("no node was contacted")
+    seeds = [seed for seed in seeds if seed != (request.host, request.port)] or seeds
     async with network, serve_token(bound.host, (bound.port, bound.bus_port), request.probe_token):
         while clock.now() < deadline:
             for host, port in seeds:
-                connection = network.channel(Address(host, port))
+                connection: RpcChannel = network.channel(Address(host, port))
                 try:
                     await _check_all_reachable(network, connection, (request.host, request.port), clock)
                     if request.disk_class:
                         await _check_supports_classes(connection, clock)
+                    if isinstance(request, ReplaceNodes):
+                        connection = await _connect_to_leader(network, connection, clock)
                     response = await connection.call(request, (), clock.now() + CALL_SECONDS)
                 except BlockStoreError as error:
                     if code_of(error) is ErrorCode.CREDENTIALS_REQUIRED:
@@ -90,7 +100,8 @@ async def join(
                         raise refused from error
                     if not error.retry:
                         raise
-                    last_error = error
+                    if isinstance(last_error, _SILENCE) or not isinstance(error, _SILENCE):
+                        last_error = error  # A dead seed must not hide the reason that another one gave.
                     continue
                 if not isinstance(response.message, JoinResponse):
                     raise ProtocolViolation(
@@ -120,6 +131,52 @@ async def fetch_view(seeds: Sequence[tuple[str, int]], bundle: credential.Bundle
             except BlockStoreError as error:
                 last_error = error
     raise last_error
+
+
+async def prepare_replacement(
+    seeds: Sequence[tuple[str, int]], bundle: credential.Bundle | None, old: Collection[NodeId]
+) -> list[tuple[str, int]]:
+    """Return the addresses of the live nodes, because `seeds` may include the dead ones.
+
+    Raises:
+        InvalidRequest: An old node responds to this machine, although the cluster may not hear it.
+    """
+    view, clock = await fetch_view(seeds, bundle), RealClock()
+    running: list[NodeId] = []
+
+    async def probe(node: NodeView) -> None:
+        address = Address(node.host, node.port, "", "", view.cluster_id, node.node, node.fingerprint)
+        with suppress(BlockStoreError):
+            await network.channel(address).call(FetchVitals(), (), clock.now() + PROBE_SECONDS)
+            running.append(node.node)
+
+    async with _open_network(clock, bundle) as network, trio.open_nursery() as nursery:
+        for node in view.nodes:
+            if node.node in old:
+                nursery.start_soon(probe, node)
+    if running:
+        raise still_running(min(running))
+    return [(node.host, node.port) for node in view.nodes if node.live and node.node not in old] or [*seeds]
+
+
+async def _connect_to_leader(network: Network, connection: RpcChannel, clock: RealClock) -> RpcChannel:
+    """Return a channel to the leader, which alone decides on replacements."""
+    view = await _fetch_view_at(connection, clock)
+    leader = next((node for node in view.nodes if node.node == view.leader and node.live), None)
+    if leader is None:
+        raise Unavailable("the control plane has no leader, and needs a majority of its voters to elect one")
+    channel = network.channel(Address(leader.host, leader.port, "", "", view.cluster_id, leader.node))
+    if (await _fetch_view_at(channel, clock)).own_level < LEVEL_WITH_REPLACEMENT:
+        raise InvalidRequest(
+            f"The older release on node {leader.node} does not support replacing nodes. Upgrade all "
+            "remaining nodes first."
+        )
+    return channel
+
+
+async def _fetch_view_at(connection: RpcChannel, clock: RealClock) -> View:
+    request = FetchView()
+    return check_response(request, (await connection.call(request, (), clock.now() + CALL_SECONDS)).message)
 
 
 def _open_network(clock: RealClock, bundle: credential.Bundle | None) -> RealNetwork:

@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain, count
 from pathlib import Path
 
 from blockstore.codec import credential
@@ -28,6 +29,7 @@ from blockstore.daemon.setup.node_directory import (
     path_exists,
 )
 from blockstore.daemon.setup.pending_node import PendingNode
+from blockstore.daemon.setup.replacement_plan import ReplacementPlan, plan_replacement
 from blockstore.error_codes import describe
 from blockstore.errors import AddressInUse, BlockStoreError, InvalidRequest
 from blockstore.ids import NodeId
@@ -93,19 +95,19 @@ def join_per_disk(
     machine: str,
     on_joined: Callable[[DiskNode], None] = lambda node: None,
     disk_class: str = "",
+    replacing: ReplacementPlan | None = None,
+    accept_loss: bool = False,
 ) -> list[DiskNode]:
     """Create a node in `parent` for each disk that has none there, and return the nodes of all the disks.
+
+    The first join removes all nodes of `replacing`, and the new nodes prefer their ports.
 
     Raises:
         InvalidRequest: A disk is listed twice, or the credential admits too few nodes. Nothing was changed.
     """
     _check_disks(parent, disks)
     siblings = _read_nodes(parent)
-    owners = {
-        (path / location.directory).resolve(): path
-        for path, node_file in siblings.items()
-        for location in node_file.disks
-    }
+    owners = _find_owners(siblings)
     new_disks = [disk for disk in disks if disk.resolve() not in owners]
     for disk in disks:
         if disk not in new_disks:
@@ -114,12 +116,14 @@ def join_per_disk(
     for disk in new_disks:
         PendingNode(parent / names[disk], [disk]).check()
     certificates = _unused_certificates(credentials, siblings, len(new_disks)) if new_disks else []
+    old_ports = () if replacing is None else replacing.ports
     for disk in sorted(new_disks, key=lambda disk: not NodeDirectory(parent / names[disk]).is_begun()):
-        directory, chosen = parent / names[disk], _find_free_addresses(addresses, siblings)
+        directory, chosen = parent / names[disk], _find_free_addresses(addresses, siblings, old_ports)
         setup.join_cluster(
             directory, store=store, credentials=credentials, listen=chosen.listen, bus_port=chosen.bus_port,
             disks=[disk], zone=zone, advertise=chosen.advertise, metrics=chosen.metrics, machine=machine,
-            certificate_index=certificates.pop(0), disk_class=disk_class,
+            certificate_index=certificates.pop(0), disk_class=disk_class, replacing=replacing,
+            accept_loss=accept_loss,
         )  # fmt: skip
         siblings[directory], owners[disk.resolve()] = NodeDirectory(directory).read(), directory
         on_joined(_disk_node(disk, directory, siblings[directory], is_new=True))
@@ -128,6 +132,28 @@ def join_per_disk(
         _disk_node(disk, directory, siblings[directory], is_new=disk in new_disks)
         for disk, directory in directories.items()
     ]
+
+
+def fetch_replacement_plan(
+    parent: Path, targets: Sequence[str], disks: Sequence[Path], *, store: str, credentials: Path | None
+) -> ReplacementPlan:
+    """Return the plan for replacing the named nodes or machines with nodes for `disks`."""
+    _check_disks(parent, disks)
+    siblings = _read_nodes(parent)
+    owners = _find_owners(siblings)
+    joined = {disk: NodeDirectory(owners[disk.resolve()]) for disk in disks if disk.resolve() in owners}
+    for disk, directory in joined.items():
+        _check_joined(disk, directory, store)
+    if joined:  # The join credential may be used up.
+        view = setup.fetch_view_as_node(next(iter(joined.values())), store)
+    else:
+        view = setup.fetch_view_for_joining(store, credentials)
+    directories = [NodeDirectory(parent / name) for name in sorted(list_names(parent))]
+    own = [node_file.node for node_file in siblings.values() if node_file.cluster == view.cluster_id]
+    plan = plan_replacement(view, targets, directories, own, is_repeated=bool(joined))
+    if plan.nodes and len(joined) == len(disks):
+        raise InvalidRequest(f"Replacing node {plan.nodes[0]} needs a --disk that has no node yet.")
+    return plan
 
 
 def fetch_sibling(parent: Path, store: str) -> NodeView | None:
@@ -205,8 +231,8 @@ def _check_joined(disk: Path, directory: NodeDirectory, store: str) -> None:
         raise InvalidRequest(f"{subject}, which is not a member of this cluster. {if_removed}")
     if not path_exists(disk / SUPERBLOCK_NAME):
         raise InvalidRequest(
-            f"{subject}, but does not contain its data. Mount the disk. If you replaced it, run `blockstore "
-            f"node start {directory.path} --accept-empty-disks` once."
+            f"{subject}, but does not contain its data. Mount the disk. If it is dead, stop the node, move "
+            f"{directory.path} away, and run this command with `--replace {node_file.node}`."
         )
 
 
@@ -214,6 +240,15 @@ def _read_nodes(parent: Path) -> dict[Path, NodeFile]:
     """Return the complete nodes in the subdirectories of `parent`."""
     directories = (NodeDirectory(parent / name) for name in sorted(list_names(parent)))
     return {directory.path: directory.read() for directory in directories if directory.exists()}
+
+
+def _find_owners(siblings: Mapping[Path, NodeFile]) -> dict[Path, Path]:
+    """Map the resolved path of each disk to the directory of its node."""
+    return {
+        (path / location.directory).resolve(): path
+        for path, node_file in siblings.items()
+        for location in node_file.disks
+    }
 
 
 def _unused_certificates(credentials: Path | None, siblings: Collection[Path], n_nodes: int) -> list[int]:
@@ -233,14 +268,20 @@ def _unused_certificates(credentials: Path | None, siblings: Collection[Path], n
     return unused
 
 
-def _find_free_addresses(first: NodeAddresses, siblings: Mapping[Path, NodeFile]) -> NodeAddresses:
-    """Return the first addresses that neither a sibling, which may be stopped, nor another program uses."""
+def _find_free_addresses(
+    first: NodeAddresses, siblings: Mapping[Path, NodeFile], preferred_ports: Sequence[int]
+) -> NodeAddresses:
+    """Return the first addresses that neither a sibling, which may be stopped, nor another program uses.
+
+    The advertised `preferred_ports` are tried first, if they are in the sequence that starts at `first`.
+    """
     taken = {port for file in siblings.values() for port in (file.bound.port, file.bound.bus_port)}
     taken |= {read_metrics(NodeDirectory(path))[1] for path in siblings}
-    offset = 0
+    distances = (port - parse_listen(first.advertise or first.listen)[1] for port in preferred_ports)
+    preferred = (offset for offset in distances if offset >= 0 and offset % PORT_STEP == 0)
+    offsets = chain(preferred, count(0, PORT_STEP))
     while True:
-        candidate = first.shifted(offset)
-        offset += PORT_STEP
+        candidate = first.shifted(next(offsets))
         bound = candidate.bound_ports()
         if taken.isdisjoint(port for _, port in bound):
             try:

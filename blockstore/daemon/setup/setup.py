@@ -20,13 +20,14 @@ from pathlib import Path
 from typing import Literal
 
 import trio
+from msgspec.structs import asdict
 
 from blockstore.codec import credential
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import ClusterRecord, CredentialRecord, NodeRecord
 from blockstore.codec.grant import KEY_BYTES
 from blockstore.codec.join_credential import read_for_joining
-from blockstore.codec.messages import JoinNode, View
+from blockstore.codec.messages import JoinNode, ReplaceNodes, View
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
 from blockstore.control.commands import check_machine
 from blockstore.daemon.setup import joining
@@ -48,6 +49,7 @@ from blockstore.daemon.setup.node_directory import (
     parse_listen,
 )
 from blockstore.daemon.setup.pending_node import PendingNode
+from blockstore.daemon.setup.replacement_plan import ReplacementPlan, delete_plan, plan_replacement, save_plan
 from blockstore.errors import (
     AddressInUse,
     AlreadyExists,
@@ -213,12 +215,15 @@ def join_cluster(
     machine: str = "",
     certificate_index: int = 0,
     disk_class: str = "",
+    replacing: ReplacementPlan | None = None,
+    accept_loss: bool = False,
 ) -> NodeId:
     """Create a node in an empty or missing directory and join it to the cluster at `store`.
 
     Repeating the call after an interruption or a timeout creates the same node. `credentials` must have the
     role `join` or `admin`. See `init_cluster` for `advertise`, `metrics`, `machine` and `disk_class`.
-    `certificate_index` selects one of the node certificates in a join credential.
+    `certificate_index` selects one of the node certificates in a join credential. The cluster removes the
+    nodes of `replacing` atomically with the join. With `accept_loss`, it does so even if that loses data.
 
     Both this machine and the cluster test the node's ports first, because the cluster would otherwise wait
     forever for an unreachable node.
@@ -237,6 +242,8 @@ def join_cluster(
     check_metrics(metrics_at := parse_metrics(metrics), bound)
     if machine:
         check_machine(machine)
+    if replacing is not None:
+        seeds = trio.run(joining.prepare_replacement, seeds, client_bundle, replacing.nodes)
     for port in (bound.port, bound.bus_port):
         try_to_listen(bound.host, port)
     with PendingNode(directory, disks) as setup:
@@ -259,6 +266,9 @@ def join_cluster(
             machine,
             disk_class,
         )
+        if replacing is not None:
+            save_plan(setup.node, replacing)
+            request = ReplaceNodes(**asdict(request), replaces=replacing.nodes, accept_loss=accept_loss)
         setup.keep()
         try:
             joined, snapshot = trio.run(joining.join, seeds, client_bundle, request, bound)
@@ -278,7 +288,29 @@ def join_cluster(
                 advertised.bus_port, zone, setup.disk_locations(joined.disks),
             ).at(advertised, bound)
         )  # fmt: skip
+        if replacing is not None:
+            delete_plan(setup.node)
     return joined.node
+
+
+def fetch_replacement_plan(
+    directory: Path, targets: Sequence[str], *, store: str, credentials: Path | None
+) -> ReplacementPlan:
+    """Return the plan for replacing the named nodes or machines with a node in `directory`."""
+    node = NodeDirectory(directory)
+    if node.exists():
+        occupied = AlreadyExists(f"node in {directory} (node {node.read().node})")
+        occupied.next_step = (
+            "If that is the node to replace, stop it and move its files away. If it is the new one, start it."
+        )
+        raise occupied
+    return plan_replacement(fetch_view_for_joining(store, credentials), targets, [node])
+
+
+def fetch_view_for_joining(store: str, credentials: Path | None) -> View:
+    """Return the view of the cluster at `store`, using the credential of a join."""
+    bundle = _read_credentials(credentials, 0)[0] if credentials else None
+    return trio.run(joining.fetch_view, _seeds(store), bundle)
 
 
 def fetch_view_as_node(node: NodeDirectory, store: str) -> View:

@@ -31,6 +31,13 @@ from blockstore_cli.cluster.machines import (
 from blockstore_cli.cluster.mirror_report import format_mirror_table, mirrors_report
 from blockstore_cli.cluster.node_report import format_node_table, node_status_report
 from blockstore_cli.cluster.rebalancing import describe_rebalancing, rebalancing_report
+from blockstore_cli.cluster.replacement import (
+    accept_loss_option,
+    confirm_loss,
+    replace_option,
+    report_replaced,
+    take_over_location,
+)
 from blockstore_cli.cluster.scrub import scrub
 from blockstore_cli.cluster.space import classes_report, format_class_table
 from blockstore_cli.cluster.upgrade_check import upgrade_check
@@ -168,6 +175,7 @@ def init(
         "blockstore cluster join /var/lib/blockstore --store tcp://10.0.0.1:7440 --listen 10.0.0.2:7440",
         "blockstore cluster join /srv/node --store tcp://node-1:7440 --credentials node-2.pem",
         "blockstore cluster join /srv/nodes --per-disk --disk /mnt/a --disk /mnt/b --listen 10.0.0.2:7440",
+        "blockstore cluster join /var/lib/blockstore --replace 3 --listen 10.0.0.3:7440",
     ),
 )
 @click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
@@ -206,7 +214,9 @@ def init(
 @_metrics_option
 @machine_option
 @class_option
-@yes_option
+@replace_option
+@accept_loss_option
+@click.option("--yes", is_flag=True, help="Do not ask before using a shared file system or accepting a loss.")
 def join(
     directory: Path,
     listen: str,
@@ -218,6 +228,8 @@ def join(
     machine: str,
     disk_class: str,
     is_per_disk: bool,
+    targets: tuple[str, ...],
+    accept_loss: bool,
     yes: bool,
 ) -> None:
     """Add this machine to a cluster as a new node.
@@ -229,20 +241,37 @@ def join(
     A node uses little more than one core. To use all of a machine's disks at full speed, pass --per-disk,
     with a join credential that was created with `--nodes N`. Disks that already have a node in DIRECTORY are
     skipped, so you can repeat the command after an interruption or with another disk.
+
+    With --replace, the new nodes may use the addresses of the old ones, and take their machine name and zone.
+    The command refuses while an old node is running or has the last copy of some data. A join credential must
+    have been created with the same --replace option.
     """
+    if accept_loss and not targets:
+        raise click.UsageError("--accept-loss requires --replace.")
     location = settings().cluster()
     store = "tcp://" + ",".join(f"{seed.host}:{seed.port}" for seed in location.seeds)
     credentials = Path(location.credentials) if location.credentials else None
     confirm_disks(disks, directory, yes)
+    plan, levels = None, parse_zone_levels(zone)
+    if targets and is_per_disk:
+        plan = per_disk.fetch_replacement_plan(
+            directory, targets, disks, store=store, credentials=credentials
+        )
+    elif targets:
+        plan = setup.fetch_replacement_plan(directory, targets, store=store, credentials=credentials)
+    if plan is not None and plan.nodes:
+        machine, levels = take_over_location(plan, machine, levels)
+        if accept_loss:
+            confirm_loss(plan, yes)
     if is_per_disk:
-        machine, levels = inherit_location(directory, store, machine, parse_zone_levels(zone))
+        machine, levels = inherit_location(directory, store, machine, levels)
         nodes = per_disk.join_per_disk(
             directory, store=store, credentials=credentials, disks=disks, zone=levels,
             addresses=per_disk.NodeAddresses(listen, advertise, bus_port, metrics), machine=machine,
-            on_joined=print_joined, disk_class=disk_class,
+            on_joined=print_joined, disk_class=disk_class, replacing=plan, accept_loss=accept_loss,
         )  # fmt: skip
         warn_about_machine_name(nodes[-1].directory, store)
-        print_disk_nodes(directory, machine, nodes)
+        print_disk_nodes(directory, machine, nodes, report_replaced(plan))
         return
     node = setup.join_cluster(
         directory,
@@ -251,19 +280,22 @@ def join(
         listen=listen,
         bus_port=bus_port,
         disks=disks,
-        zone=parse_zone_levels(zone),
+        zone=levels,
         advertise=advertise,
         metrics=metrics,
         machine=machine,
         disk_class=disk_class,
+        replacing=plan,
+        accept_loss=accept_loss,
     )
+    replaced = report_replaced(plan)
     warn_about_machine_name(directory, store)
     address = advertise or listen
     if advertise is None and is_wildcard_address(listen):
         address = NodeDirectory(directory).read().reached.address
         _print_advertised_address(listen, address)
     print_result(
-        {"node": node, "address": address, "dir": str(directory), "machine": machine},
+        {"node": node, "address": address, "dir": str(directory), "machine": machine, **replaced},
         f"Joined the cluster as node {node}. Next, run:\n  blockstore node start {directory}",
     )
 

@@ -85,6 +85,12 @@ credential.add_command(rotate)
     metavar="N",
     help="With --role join, admit this many nodes on one machine, for `cluster join --per-disk`.",
 )
+@click.option(
+    "--replace",
+    multiple=True,
+    metavar="NODE|MACHINE",
+    help="With --role join, allow `cluster join --replace` for this node or machine. Can be repeated.",
+)
 def create(
     name: str,
     role: str,
@@ -94,6 +100,7 @@ def create(
     buckets: tuple[str, ...],
     hosts: tuple[str, ...],
     nodes: int,
+    replace: tuple[str, ...],
 ) -> None:
     """Create a credential or an S3 access key.
 
@@ -116,12 +123,14 @@ def create(
         raise click.UsageError("--host cannot be combined with --s3. Only certificates contain host names.")
     if nodes != 1 and (s3 or role != "join"):
         raise click.UsageError("--nodes requires --role join.")
+    if replace and (s3 or role != "join"):
+        raise click.UsageError("--replace requires --role join.")
     if s3:
         _create_access_key(name, role, buckets, secret_file)
         return
     path = out or Path(f"{name}.pem")
     with settings().open() as store:
-        created = store.create_credential(name, role, path, hosts=hosts, nodes=nodes)
+        created = store.create_credential(name, role, path, hosts=hosts, nodes=nodes, replace=replace)
     message = (
         f"Created credential {created.name} with the role {created.role} in {path}. Keep this file secret."
     )
@@ -132,6 +141,7 @@ def create(
             f"machine:\n  blockstore cluster join DIRECTORY --store STORE --credentials {path.name} "
             f"--listen HOST:PORT{' --per-disk --disk DISK...' if nodes > 1 else ''}"
         )
+        message += "".join(f" --replace {target}" for target in replace)
     print_result(
         {"name": created.name, "role": created.role, "fingerprint": created.fingerprint, "file": str(path)},
         message,

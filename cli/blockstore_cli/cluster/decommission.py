@@ -122,7 +122,7 @@ def remove(number: int, only_plan: bool, wait: bool, accept_loss: bool, yes: boo
     """Remove a node from the cluster.
 
     A running node is drained first. An unreachable node is removed immediately, and its data is rebuilt from
-    the other nodes.
+    the other nodes. To put a new node in the place of a dead one, use `cluster join --replace` instead.
     """
     _remove("remove", number, 0, only_plan=only_plan, wait=wait, accept_loss=accept_loss, yes=yes)
 
@@ -143,7 +143,8 @@ def remove(number: int, only_plan: bool, wait: bool, accept_loss: bool, yes: boo
 def replace(number: int, successor: int, only_plan: bool, wait: bool, accept_loss: bool, yes: bool) -> None:
     """Remove a node after its replacement has joined.
 
-    The old node may be running or unreachable.
+    The old node may be running or unreachable. To reuse the address of a dead node, use `cluster join
+    --replace` instead.
     """
     _remove("replace", number, successor, only_plan=only_plan, wait=wait, accept_loss=accept_loss, yes=yes)
 

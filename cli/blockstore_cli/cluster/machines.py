@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
@@ -51,7 +51,8 @@ def set_machine(number: int, name: str) -> None:
     print_result({"node": number, "machine": name}, f"Node {number} is now on machine {name}.")
 
 
-def _is_default(option: str) -> bool:
+def is_default(option: str) -> bool:
+    """Return True if the user did not pass the option."""
     return click.get_current_context().get_parameter_source(option) is ParameterSource.DEFAULT
 
 
@@ -63,14 +64,14 @@ def inherit_location(
     if sibling is None:
         return machine, zone
     return (
-        sibling.machine if sibling.machine and _is_default("machine") else machine,
-        sibling.zone if _is_default("zone") else zone,
+        sibling.machine if sibling.machine and is_default("machine") else machine,
+        sibling.zone if is_default("zone") else zone,
     )
 
 
 def warn_about_machine_name(directory: Path, store: str) -> None:
     """Warn if the host name, which a new node took as its machine name, does not identify the machine."""
-    if not _is_default("machine"):
+    if not is_default("machine"):
         return
     node = NodeDirectory(directory)
     with suppress(BlockStoreError):  # The node has joined, so the command must not fail.
@@ -82,7 +83,9 @@ def print_joined(node: DiskNode) -> None:
     print_notice(f"{escape_name(str(node.disk))} joined as node {node.node} at {node.address}.")
 
 
-def print_disk_nodes(parent: Path, machine: str, nodes: Sequence[DiskNode]) -> None:
+def print_disk_nodes(
+    parent: Path, machine: str, nodes: Sequence[DiskNode], more_fields: Mapping[str, object]
+) -> None:
     """Print the result of `cluster join --per-disk`, with the commands that start the nodes."""
     report = [
         {
@@ -102,4 +105,4 @@ def print_disk_nodes(parent: Path, machine: str, nodes: Sequence[DiskNode]) -> N
         lines.append("  " + shlex.join(("systemctl", "enable", "--now", *units)))
     else:
         lines += [f"  blockstore node start {shlex.quote(str(node.directory))}" for node in nodes]
-    print_result({"machine": machine, "nodes": report}, "\n".join(lines))
+    print_result({"machine": machine, "nodes": report, **more_fields}, "\n".join(lines))

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from tests.system.machines import installed_cluster, package_changes, upgraded_cluster
+from tests.system.machines import installed_cluster, package_changes, replacements, upgraded_cluster
 from tests.system.machines.cluster import MachineCluster
 from tests.system.machines.machine import MachineCommandFailed, boot, create_network, cut_power
 from tests.system.machines.report import FAILED, passed
@@ -37,6 +37,8 @@ def run_all_checks(supplies: Path, work: Path, group: str) -> None:
         package_changes.processes_keep_their_build,
         package_changes.reinstalling_starts_the_enabled_units,
         package_changes.a_purge_keeps_the_data,
+        replacements.the_guide_replaces_a_dead_disk,
+        replacements.the_guide_replaces_a_dead_machine,
         a_power_cut_loses_nothing,
     )
     upgraded = (

@@ -156,6 +156,15 @@ class NspawnMachine:
         self.switch_on()
         self.wait_until_booted()
 
+    def break_disk(self, disk: str) -> None:
+        """Make all I/O on a data disk fail from now on."""
+        _shut_down(self._folder / disk)
+        self._file_systems.remove(self._folder / disk)
+
+    def new_namesake(self) -> NspawnMachine:
+        """Return another machine with the same name and address, which has yet to be made."""
+        return NspawnMachine(self.number, self._folder.with_suffix(".new"), self._group.rpartition("/")[0])
+
     def _init(self) -> int:
         """Find the machine's first process: the child of nspawn that has become systemd."""
         for stat in Path("/proc").glob("[0-9]*/stat"):
@@ -167,13 +176,17 @@ class NspawnMachine:
 
     def _forget_what_is_not_synced(self) -> None:
         for path in self._file_systems:
-            descriptor = os.open(path, os.O_RDONLY)
-            try:
-                fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSHING)
-            finally:
-                os.close(descriptor)
+            _shut_down(path)
             run("umount", path)
             _mount_image(path)
+
+
+def _shut_down(file_system: Path) -> None:
+    descriptor = os.open(file_system, os.O_RDONLY)
+    try:
+        fcntl.ioctl(descriptor, EXT4_IOC_SHUTDOWN, WITHOUT_FLUSHING)
+    finally:
+        os.close(descriptor)
 
 
 def _mount_image(path: Path) -> None:

@@ -93,6 +93,7 @@ def test_cluster_join_forwards_options(say: ScriptedCommands, monkeypatch: pytes
             "listen": "10.0.0.4:7440",
             "bus_port": 99, "disks": (Path("a"),), "zone": ("hall", "rack"),
             "advertise": "outside:7440", "metrics": "*:7442", "machine": "host", "disk_class": "",
+            "replacing": None, "accept_loss": False,
         },
     )  # fmt: skip
     assert say.json(line) == {"node": 4, "address": "10.0.0.4:7440", "dir": "n", "machine": "host"}

@@ -176,7 +176,7 @@ def test_credential_create_reports_key_file(say: ScriptedCommands, options: str,
         "name": "trainer", "role": "write", "fingerprint": "a1", "file": file,
     }  # fmt: skip
     assert [(name, *map(str, rest)) for name, *rest in store.asked] == [
-        ("create_credential", "trainer", "write", file, str({"hosts": (), "nodes": 1}))
+        ("create_credential", "trainer", "write", file, str({"hosts": (), "nodes": 1, "replace": ()}))
     ] * 2
 
 

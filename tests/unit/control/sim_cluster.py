@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 import trio
 
 from blockstore.codec.files.control_record import ClusterRecord, CredentialRecord, NodeRecord, VolumeRecord
-from blockstore.codec.messages import CreateVolume, JoinNode, JoinResponse, View, WireMessage
+from blockstore.codec.messages import CreateVolume, JoinNode, JoinResponse, Ok, Ping, View, WireMessage
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
@@ -132,7 +132,10 @@ class SimControlCluster:
             return replace(machine.facts, owned=tuple(volume.volume for volume in owned))
 
         def handle(call: IncomingCall) -> None:
-            assert machine.running.handle(call)
+            if isinstance(call.message, Ping):
+                call.respond(Ok())
+            else:
+                assert machine.running.handle(call)
 
         machine.control = ControlPlane(
             me=machine.node,

@@ -690,7 +690,7 @@ def test_disk_near_its_reserve_may_already_refuse_writes(percent: int, may_fail:
 @pytest.mark.parametrize(
     ("n_disks", "advice"),
     [
-        (1, mentions("mount", "restart", "node remove 3", without=("remove-disk",))),
+        (1, mentions("mount", "restart", "join --replace 3", without=("remove-disk",))),
         (2, mentions("remove-disk")),
     ],
 )

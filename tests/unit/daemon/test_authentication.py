@@ -104,6 +104,15 @@ def test_plain_cluster_takes_identity_from_hello(keys: dict[str, Bundle]) -> Non
             node._admission.authorize(None, hello)
 
 
+def test_plain_cluster_rejects_a_removed_node_but_not_a_new_one(keys: dict[str, Bundle]) -> None:
+    node, cluster = node_of(keys, "plain"), ControlStateHarness(3)
+    cluster.apply(Transaction(cluster.requests.next(), (), (), (node_key(NodeId(2)),)))
+    node.control.last_known_views = cluster.views
+    with pytest.raises(PermissionDenied, match="removed"):
+        node._admission.authorize(None, Hello("node 2", "1.0"))
+    assert node._admission.authorize(None, Hello("node 4", "1.0")).role == "node"
+
+
 @pytest.mark.parametrize(("cluster", "number"), [("other", 1), ("c0ffee", 2)])
 def test_hello_for_another_node_is_rejected(keys: dict[str, Bundle], cluster: str, number: int) -> None:
     with pytest.raises(BlockStoreError):

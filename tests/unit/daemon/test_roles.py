@@ -46,7 +46,7 @@ ADMINS = """
     SetArchiveAccess ChangeDiskClass ChangePeer ChangeMirror SetSiteRule ListKeyScopes
     JoinNode ChangeMachine ChangeNode ChangeZone CreateCredential RevokeCredential ListCredentials
     MuteFact UnmuteFact AddDisk CheckDisk RemoveDisk SetBackupSchedule CreateAccessKey
-    CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
+    ReplaceNodes CreateExtendedKey RotateCredential RegisterNodeKey ConfirmNodeKey SetDeleteLogging
 """
 ADMINS_AND_NODES = """
     ChangeSite ChangeMirrorSettings
@@ -55,7 +55,7 @@ ADMINS_AND_NODES = """
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
-    CompareFragments FetchDiskDependents ProbeNode
+    CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
     Diagnosis
@@ -178,7 +178,7 @@ async def test_join_role_is_limited_to_joining(tmp_path: Path) -> None:
     peer = Peer("client", "7", "join")
     async with running(tmp_path / "store") as embedded:
         await (await embedded.store.create_bucket("photos")).put("a", b"1")  # waits for the owner
-        for name in ALLOWED_ROLES.keys() - {"Ping", "FetchVitals", "FetchView", "JoinNode"}:
+        for name in ALLOWED_ROLES.keys() - {"Ping", "FetchVitals", "FetchView", "JoinNode", "ReplaceNodes"}:
             assert "role join" in str(await ask(embedded, peer, name)), name
         assert await ask(embedded, peer, "FetchVitals") == messages.Vitals(1, "", 0.0, "", "", "", 0)
 
