@@ -27,7 +27,7 @@ LEVELS: Final = {
     ),
     6: (
         "Known fragment lengths in takeovers; eviction; replacing nodes; audit events for nodes; "
-        "checks of archives; handovers; mirrored sites, settings, holds "
+        "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail."
     ),
 }
@@ -53,6 +53,7 @@ LEVEL_WITH_KNOWN_LENGTHS: Final = 6
 LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
 LEVEL_WITH_LIMITED_OVERHANG: Final = 5
+LEVEL_WITH_RAISED_DEFAULTS: Final = 6
 LEVEL_WITH_REPLACEMENT: Final = 6
 """The feature level with `cluster join --replace`, and with audit events for changes of membership."""
 LEVEL_WITH_SEQUENCE_SKIPS: Final = 5

@@ -31,6 +31,10 @@ from blockstore.control.deleted_parents import drop_volume, is_deleted_parent, r
 from blockstore.control.disk_classes import accept_class
 from blockstore.control.state.archive_names import check_not_archived, staging_name
 from blockstore.control.state.class_guard import check_move_protects_clones
+from blockstore.control.state.default_policies import (
+    is_reduced_default,
+    origin_of_request,
+)
 from blockstore.control.state.group_table import (
     build_table,
     check_understands_policies,
@@ -160,7 +164,8 @@ def create_volume(
     volume = VolumeId(draft.take_ids("volume", 1)[0])
     owner = choose_owner(views, live, None, owner_load(views))
     draft.put(name_key(name), NameRecord(volume))
-    draft.put(volume_key(volume), VolumeRecord(volume, name, kind, text, 1, owner, None, (), created, target))
+    record = VolumeRecord(volume, name, kind, text, 1, owner, None, (), created, target)
+    draft.put(volume_key(volume), replace(record, policy_origin=origin_of_request(views, policy, target)))
     return draft.finish(request)
 
 
@@ -178,6 +183,8 @@ def stage_volume(
     volume = VolumeId(draft.take_ids("volume", 1)[0])
     name, owner = staging_name(volume), choose_owner(views, live, None, owner_load(views))
     record = VolumeRecord(volume, name, kind, text, 1, owner, None, (), now, settings.target)
+    if not settings.is_stored_policy:  # An archive does not record the origin of its policy.
+        record = replace(record, policy_origin=origin_of_request(views, settings.policy, settings.target))
     draft.put(name_key(name), NameRecord(volume))
     draft.put(volume_key(volume), record)
     return volume
@@ -230,6 +237,7 @@ def change_policy(
     """Build a transaction that changes a volume's policy or durability target from its next epoch on.
 
     Returns None if the volume already has both. A durability target keeps the volume in its disk class.
+    Naming the current policy of a volume that could be raised records that it was chosen.
     """
     _check_target(policy, target)
     volume = _find_volume(views, name)
@@ -240,9 +248,12 @@ def change_policy(
     draft = TransactionBuilder(views)
     disk_class = Policy.parse(volume.policy).disk_class
     text = _put_policy(draft, views, policy, target, assumptions, prefer_zones, disk_class)
-    if (text, target) == (volume.policy, volume.target):
+    origin = origin_of_request(views, policy, target)
+    changes_origin = origin != volume.policy_origin and is_reduced_default(text)
+    if (text, target) == (volume.policy, volume.target) and not changes_origin:
         return None
     check_move_protects_clones(views, volume, text)
+    volume = replace(volume, policy_origin=origin)
     draft.put(volume_key(volume.volume), replace(volume, policy=text, target=target, epoch=volume.epoch + 1))
     return draft.finish(request)
 
@@ -320,10 +331,10 @@ def create_clone(
     volume = VolumeId(draft.take_ids("volume", 1)[0])
     owner = choose_owner(views, live, None, owner_load(views))
     draft.put(name_key(name), NameRecord(volume))
-    draft.put(
-        volume_key(volume),
-        VolumeRecord(volume, name, parent.kind, parent.policy, 1, owner, root, (), created, parent.target),
+    record = VolumeRecord(
+        volume, name, parent.kind, parent.policy, 1, owner, root, (), created, parent.target
     )
+    draft.put(volume_key(volume), replace(record, policy_origin=parent.policy_origin))
     bases = (CloneBase(parent.volume, anchor), *lineage.bases)
     draft.put(clone_key(volume), CloneRecord(volume, parent.name, snapshot, bases))
     return draft.finish(request)

@@ -519,7 +519,7 @@ def _newer(
     if record.journal and record.journal[-1].chunk > note.chunk:
         return record
     if record.epoch > noted.epoch:  # an owner that writes nothing leaves no note of a changed policy
-        noted = replace(noted, policy=record.policy, target=record.target)
+        noted = replace(noted, policy=record.policy, target=record.target, policy_origin=record.policy_origin)
     ends = {part.chunk: part.length for part in record.journal}
 
     def with_end(part: JournalChunk) -> JournalChunk:

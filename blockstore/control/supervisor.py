@@ -19,6 +19,7 @@ from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
 from blockstore.control.decommission import MemberAges, departure_transaction, next_departure, remove_node
+from blockstore.control.default_policies_driver import DiskReports, PolicyRaiser
 from blockstore.control.earlier_leases import EarlierLeases
 from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.eviction_driver import Evictor
@@ -28,7 +29,7 @@ from blockstore.control.state.group_table import table_transaction, tables_due
 from blockstore.control.state.membership_audit import with_drain_event
 from blockstore.control.state.voters import VoterCandidate, VoterConfiguration, next_membership
 from blockstore.errors import BlockStoreError, NotLeader, TransactionConflict
-from blockstore.ids import DiskId, NodeId, VolumeId
+from blockstore.ids import NodeId, VolumeId
 from blockstore.runtime.interfaces import Clock
 from blockstore.runtime.task_failures import RetryLog, TaskGuard
 
@@ -40,10 +41,8 @@ MOVE_EVENTS_MAX = 8
 """A transaction with more moves is reported in one event, so that a failover does not fill the event log."""
 
 
-class ClusterReports(Protocol):
+class ClusterReports(DiskReports, Protocol):
     """The information that the supervisor needs from heartbeat reports."""
-
-    def used_bytes(self) -> dict[DiskId, int]: ...
 
     def missed_seconds(self, node: NodeId) -> float:
         """Return how long no node has heard from `node`.
@@ -116,6 +115,8 @@ class Supervisor:
             nursery.start_soon(guard.run, "voter selection", self._maintain_voters)
             nursery.start_soon(guard.run, "placement groups", self._maintain_tables)
             nursery.start_soon(guard.run, "disk states", self._maintain_disks)
+            raiser = PolicyRaiser(self._replica, self._clock, self._reports, self._event)
+            nursery.start_soon(guard.run, "default policies", raiser.run)
 
     def _deadline(self) -> float:
         """Return the deadline for an operation that starts now."""

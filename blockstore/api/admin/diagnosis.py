@@ -249,8 +249,9 @@ def list_file_systems(nodes: Sequence[NodeVitals]) -> list[DiskFileSystem]:
 
 
 def check_status(status: Status) -> Iterator[DiagnosticFinding]:
-    """Yield the status summary, then each failed health check that is neither muted nor informational."""
-    active = [check for check in status.facts if not check.muted_until and check.severity != "info"]
+    """Yield the status summary, then each failed health check that is not muted and needs a decision."""
+    unmuted = (check for check in status.facts if not check.muted_until)
+    active = [check for check in unmuted if check.severity != "info" or check.code == "policy-below-default"]
     verdict: FindingVerdict = "problem" if status.severity == 2 else "advice" if active else "ok"
     step = "See the health checks below. docs/reference/health.md explains each code." if active else ""
     yield DiagnosticFinding("data", verdict, status.sentence, step)

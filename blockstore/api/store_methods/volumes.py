@@ -65,7 +65,7 @@ class VolumeMethods(StoreBase):
             policy: A storage policy such as `"replicated(3)"` or `"ec(4,2)"`. Defaults to the store's default
                 policy. If the policy names no failure domain, it uses zones or machines when there are at
                 least as many as fragments, and nodes otherwise. The bucket's `policy` attribute shows the
-                choice.
+                choice. A default policy is raised as the cluster grows to three nodes.
             durability: A durability target such as `"9 nines"`, as an alternative to `policy`. The store
                 selects the most space-efficient policy that meets the target on its disks.
             exist_ok: If the bucket exists with the same policy or target, return it.

@@ -111,6 +111,9 @@ class UnconfirmedSeal(_Record, frozen=True):
 DELETED = "deleted"
 """The kind of a deleted volume that is retained for its clones (`control/deleted_parents.py`)."""
 
+POLICY_UNKNOWN, POLICY_DEFAULT, POLICY_CHOSEN = 0, 1, 2
+"""The origins of a volume's storage policy (`control/state/default_policies.py`)."""
+
 
 class VolumeRecord(_Record, frozen=True, tag=5):
     """Key `volume/<id>`."""
@@ -126,6 +129,7 @@ class VolumeRecord(_Record, frozen=True, tag=5):
     created: float  # Unix time.
     target: int = 0  # The durability target in nines, or 0 if there is none.
     unconfirmed: tuple[UnconfirmedSeal, ...] = ()  # Empty below level 6.
+    policy_origin: int = POLICY_UNKNOWN  # Older releases drop it when they rewrite the record.
 
 
 class NameRecord(_Record, frozen=True, tag=6):

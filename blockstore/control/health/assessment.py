@@ -55,6 +55,7 @@ CODES: Mapping[str, str] = {
     "disk-nearly-full": "disk",
     "quota-near": "volume",
     "kept-once": "policy",
+    "policy-below-default": "volume",
     "zones-unused": "volume",
     "volume-on-one-machine": "volume",
     "voters-on-one-machine": "machine",

@@ -19,6 +19,7 @@ from blockstore.control.health.archive_checks import check_archive_health
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
 from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
+from blockstore.control.health.default_policy_checks import check_default_policies
 from blockstore.control.health.disk_checks import (
     advise_on_suspect_disk,
     check_leaving_disks,
@@ -86,7 +87,7 @@ def check_zones(views: Views) -> Iterator[Fact]:
                 "although there are enough zones.",
                 0.0,
                 "One zone can hold several fragments of the same chunk.",
-                "The policy of an existing volume never changes automatically.",
+                "Adding zones does not change the policy of an existing volume.",
                 f"To spread it over zones, run `blockstore {VOLUME_COMMANDS[volume.kind]} set-policy "
                 f"{volume.name} '{policy.with_domain('zone')}'`.",
                 subject=volume.name,
@@ -224,6 +225,8 @@ def run_checks(
     near_quota = (entry for node in sorted(observed.live) for entry in report_of(observed, node).near_quota)
     yield from limit_findings(check_quotas(views, near_quota))
     yield from _check_single_copy(views, parity)
+    live_reports = (report_of(observed, node) for node in observed.live)
+    yield from limit_findings(check_default_policies(views, live_reports))
     yield from limit_findings(check_zones(views))
     yield from _check_writable(views, safety)
     yield from limit_findings(_check_lost_data(views, observed, safety))

@@ -3,8 +3,8 @@
 New chunks choose their disks from these tables, which `placement/` computes. A policy without an explicit
 failure domain gets the widest one that fits: zones, machines, nodes or, in a single-node store, disks.
 Machines are chosen only if one runs several nodes. The canonical text records the choice
-(`ec(4,2,domain=disk)`; no domain means nodes) and stays with the volume, so a growing store never silently
-changes its guarantees.
+(`ec(4,2,domain=disk)`; no domain means nodes) and stays with the volume. A growing store changes only the
+policies that were not chosen (`default_policies.py`).
 
 Every table is rebuilt when the disks change, and remaining members keep their positions
 (`placement/groups.py`). Existing chunks do not move, because each records its own placement.

@@ -84,6 +84,11 @@ def test_unmuted_health_warnings_become_findings() -> None:
     assert worst_severity(result) == 2
 
 
+def test_suggested_policy_becomes_a_finding() -> None:
+    suggestion = Fact("policy-below-default", "info", "One copy.", 0.0, "", "", "Raise it.")
+    assert bad(check_status(status(0, suggestion))) == {"data": "advice", "policy-below-default": "advice"}
+
+
 def vitals(number: int, ahead_seconds: float = 0.1, release: str = "1", kernel: str = "isa-l") -> NodeVitals:
     return NodeVitals(Vitals(NodeId(number), release, 0.0, "", "3.11", kernel, 20_000), ahead_seconds)
 

@@ -701,6 +701,18 @@ def test_only_a_removable_suspect_disk_is_to_be_removed(n_disks: int, advice: st
     assert fact.advice == advice
 
 
+def test_policy_below_default() -> None:
+    cluster = ControlStateHarness(1)
+    cluster.create("early")
+    for number in range(2, 6):
+        cluster.join(number)
+    (finding,) = (
+        fact for fact in assess_cluster(cluster, voters=ALL).facts if fact.code == "policy-below-default"
+    )
+    assert finding.subject == "early"
+    assert "`blockstore bucket set-policy early 'replicated(3)'`" in finding.advice
+
+
 def test_each_code_has_a_test_here() -> None:
     names = ("health_checks", "machine_health", "class_reports", "quota_checks")
     text = "".join(Path(__file__).with_name(f"test_{name}.py").read_text() for name in names)

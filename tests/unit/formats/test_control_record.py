@@ -58,10 +58,10 @@ RECORDS: list[tuple[ControlRecord, str]] = [
         VolumeRecord(
             VolumeId(5), "photos", "bucket", "ec(2,1)", 6, NodeId(2), b"r",
             (JournalChunk(ChunkId(VolumeId(5), 6, 1), (DiskId(1), DiskId(2)), -1),), 2.0, 9,
-            (UnconfirmedSeal(ChunkId(VolumeId(5), 4, 1), DiskId(3), 7, 8),),
+            (UnconfirmedSeal(ChunkId(VolumeId(5), 4, 1), DiskId(3), 7, 8),), 2,
         ),
-        "019c0505a670686f746f73a66275636b6574a7656328322c31290602c40172919393050601920102ffcb400000000000000009"
-        "919493050401030708",
+        "019d0505a670686f746f73a66275636b6574a7656328322c31290602c40172919393050601920102ffcb400000000000000009"
+        "91949305040103070802",
     ),
     (NameRecord(VolumeId(5)), "01920605"),
     (AuthorityRecord("PEM"), "01920ba350454d"),
@@ -156,7 +156,7 @@ def test_a_volume_record_from_before_unconfirmed_seals_is_read() -> None:
     old = "019b0505a670686f746f73a66275636b6574a7656328322c3129"
     old += "0602c40172919393050601920102ffcb400000000000000009"
     volume = decode_record(bytes.fromhex(old), VolumeRecord, "volume")
-    assert (volume.name, volume.target, volume.unconfirmed) == ("photos", 9, ())
+    assert (volume.name, volume.target, volume.unconfirmed, volume.policy_origin) == ("photos", 9, (), 0)
 
 
 def test_a_command_of_version_1() -> None:
