@@ -480,7 +480,7 @@ class FileRefused(NoAccess, DiskFailed):
 
 
 class ControlLost(BlockStoreError):
-    """All copies of the control plane's state are lost or outdated. The data is still on the disks.
+    """A node's copies of the control plane's state are lost or outdated. The data is still on the disks.
 
     Fields: the location of the state and, if it is outdated, the evidence.
     """
@@ -491,7 +491,7 @@ class ControlLost(BlockStoreError):
     def _format_message(self) -> str:
         if len(self.fields) > 1:
             return f"The control plane state in {self.fields[0]} has lost changes: {self.fields[1]}."
-        return f"The control plane state in {self.fields[0]} is missing."
+        return f"The control plane state in {self.fields[0]} is missing or damaged."
 
 
 class StoreLocked(BlockStoreError, BlockingIOError):

@@ -87,7 +87,7 @@ def recover_cluster(disk: DiskIo, snapshot: raft_file.RaftSnapshot, rng: random.
 
     The log is written last, so an interrupted call can be repeated.
     """
-    write_members(disk, _state_of(snapshot))
+    write_members(disk, state_of(snapshot))
     bootstrap_recovered(disk, snapshot, rng)
 
 
@@ -101,11 +101,11 @@ def bootstrap_from_copy(disk: DiskIo, me: NodeId, copy: raft_file.RaftSnapshot) 
     """
     if copy.members.voters == (me,):
         raise ControlLost(disk.path)
-    write_members(disk, _state_of(copy))
+    write_members(disk, state_of(copy))
     bootstrap_doubtful(disk, copy)
 
 
-def _state_of(snapshot: raft_file.RaftSnapshot) -> ControlState:
+def state_of(snapshot: raft_file.RaftSnapshot) -> ControlState:
     """Decode a Raft snapshot into a control plane state."""
     state = ControlState()
     state.restore(decode_snapshot(snapshot.data))

@@ -222,7 +222,7 @@ class StorageNode:
         A preliminary start must check too, because its commits would hide that the log is too short.
         """
         me, cluster = self.node_file.node, self.node_file.cluster
-        restore_metadata_if_lost(control_disk, me, self._data_disks)
+        restore_metadata_if_lost(control_disk, self.node_file, self._data_disks)
         present = {disk: io for disk, io in unopened.items() if not why_not_disk(io, disk, cluster)}
         check_log(control_disk, me, self._data_disks | present, self.disks)
 

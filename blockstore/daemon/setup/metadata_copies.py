@@ -17,10 +17,12 @@ from functools import partial
 from blockstore import config
 from blockstore.codec.files.raft_file import RaftSnapshot, decode_snapshot
 from blockstore.consensus.raft_driver import read_snapshot
-from blockstore.control.bootstrap import bootstrap_from_copy
+from blockstore.control.bootstrap import bootstrap_from_copy, state_of
 from blockstore.control.service import ControlPlane
+from blockstore.control.state.views import Views
+from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.errors import BlockStoreError, ControlLost, Corrupt
-from blockstore.ids import DiskId, NodeId
+from blockstore.ids import DiskId
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import Clock, DiskIo
 
@@ -80,21 +82,48 @@ def read_copy(disk: DiskIo) -> RaftSnapshot | None:
         return None
 
 
-def restore_metadata_if_lost(control_disk: DiskIo, me: NodeId, disks: Mapping[DiskId, DiskIo]) -> None:
+def restore_metadata_if_lost(
+    control_disk: DiskIo, node_file: NodeFile, disks: Mapping[DiskId, DiskIo]
+) -> None:
     """Restore `control/` from the newest copy on the data disks if it has no intact snapshot. This blocks.
 
+    The copy may come from any node of the cluster, because this node distrusts it until a leader responds.
+
     Raises:
-        ControlLost: There is no copy, or no other node could have newer state.
+        ControlLost: There is no copy, or it names this node as the only voter.
         FileRefused: A copy, which may be the newest, cannot be read.
     """
     if read_snapshot(control_disk) is not None:
         return
-    copies = [copy for disk in disks.values() if (copy := read_copy(disk)) is not None]
-    if not copies:
-        raise ControlLost(control_disk.path)
-    bootstrap_from_copy(control_disk, me, max(copies, key=lambda copy: copy.index))
+    me = node_file.node
+    copies = filter(None, (_read_own_copy(disk, node_file.cluster) for disk in disks.values()))
+    copy = max(copies, key=lambda copy: copy.index, default=None)
+    if copy is None or copy.members.voters == (me,):
+        error = ControlLost(control_disk.path)
+        # Two learners may have become voters since the copy was written.
+        may_have_leader = copy is None or len(copy.members.learners) >= 2
+        if may_have_leader and node_file.security != "embedded":
+            place = next((disk.path for disk in disks.values()), "a data disk of this node")
+            error.next_step = (
+                f"Run `blockstore cluster status` with another node's address. If the cluster has a leader, "
+                f"only this node is affected: copy the file {NAME} from a data disk of a running node to "
+                f"{place}, make it readable by this node's user, and start this node again. Only if the "
+                "other nodes cannot elect a leader, or there are none, run `blockstore cluster recover "
+                "DIRECTORY --plan`."
+            )
+        raise error
+    bootstrap_from_copy(control_disk, me, copy)
     log.warning(
-        "control_lost node=%d: Fetching the control plane state from the other nodes. If they have "
-        "also lost it, stop all nodes and run `blockstore cluster recover`.",
+        "control_lost node=%d: Fetching the control plane state from the other nodes. No action is needed "
+        "if they have a leader. Otherwise, `blockstore cluster status` says what to do.",
         me,
     )
+
+
+def _read_own_copy(disk: DiskIo, cluster: str) -> RaftSnapshot | None:
+    """Return the disk's copy unless it is from another cluster, whose deletions would destroy data here."""
+    copy = read_copy(disk)
+    if copy is not None and Views(state_of(copy)).cluster_id() != cluster:
+        log.warning("control_copy_ignored disk=%s why='it belongs to another cluster'", disk.path)
+        return None
+    return copy
