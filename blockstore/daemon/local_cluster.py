@@ -3,7 +3,8 @@
 Its directory contains:
 
 - `cluster.json`, written last, after every node has joined.
-- `admin.pem`, the administrator's credential, unless the cluster runs without TLS.
+- `admin.pem`, the administrator's credential, unless the cluster runs without TLS. It appears only after
+  every node has joined, so that no client creates a volume with the default policy of a smaller cluster.
 - `node-1/` and so on, one directory per node. `node-1.log` holds the daemon's stderr.
 
 This module is blocking and does not need trio. Each daemon runs in its own session, so Ctrl-C reaches only
@@ -53,8 +54,8 @@ DEFAULT_PORT = 7440
 PORTS_FROM, PORTS_BELOW = 10_000, 32_000
 """Linux assigns higher ports to outgoing connections, which could take a killed daemon's port."""
 
-
-_CLUSTER_FILE = re.compile(r"node-[0-9]+(\.log)?|admin\.pem|\.admin\.pem\.[0-9a-f]+|cluster\.json(\.part)?")
+_EARLY_CREDENTIALS = "node-1/admin.pem"
+_CLUSTER_FILE = re.compile(r"node-[0-9]+(\.log)?|admin\.pem|cluster\.json(\.part)?")
 
 
 @dataclass(slots=True)
@@ -237,6 +238,8 @@ class LocalCluster:
                     cluster._add(index, first_port, disks_per_node, memory_bytes, n_machines)
                 for node in cluster.nodes:
                     node.wait_ready()
+                if cluster.credentials is not None:
+                    (directory / _EARLY_CREDENTIALS).rename(cluster.credentials)
                 cluster._write()
             except BaseException:
                 cluster.stop()
@@ -337,6 +340,7 @@ class LocalCluster:
         machine = f"machine-{(index % n_machines if n_machines else index) + 1}"
         _check_free(address)
         bus_port = first_port + 2 * index + 1
+        credentials = self.directory / _EARLY_CREDENTIALS if self.credentials else None
         if index == 0:
             setup.init_cluster(
                 directory,
@@ -347,14 +351,14 @@ class LocalCluster:
                 zone=zone,
                 machine=machine,
                 security=self.security,
-                credentials_out=self.credentials,
+                credentials_out=credentials,
             )
             node = NodeId(1)
         else:
             node = setup.join_cluster(
                 directory,
                 store=f"tcp://{self.nodes[0].address}",
-                credentials=self.credentials,
+                credentials=credentials,
                 listen=address,
                 bus_port=bus_port,
                 disks=disks,

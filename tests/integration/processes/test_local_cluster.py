@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from blockstore.daemon import local_cluster
-from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
+from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
 from blockstore.errors import AddressInUse, InvalidRequest, NotAStore, Unavailable
 
 
@@ -57,6 +57,21 @@ def test_plain_cluster_reports_location_and_no_credential(tmp_path: Path) -> Non
     assert (again.security, [node.node for node in again.nodes]) == ("plain", [1])
     again.start()
     again.stop()
+
+
+def test_credential_appears_after_all_nodes_are_ready(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    wait_ready, has_credential = LocalNode.wait_ready, dict[int, bool]()
+
+    def observe(node: LocalNode) -> None:
+        wait_ready(node)
+        has_credential[node.node] = (tmp_path / "admin.pem").exists()
+
+    monkeypatch.setattr(LocalNode, "wait_ready", observe)
+    with LocalCluster.create(tmp_path, 2):
+        assert has_credential == {1: False, 2: False}
+        assert list(tmp_path.rglob("admin.pem")) == [tmp_path / "admin.pem"]
 
 
 def test_startup_failure_includes_daemon_log(tmp_path: Path) -> None:
