@@ -124,7 +124,8 @@ def prometheus_finds_every_metric(cluster: MachineCluster) -> str:
     with prometheus.running(cluster.supplies / "prometheus", cluster.folder / "prometheus"):
         wait_for("all nodes are scraped", lambda: len(prometheus.query("up == 1")) == cluster.n_nodes)
         alerts, panels = [alert["query"] for alert in prometheus.alerts()], prometheus.panel_queries()
-        assert len(alerts) == prometheus.settings()[1].count("- alert:") > 0
+        installed = cluster.machines[0].type(f"cat /usr/share/blockstore/{prometheus.RULES.name}")
+        assert len(alerts) == installed.count("- alert:") > 0
         metrics = {
             metric for expression in (*alerts, *panels) for metric in prometheus.METRIC.findall(expression)
         }

@@ -1,4 +1,4 @@
-"""Runs Debian's Prometheus with the settings and alerts of docs/reference/metrics.md."""
+"""Runs Debian's Prometheus with the settings of docs/reference/metrics.md and the shipped alert rules."""
 
 from __future__ import annotations
 
@@ -16,17 +16,20 @@ from tests.support.paths import ROOT
 from tests.system.machines.report import wait_for
 
 OPERATING = ROOT / "docs" / "operating"
+RULES = OPERATING / "prometheus-rules.yml"
 ADDRESS = "127.0.0.1:9090"
 METRIC = re.compile(r"\b(?:blockstore_[a-z_]+|process_[a-z_]+|up)\b")
-QUICKLY = "global: {scrape_interval: 2s, evaluation_interval: 2s}\nrule_files: [alerts.yml]\n"
+QUICKLY = "global: {scrape_interval: 2s, evaluation_interval: 2s}\n"
 
 
 @contextmanager
 def running(unpacked: Path, folder: Path) -> Iterator[None]:
-    scraping, alerts = settings()
+    (scraping,) = settings()
     folder.mkdir()
     (folder / "prometheus.yml").write_text(QUICKLY + scraping)
-    (folder / "alerts.yml").write_text(alerts)
+    (folder / RULES.name).write_text(RULES.read_text())
+    check = [unpacked / "usr/bin/promtool", "check", "config", "--lint-fatal", "prometheus.yml"]
+    subprocess.run(check, cwd=folder, check=True, stdout=subprocess.DEVNULL)  # This includes the rules.
     command = [unpacked / "usr/bin/prometheus", "--config.file=prometheus.yml", "--storage.tsdb.path=data"]
     with subprocess.Popen(
         [*command, f"--web.listen-address={ADDRESS}", "--log.level=error"], cwd=folder

@@ -10,6 +10,8 @@ import re
 from collections.abc import Iterator
 from typing import Any, get_args
 
+import yaml
+
 from blockstore.control.health.assessment import CODES
 from blockstore.control.recovery import Certainty
 from tests.support.paths import ROOT
@@ -18,6 +20,7 @@ from tests.support.sources import LIBRARY, assert_no_offenders, outline
 OPERATING = ROOT / "docs" / "operating"
 HEALTH = (ROOT / "docs/reference/health.md").read_text()
 METRICS = (ROOT / "docs/reference/metrics.md").read_text()
+ALERTS = yaml.safe_load((OPERATING / "prometheus-rules.yml").read_text())["groups"][0]["rules"]
 METRIC = re.compile(r"\b(?:blockstore|process)_[a-z_]+")
 CODE = re.compile(r"[a-z]+(-[a-z]+)*")
 
@@ -65,10 +68,28 @@ def test_dashboard_and_alerts_use_only_documented_metrics() -> None:
     documented = set(re.findall(r"^\| `(\w+)` \|", METRICS, re.MULTILINE))
     dashboard = json.loads((OPERATING / "grafana.json").read_text())
     queries = [expression for panel in dashboard["panels"] for expression in expressions(panel)]
-    queries += re.findall(r"expr: (.*)", METRICS)
+    queries += [alert["expr"] for alert in ALERTS]
     queries += [variable["query"]["query"] for variable in dashboard["templating"]["list"][1:]]
     assert len(queries) > 20
     assert_no_offenders([expression for expression in queries if {*METRIC.findall(expression)} - documented])
+
+
+def test_alerts_select_existing_codes_and_link_to_their_entries() -> None:
+    headings = re.findall(r"^#+ (.*)$", HEALTH, re.MULTILINE)
+    anchors = {heading.strip("`").lower().replace(" ", "-") for heading in headings}
+    for alert in ALERTS:
+        assert alert["labels"]["severity"] in ("warning", "critical")
+        assert alert["annotations"].keys() == {"summary", "description", "runbook_url"}
+        page, _, anchor = alert["annotations"]["runbook_url"].partition("#")
+        assert page == "file:///usr/share/blockstore/health.md"
+        selector = re.search(r'code=~?"(.*?)"', alert["expr"])
+        if selector is None:
+            assert anchor in anchors, alert["alert"]
+            continue
+        for pattern in selector[1].split("|"):
+            codes = [code for code in CODES if re.fullmatch(pattern, code)]
+            assert codes, pattern
+            assert {anchor.replace("{{ $labels.code }}", code) for code in codes} <= anchors
 
 
 def test_dashboard_panels_do_not_overlap() -> None:
