@@ -39,6 +39,7 @@ class DiskProblems(WireStruct, frozen=True):
     full: tuple[DiskId, ...] = ()
     slow: tuple[DiskId, ...] = ()
     put_back: tuple[DiskId, ...] = ()
+    discoveries: tuple[tuple[DiskId, int], ...] = ()
 
 
 class Sighting(WireStruct, frozen=True):
@@ -119,6 +120,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Owned volumes whose takeover waits for a second copy of the journal, with the nodes that have one."""
     impaired: tuple[tuple[NodeId, str], ...] = ()
     """Nodes that keep failing the sender's probes, and the causes; () below level 6."""
+    discoveries: tuple[tuple[DiskId, int], ...] = ()
+    """How often each disk in `damaged` has found new damage since it was opened. Older releases omit it."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

@@ -74,6 +74,7 @@ class HeartbeatExchange:
         self._wire = BusWire()
         self._audience = BroadcastThrottle()
         self._own_report: NodeReport | None = None
+        self._last_built = NodeReport()
         self._summaries: dict[bool, tuple[float, bytes]] = {}  # the partial and the complete one, encoded
 
     @property
@@ -106,6 +107,10 @@ class HeartbeatExchange:
         """
         return [self._cached_report(), *self.heard()]
 
+    def finished_reports(self) -> list[NodeReport]:
+        """Return `all_reports` without building one, for callers that contribute to this node's report."""
+        return [self._last_built, *self.heard()]
+
     def _cached_report(self) -> NodeReport:
         if self._own_report is None:
             self._own_report = self.build_report()
@@ -113,7 +118,8 @@ class HeartbeatExchange:
 
     def build_report(self) -> NodeReport:
         """Build a current report of this node, cut to the size of a heartbeat."""
-        return limit_report(self._build_full_report())
+        self._last_built = limit_report(self._build_full_report())
+        return self._last_built
 
     def invalidate_own_report(self) -> None:
         """Discard the cached local report, so that a disk failure is visible before the next heartbeat."""
@@ -135,7 +141,7 @@ class HeartbeatExchange:
     def weigh_probes(self) -> ProbeVerdict:
         """Combine the probe results of this node and of the peers whose heartbeats arrive."""
         now = self._clock.now()
-        reports = self._peer_reports(now) | {self._me: self._own_report or NodeReport()}
+        reports = self._peer_reports(now) | {self._me: self._last_built}
         return ProbeVerdict(self._replica.views, self._live.live(now), reports)
 
     def _members_digest(self) -> int:
@@ -174,6 +180,7 @@ class HeartbeatExchange:
             near_quota=beat.near_quota,
             waiting_volumes=beat.waiting_volumes,
             impaired=beat.impaired,
+            discoveries=beat.discoveries,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -304,6 +311,7 @@ class HeartbeatExchange:
             near_quota=facts.near_quota,  # empty below level 5, where no quota can be set
             waiting_volumes=facts.waiting_volumes,  # older releases ignore it
             impaired=facts.impaired,
+            discoveries=facts.discoveries,
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

@@ -357,6 +357,10 @@ class ControlPlane:
             0,
         )
 
+    def discoveries(self) -> dict[DiskId, int]:
+        """Return how often each damaged disk has found new damage, even if `n_damaged` did not rise."""
+        return dict(entry for facts in self.heartbeats.finished_reports() for entry in facts.discoveries)
+
     def observed(self) -> ClusterObservation:
         """Return this node's observations of the cluster, for status reports."""
         links, now, wall = self.heartbeats.links(), self._clock.now(), self._clock.wall()

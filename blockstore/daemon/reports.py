@@ -71,6 +71,7 @@ def build_node_report(
         restored_disks=tuple(
             disk for disk, fragment_store in disks.items() if fragment_store.inventory.is_copy
         ),
+        discoveries=tuple((disk, disks[disk].reads.n_discoveries) for disk in damaged),
         unreachable=probes.unreachable,
         impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
     )

@@ -74,6 +74,7 @@ class NodeReport:
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
     impaired: tuple[tuple[NodeId, str], ...] = ()  # peers that fail its probes: see `control/impairments.py`
+    discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
 
     @property
     def serving(self) -> frozenset[VolumeId]:

@@ -33,6 +33,7 @@ def problems_of(reports: Iterable[NodeReport]) -> DiskProblems:
         tuple(chain.from_iterable(report.full for report in affected)),
         tuple(chain.from_iterable(report.slow for report in affected)),
         tuple(chain.from_iterable(report.restored_disks for report in affected)),
+        tuple(chain.from_iterable(report.discoveries for report in affected)),
     )
 
 
@@ -43,6 +44,7 @@ def _as_report(problems: DiskProblems, is_included: Callable[[DiskId], bool]) ->
         full=tuple(filter(is_included, problems.full)),
         slow=tuple(filter(is_included, problems.slow)),
         restored_disks=tuple(filter(is_included, problems.put_back)),
+        discoveries=tuple(entry for entry in problems.discoveries if is_included(entry[0])),
     )
 
 

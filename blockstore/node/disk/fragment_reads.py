@@ -57,6 +57,7 @@ class FragmentReader:
         Damage is reported to `report(code, text)`.
         """
         self.damaged: set[ChunkId] = set()  # found by reads; a restart checks only open fragments
+        self.n_discoveries = 0  # how often new damage was found
         self.n_queued = 0  # reads waiting for a disk thread
         self._disk_id, self._fragments, self._slots = disk_id, fragments, slots
         self._on_error, self._report = on_error, report
@@ -283,6 +284,7 @@ class FragmentReader:
         lost = [fragment for fragment in fragments if self._fragments.get(fragment.chunk) is fragment]
         if not lost:
             return False
+        self.n_discoveries += 1
         for fragment in lost:
             fragment.damaged = True
             self.damaged.add(fragment.chunk)
@@ -300,6 +302,7 @@ class FragmentReader:
 
     def _quarantine(self, fragment: Fragment, text: str) -> None:
         """Mark the fragment as damaged, and report it the first time."""
+        self.n_discoveries += fragment.chunk not in self.damaged
         self.damaged.add(fragment.chunk)
         if not fragment.damaged:
             fragment.damaged = True

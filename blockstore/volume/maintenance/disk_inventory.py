@@ -108,6 +108,8 @@ class DiskExaminer:
         """The incarnation of each disk's node at the last concurrent listing of the disk."""
         self._damage_seen: dict[DiskId, int] = {}
         """Each disk's count of damaged fragments at its last complete listing."""
+        self._discoveries_seen: dict[DiskId, int] = {}
+        """How often each disk had found new damage before its last complete listing."""
         self._queried_at: dict[DiskId, float] = {}
         """When each disk was last queried, successfully or not."""
         self._rests_until: dict[DiskId, float] = {}
@@ -197,7 +199,7 @@ class DiskExaminer:
         """
         control, now = self._services.control, self._services.clock.now()
         due: list[tuple[float, int, DiskId, _Reason]] = []
-        disks = control.views.disks()
+        disks, newly_damaged = control.views.disks(), self._newly_damaged()
         for position, disk in enumerate(disks, -self._owner.epoch):
             node = control.views.node(disk.node)
             if node is None or not control.is_live(disk.node) or disk.missing:
@@ -206,10 +208,16 @@ class DiskExaminer:
             last_reason, examined_at = self._examined.get(disk.disk, (None, float("-inf")))
             interval = EXAMINE_DAMAGED_SECONDS if reason[1] else EXAMINE_SECONDS
             has_changed = last_reason != reason or reason[1] > self._damage_seen.get(disk.disk, 0)
+            has_changed |= disk.disk in newly_damaged
             if has_changed or now - examined_at > interval or self._has_unchecked_seal(disk.disk):
                 queried_at = self._queried_at.get(disk.disk, float("-inf"))
                 due.append((queried_at, position % len(disks), disk.disk, reason))
         return due
+
+    def _newly_damaged(self) -> frozenset[DiskId]:
+        """Return the disks that have found damage since their last listing began."""
+        discoveries = self._services.control.discoveries().items()
+        return frozenset(disk for disk, n in discoveries if n != self._discoveries_seen.get(disk, 0))
 
     def _has_unchecked_seal(self, disk: DiskId) -> bool:
         """Return True if a chunk was sealed at more than the disk had of it in its last listing."""
@@ -220,6 +228,7 @@ class DiskExaminer:
 
     async def _examine_for(self, chosen: DiskId, reason: _Reason) -> None:
         """Examine a disk and remember the reason, unless the listing fails."""
+        n_discoveries = self._services.control.discoveries().get(chosen, 0)
         now = self._queried_at[chosen] = self._services.clock.now()
         self._examined[chosen] = (reason, now)
         try:
@@ -229,6 +238,7 @@ class DiskExaminer:
             raise
         if chosen in self._examined:
             self._damage_seen[chosen] = reason[1]
+            self._discoveries_seen[chosen] = n_discoveries
 
     def doubtful(self, damaged: Mapping[DiskId, int]) -> frozenset[DiskId]:
         """Return the disks with damage that has not yet been checked against this volume.
@@ -237,7 +247,8 @@ class DiskExaminer:
         """
         checked = self._damage_seen.items()
         self._damage_seen = {disk: min(n, damaged[disk]) for disk, n in checked if disk in damaged}
-        return frozenset(disk for disk, n in damaged.items() if n > self._damage_seen.get(disk, 0))
+        risen = frozenset(disk for disk, n in damaged.items() if n > self._damage_seen.get(disk, 0))
+        return risen | self._newly_damaged() if damaged else risen
 
     def runs_of(self, volumes: Collection[VolumeId]) -> frozenset[Placement]:
         """Return the placements of the runs in this index that belong to `volumes`."""

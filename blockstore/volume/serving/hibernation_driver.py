@@ -184,6 +184,7 @@ class HibernationManager:
         cluster = (
             tuple(map(views.state.folder_modified, ("disk/", "node/", "policy/"))),
             tuple(control.n_damaged(disk.disk) for disk in views.disks()),
+            control.discoveries(),
             world.full_disks(),
             world.unhealthy_disks(),
         )

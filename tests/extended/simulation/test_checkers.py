@@ -323,3 +323,7 @@ def test_nodes_that_never_restart_are_detected(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(SimCluster, "start", start)
     assert any("not everything answers" in words for words in broken(2).violations)
+
+
+def test_slow_disk_does_not_begin_after_the_faults_have_ended() -> None:
+    assert not run_seed(3, n_faults=3).violations

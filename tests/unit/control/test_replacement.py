@@ -33,11 +33,11 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import GiB
-from blockstore.runtime.interfaces import Peer
 from blockstore.placement.fault_tolerance import fault_tolerance_of
+from blockstore.runtime.interfaces import Peer
 from tests.unit.control.cluster_state import ControlStateHarness
 from tests.unit.control.sim_cluster import ADMIN, SimControlCluster, refused, sim_cluster
-from tests.unit.control.test_join_credentials import create, join_credential, request_of, send_request
+from tests.unit.control.test_join_credentials import join_credential, request_of
 from tests.unit.mentions import mentions
 
 SILENT_SECONDS = 2.0
@@ -90,7 +90,9 @@ async def test_dead_leader_is_replaced_once_by_a_node_with_a_new_identity(autoju
         assert [subject for subject, _ in await trail(cluster, "node-joined")].count("4") == 1
 
 
-@pytest.mark.parametrize("cut_from", [[], [1], [1, 2]], ids=["connected", "heard by a peer", "data port only"])
+@pytest.mark.parametrize(
+    "cut_from", [[], [1], [1, 2]], ids=["connected", "heard by a peer", "data port only"]
+)
 async def test_running_node_is_not_replaced(autojump_clock, cut_from: list[int]) -> None:
     async with sim_cluster(3) as cluster:
         cluster.bus_carrier.cut([3], cut_from)

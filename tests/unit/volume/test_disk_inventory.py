@@ -28,6 +28,7 @@ class ExaminerHarness:
 
     def __init__(self, *, n_disks: int = 1, chunk_length: int = MiB) -> None:
         self.failing = set[DiskId]()
+        self.discoveries = {}
         self.listed = list[DiskId]()
         self.table = ChunkTable()
         self.table.open_chunk(CHUNK, ChunkEntry(PLACEMENT, MiB, DATA, SessionId(1), chunk_length))
@@ -36,7 +37,12 @@ class ExaminerHarness:
         context: Any = SimpleNamespace(
             services=SimpleNamespace(
                 clock=SimpleNamespace(now=lambda: 0.0),
-                control=SimpleNamespace(views=views, is_live=lambda _: True, n_damaged=lambda _: 0),
+                control=SimpleNamespace(
+                    views=views,
+                    is_live=lambda _: True,
+                    n_damaged=lambda _: 0,
+                    discoveries=lambda: self.discoveries,
+                ),
                 nodes=SimpleNamespace(address_of_disk=lambda disk: disk),
                 caller=self,
             ),
@@ -99,3 +105,12 @@ async def test_search_for_foreign_chunks_pauses_only_after_the_last_page(
     for _ in range(6):
         await harness.examiner.locate_foreign(frozenset({MEMBER}))
     assert searched == foreign
+
+
+async def test_new_damage_is_examined_although_the_count_has_not_risen() -> None:
+    harness = ExaminerHarness()
+    await harness.examiner.examine_all_due()
+    harness.discoveries = {MEMBER: 1}
+    assert harness.examiner.doubtful({MEMBER: 0}) == {MEMBER}
+    await harness.examiner.examine_all_due()
+    assert not harness.examiner.doubtful({MEMBER: 0})

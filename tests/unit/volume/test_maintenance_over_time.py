@@ -45,6 +45,7 @@ class Owner:
         )
         control = SimpleNamespace(
             views=views, is_live=lambda _: True, n_damaged=lambda _: 0, used_bytes=lambda: self.used,
+            discoveries=dict,
             full_disks=frozenset, event=lambda *_: None,
         )  # fmt: skip
         world = SimpleNamespace(
