@@ -85,6 +85,11 @@ async def change_policy(context: CallContext, call: IncomingCall, message: Chang
             prefer_zones=message.prefer_zones,
         )
 
+    def find_setting() -> tuple[str, int] | None:
+        volume = context.replica.views.volume_by_name(message.name)
+        return None if volume is None else (volume.policy, volume.target)
+
+    previous = find_setting()
     detail = f"a target of {message.target} nines" if message.target else repr(message.policy or "default")
     event = audit_event(context, call, "policy-changed", volume=message.name, detail=detail)
     if await submit_change(context, call, message.request, build, event):
@@ -92,5 +97,7 @@ async def change_policy(context: CallContext, call: IncomingCall, message: Chang
             f"The storage policy of volume {message.name!r} was changed. Existing data is migrated in "
             "the background."
         )
+        if find_setting() == previous:
+            text = f"The storage policy of volume {message.name!r} was confirmed."
         context.surroundings.event("policy-changed", text)
     return context.view(message.name), ()

@@ -127,6 +127,8 @@ async def test_each_change_is_logged_once_with_its_author(autojump_clock: MockCl
 async def test_no_op_change_is_not_logged(autojump_clock: MockClock) -> None:
     async with sim_cluster(2) as cluster:
         await cluster.create_volume(1, "v")
+        await cluster.ask(1, ChangePolicy("v", "replicated(2)", cluster.request()))  # Records the choice.
+        assert "confirmed" in (await events(cluster)).events[-1].text
         seen, revision = (await events(cluster)).next, cluster.machines[1].running.revision
         for message in (
             CreateVolume("v", "bucket", "", True, cluster.request()),
