@@ -92,7 +92,7 @@ class Ping(Request[Ok], frozen=True, tag=4):
 
 
 class Diagnosis(WireStruct, frozen=True, tag=271):
-    """Why the node cannot serve (`control/impairments.py`), or "" if it can. The payload is padding."""
+    """Why the node cannot serve (`control/health/impairments.py`), or "". The payload is padding."""
 
     cause: str = ""
 

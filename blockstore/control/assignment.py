@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from blockstore.codec.files.control_record import Transaction, VolumeRecord, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.config import RAFT_COMMAND_BYTES_MAX
-from blockstore.control.impairments import BLOCKED_PORT, evicted_nodes
+from blockstore.control.health.impairments import BLOCKED_PORT, evicted_nodes
 from blockstore.control.liveness import LeaseGranter
 from blockstore.control.state.views import Views, volume_key
 from blockstore.ids import NodeId, RequestId, VolumeId

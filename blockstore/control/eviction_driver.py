@@ -1,4 +1,4 @@
-"""The commits and events that evict and readmit nodes, as `eviction.py` decides."""
+"""The commits and events that evict and readmit nodes, as `health/eviction.py` decides."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 from blockstore.codec.feature_level import LEVEL_WITH_EVICTION
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.eviction import EvictionPlanner, ProbeVerdict, eviction_transaction
-from blockstore.control.impairments import CAUSES, evicted_nodes
+from blockstore.control.health.eviction import EvictionPlanner, ProbeVerdict, eviction_transaction
+from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.control.replica import Replica
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Clock

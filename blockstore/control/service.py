@@ -32,11 +32,12 @@ from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
 from blockstore.control.credentials import JOIN, check_join_credential
 from blockstore.control.dispatcher import ControlDispatcher
-from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
 from blockstore.control.health.archive_checks import archive_metrics
 from blockstore.control.health.checks import ClusterObservation, MachineInfo
+from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.expiry_checks import estimate_cluster_time, expiry_metrics
+from blockstore.control.health.impairments import evicted_nodes
 from blockstore.control.health.links import disk_only_report
 from blockstore.control.health.machine_metrics import machine_metrics
 from blockstore.control.health.mirror_checks import mirror_metrics
@@ -44,7 +45,6 @@ from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
 from blockstore.control.heartbeats import HeartbeatExchange
-from blockstore.control.impairments import evicted_nodes
 from blockstore.control.liveness import seconds_to_next_beat
 from blockstore.control.metrics import health_metrics, member_metrics
 from blockstore.control.relay.exchange import is_relayed

@@ -21,8 +21,8 @@ from blockstore.control.assignment import FailoverPlanner, OwnerChange
 from blockstore.control.decommission import MemberAges, departure_transaction, next_departure, remove_node
 from blockstore.control.default_policies_driver import DiskReports, PolicyRaiser
 from blockstore.control.earlier_leases import EarlierLeases
-from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.eviction_driver import Evictor
+from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.liveness import LeaseGranter, LiveSet, next_failover_at, seconds_to_next_beat
 from blockstore.control.replica import Replica
 from blockstore.control.state.group_table import table_transaction, tables_due

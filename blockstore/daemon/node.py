@@ -40,8 +40,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.commands import NodeEndpoints
+from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.impairments import ProbeHistory
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator

@@ -1,4 +1,4 @@
-"""Probes of the other live nodes through their data ports; `control/impairments.py` records the results.
+"""Probes of the live peers through their data ports; `control/health/impairments.py` records the results.
 
 A probe first opens and closes a TCP connection, because a firewall may pass only established ones. It then
 exchanges a message that needs full-sized packets in both directions, to which the peer adds its diagnosis.
@@ -13,8 +13,8 @@ import trio
 
 from blockstore.codec.feature_level import LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Diagnosis, Ping, ProbeNode
+from blockstore.control.health.impairments import BLOCKED_PORT, CAUSES, LARGE_PACKETS, ProbeHistory, diagnose
 from blockstore.control.health.links import link
-from blockstore.control.impairments import BLOCKED_PORT, CAUSES, LARGE_PACKETS, ProbeHistory, diagnose
 from blockstore.control.relay.probes import Rotation
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend

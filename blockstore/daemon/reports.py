@@ -11,8 +11,8 @@ from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Vitals
 from blockstore.control.health.disk_loss import single_out, single_out_nodes, split_dependents
+from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
-from blockstore.control.impairments import ProbeHistory
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.disk_set import DiskSet

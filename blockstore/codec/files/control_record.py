@@ -232,7 +232,7 @@ class EvictionRecord(_Record, frozen=True, tag=70):
     """Key `eviction/<node id>`: a node that is or recently was unable to serve. From feature level 6."""
 
     node: NodeId
-    cause: str = ""  # One of `control.impairments.CAUSES`. Empty once the node has been readmitted.
+    cause: str = ""  # One of `control.health.impairments.CAUSES`. Empty once the node has been readmitted.
     since: float = 0.0  # Unix time of the last eviction.
     count: int = 0  # The number of recent evictions.
 

@@ -14,7 +14,6 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
-from blockstore.control.eviction import ProbeVerdict
 from blockstore.control.health.archive_checks import check_archive_health
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
@@ -27,6 +26,7 @@ from blockstore.control.health.disk_checks import (
     describe_nearly_full,
     missing_disks,
 )
+from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.eviction_checks import check_evictions, find_unfit
 from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
 from blockstore.control.health.journal_checks import check_lost_writes, check_waiting_volumes

@@ -2,7 +2,7 @@
 
 Heartbeats travel on the bus port, so such a node counts as live. Each node therefore probes the data ports of
 the others (`daemon/port_probe.py`) and reports the failures in its heartbeats (`NodeReport.unreachable`). One
-report is enough for a finding. If most nodes agree, the node is also evicted (`control/eviction.py`).
+report is enough for a finding. If most nodes agree, the node is also evicted (`control/health/eviction.py`).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Health findings for nodes that send heartbeats but cannot serve (`control/eviction.py`)."""
+"""Health findings for nodes that send heartbeats but cannot serve (`control/health/eviction.py`)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Iterator
 
 from blockstore.codec.files.control_record import EvictionRecord, NodeRecord
 from blockstore.codec.messages import Fact
-from blockstore.control import impairments
-from blockstore.control.eviction import ProbeVerdict, probation_seconds
+from blockstore.control.health import impairments
+from blockstore.control.health.eviction import ProbeVerdict, probation_seconds
+from blockstore.control.health.impairments import CAUSES, DATA_CAUSES, evicted_nodes, first_cause
 from blockstore.control.health.port_stop_rule import list_nodes
-from blockstore.control.impairments import CAUSES, DATA_CAUSES, evicted_nodes, first_cause
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import host_port

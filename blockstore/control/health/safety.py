@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import FaultTolerance, RepairFacts
-from blockstore.control.impairments import evicted_disks
+from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -73,7 +73,9 @@ class NodeReport:
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
-    impaired: tuple[tuple[NodeId, str], ...] = ()  # peers that fail its probes: see `control/impairments.py`
+    impaired: tuple[
+        tuple[NodeId, str], ...
+    ] = ()  # peers that fail its probes: see `control/health/impairments.py`
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
 
     @property

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
-from blockstore.control.impairments import evicted_nodes
+from blockstore.control.health.impairments import evicted_nodes
 from blockstore.control.state.views import Views
 from blockstore.ids import DiskId, NodeId
 

@@ -20,12 +20,12 @@ from blockstore.control.health.checks import (
 )
 from blockstore.control.health.class_advice import find_lacking_class
 from blockstore.control.health.disk_checks import is_near_reserve, missing_disks
+from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.control.health.links import majority_survives
 from blockstore.control.health.machine_margins import assess_machines, has_machine_groups
 from blockstore.control.health.no_leader import RECOVERY_ADVICE
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.health.shared_machine_checks import find_dead_machines
-from blockstore.control.impairments import CAUSES, evicted_nodes
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.class_needs import add_disk_command

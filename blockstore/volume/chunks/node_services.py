@@ -9,7 +9,7 @@ from typing import Protocol
 
 from blockstore.chunk.client import ChunkReader, NodeTable
 from blockstore.control.capacities import count_sharing
-from blockstore.control.impairments import evicted_disks
+from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.service import ControlPlane
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId, NodeId

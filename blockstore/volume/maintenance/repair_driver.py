@@ -21,7 +21,7 @@ from blockstore.codec.messages import (
     ChunkReports,
     RepairFragment,
 )
-from blockstore.control.impairments import evicted_disks
+from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.state.disk_loads import build_disk_loads
 from blockstore.control.state.group_table import topology_of
 from blockstore.errors import BlockStoreError, DeadlineExceeded

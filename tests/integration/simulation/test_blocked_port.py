@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from blockstore.codec.messages import Status
-from blockstore.control.eviction import PROBATION_SECONDS
+from blockstore.control.health.eviction import PROBATION_SECONDS
 from tests.support.simulation.large_cluster import LargeCluster
 from tests.support.simulation.scenario import SimScenario, run
 from tests.support.simulator.packet_filter import ANY

@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from blockstore.control.impairments import CAUSES, evicted_nodes
+from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.errors import Unavailable
 from tests.support.simulation.impairments import FAULTS, impaired
 from tests.support.simulation.scenario import VALUES, run

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 import trio
 
 from blockstore import aio
-from blockstore.control import impairments
+from blockstore.control.health import impairments
 from blockstore.daemon.setup.node_directory import CONTROL
 from blockstore.errors import BlockStoreError
 from tests.support.simulation.cluster import SimCluster, SimNode

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from blockstore.control.health.assessment import check_removal, why_not_stop
-from blockstore.control.impairments import evicted_nodes
+from blockstore.control.health.impairments import evicted_nodes
 from blockstore.daemon.node import StorageNode
 from blockstore.errors import LastCopy, Unavailable
 from blockstore.ids import ChunkId, DiskId, VolumeId

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from blockstore.control.health.data_ports import find_blocked_ports
+from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.impairments import ProbeHistory
 from blockstore.ids import NodeId
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)

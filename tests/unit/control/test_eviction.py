@@ -7,7 +7,7 @@ import pytest
 from blockstore.config import NODE_LEASE_SECONDS
 from blockstore.control.assignment import FailoverPlanner
 from blockstore.control.decommission import remove_node
-from blockstore.control.eviction import (
+from blockstore.control.health.eviction import (
     CONFIRM_SECONDS,
     FORGET_SECONDS,
     PROBATION_SECONDS,
@@ -15,9 +15,7 @@ from blockstore.control.eviction import (
     ProbeVerdict,
     eviction_transaction,
 )
-from blockstore.control.health.safety import NodeReport
-from blockstore.control.health.slow_disks import eligible_owners
-from blockstore.control.impairments import (
+from blockstore.control.health.impairments import (
     HUNG_DISKS,
     HUNG_LOG,
     LARGE_PACKETS,
@@ -28,6 +26,8 @@ from blockstore.control.impairments import (
     evicted_disks,
     evicted_nodes,
 )
+from blockstore.control.health.safety import NodeReport
+from blockstore.control.health.slow_disks import eligible_owners
 from blockstore.control.liveness import LeaseGranter
 from blockstore.runtime.disk_latency import LatencySamples, stalled_seconds
 from tests.unit.control.test_assignment import ControlStateHarness, with_journal

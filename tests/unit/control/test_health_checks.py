@@ -34,9 +34,9 @@ from blockstore.control.decommission import DepartureChanges, change_node, depar
 from blockstore.control.disk_removal import MissingDisk, mark_removing, record_presence
 from blockstore.control.health.assessment import CODES, Health, assess_health
 from blockstore.control.health.checks import MachineInfo
+from blockstore.control.health.impairments import LARGE_PACKETS
 from blockstore.control.health.journal_checks import check_lost_writes
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.impairments import LARGE_PACKETS
 from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder

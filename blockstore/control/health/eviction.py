@@ -13,8 +13,8 @@ from collections.abc import Collection, Iterable, Mapping
 from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import EvictionRecord, Transaction
+from blockstore.control.health.impairments import CAUSES, evicted_nodes, first_cause
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.impairments import CAUSES, evicted_nodes, first_cause
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key, eviction_key
 from blockstore.ids import NodeId, RequestId
