@@ -2,6 +2,9 @@
 
 The node serves a token at the address, and sends the same token over another channel. The checker connects
 and compares the two.
+
+Clients also connect if the address belonged to a dead node. They are disconnected without the token, which
+they would take for a cluster without TLS instead of trying their next seed.
 """
 
 from __future__ import annotations
@@ -18,11 +21,15 @@ from blockstore.runtime.net.sockets import connect_tcp, listen_tcp
 
 TOKEN_BYTES = 16
 SECONDS_MAX = 3.0
+REQUEST = b"?"
+"""What a checker sends. No other protocol on a node's ports starts with this byte."""
+SILENCE_SECONDS = 1.0
+"""The wait after which a silent peer gets the token. Checkers before release 0.4.0 send nothing."""
 
 
 @asynccontextmanager
 async def serve_token(host: str, ports: Sequence[int], token: bytes) -> AsyncGenerator[None]:
-    """Serve `token` to every connection on the ports until the block exits.
+    """Serve `token` to every checker on the ports until the block exits.
 
     Raises AddressInUse if a port is taken, and InvalidRequest if listening fails for another reason.
     """
@@ -30,6 +37,9 @@ async def serve_token(host: str, ports: Sequence[int], token: bytes) -> AsyncGen
     async def serve(stream: trio.SocketStream) -> None:
         with trio.move_on_after(SECONDS_MAX):
             try:
+                with trio.move_on_after(SILENCE_SECONDS):
+                    if await stream.receive_some(1) != REQUEST:
+                        return
                 await stream.send_all(token)
                 await stream.send_eof()
                 await stream.receive_some(1)
@@ -66,6 +76,7 @@ async def probe_address(host: str, port: int, token: bytes) -> str:
             async with trio.SocketStream(
                 trio.socket.from_stdlib_socket(await connect_tcp(host, port))
             ) as stream:
+                await stream.send_all(REQUEST)
                 while len(received) < len(token) and (part := await stream.receive_some(len(token))):
                     received += part
         except OSError as error:

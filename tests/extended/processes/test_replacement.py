@@ -10,10 +10,12 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
+import trio
 
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode, find_free_ports
 from blockstore.daemon.setup import setup
+from blockstore.runtime.net import reachability
 from tests.support.command_line import CommandRunner, command  # noqa: F401
 from tests.support.paths import ROOT
 from tests.support.processes.release import released
@@ -166,3 +168,25 @@ def test_container_entry_point_replaces_the_node_that_its_credential_names(
         entry["join"](key, [str(tmp_path / "new"), "--listen", listen])
         view = setup.fetch_view_for_joining(cluster.location, cluster.credentials)
         assert [node.node for node in view.nodes] == [1, 3]
+
+
+def test_new_client_skips_a_seed_at_which_a_replacement_is_joining(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def connect() -> None:
+        location = f"tcp://127.0.0.1:{port},{cluster.nodes[0].address}"
+        with blockstore.connect(location, credentials=cluster.credentials) as store:
+            store.create_bucket("reached", timeout=LIMIT_SECONDS)
+
+    async def join() -> None:
+        async with reachability.serve_token("127.0.0.1", [port], token):
+            with monkeypatch.context() as patch:
+                patch.setattr(reachability, "SILENCE_SECONDS", LIMIT_SECONDS)
+                await trio.to_thread.run_sync(connect)
+            async with await trio.open_tcp_stream("127.0.0.1", port) as released_checker:
+                assert await released_checker.receive_some() == token
+
+    monkeypatch.setattr(reachability, "SECONDS_MAX", LIMIT_SECONDS)
+    with LocalCluster.create(tmp_path / "lab", 1) as cluster:
+        port, token = find_free_ports(1), b"t" * reachability.TOKEN_BYTES
+        trio.run(join)
