@@ -1,4 +1,4 @@
-"""Replacing a dead disk and a dead machine by the guide, in a cluster of the minimum size for its policies."""
+"""Replacing a dead disk and a dead machine by the guide, in a cluster of the minimum size."""
 
 from __future__ import annotations
 
