@@ -119,6 +119,7 @@ class DiskSet:
         """Open the disks at startup. With `allow_missing`, one usable disk is enough."""
         failure: BlockStoreError | None = None
         for location in locations:
+            log.info("disk_opening disk=%d directory=%s", location.disk, location.directory)  # It may hang.
             why = await probe_disk(self._backend, location, self._cluster) if allow_missing else ""
             if not why:
                 try:

@@ -509,13 +509,18 @@ class StorageNode:
         """Log a disk event and pass it to the control plane, or buffer it during startup."""
         log.warning("disk_event code=%s text=%r", code, text)
         if self._early_events is None:
-            if is_gone(self.control_disk):  # The node stops soon, and acknowledges nothing until then.
+            if self._would_lose_writes():
                 for fragment_store in self.disks.values():
-                    fragment_store.retire()
+                    fragment_store.retire("files of the store were unmounted, moved or deleted")
             self.control.heartbeats.invalidate_own_report()
             self.control.event(code, text)
         else:
             self._early_events.append((code, text))
+
+    def _would_lose_writes(self) -> bool:
+        """Return True if the next start may lack `control/`, or the only copy of a journal."""
+        has_lost_file = any(store.reads.has_lost_open_file for store in self.disks.values())
+        return is_gone(self.control_disk) or (has_lost_file and len(self.control.views.disks()) == 1)
 
     def _report_early_events(self) -> None:
         """Report the events from disk recovery, which ran before the control plane started."""

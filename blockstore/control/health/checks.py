@@ -29,6 +29,7 @@ from blockstore.control.health.disk_checks import (
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.eviction_checks import check_evictions, find_unfit
 from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
+from blockstore.control.health.impairments import evicted_disks
 from blockstore.control.health.journal_checks import check_lost_writes, check_waiting_volumes
 from blockstore.control.health.links import Link, check_links
 from blockstore.control.health.machine_checks import (
@@ -243,7 +244,7 @@ def run_checks(
         {node: machine.ahead_seconds for node, machine in heard.items() if machine.ahead_seconds is not None}
     )
     slow = (disk for node in observed.live for disk in report_of(observed, node).slow)
-    yield from check_slow_disks(views, slow_disks(views, observed.live, slow))
+    yield from check_slow_disks(views, slow_disks(views, observed.live, slow) - evicted_disks(views))
     levels = {node.node: node.level for node in views.nodes() if node.incarnation or node.level}
     yield from check_releases({node: machine.release for node, machine in heard.items()}, levels)
 
@@ -620,7 +621,7 @@ def _check_starting_owners(
                 "warning",
                 f"{volume_name(views, volume.volume)} is being taken over by node {volume.owner}.",
                 0.0,
-                "Requests to the volume wait. No data is lost.",
+                "Requests to the volume wait.",
                 "The new owner node blocks writes from the previous one and replays the volume's journal.",
                 "If this persists, check the log of the node that is taking over the volume.",
                 subject=volume.name,

@@ -58,6 +58,7 @@ class FragmentReader:
         """
         self.damaged: set[ChunkId] = set()  # found by reads; a restart checks only open fragments
         self.n_discoveries = 0  # how often new damage was found
+        self.has_lost_open_file = False
         self.n_queued = 0  # reads waiting for a disk thread
         self._disk_id, self._fragments, self._slots = disk_id, fragments, slots
         self._on_error, self._report = on_error, report
@@ -285,8 +286,10 @@ class FragmentReader:
         if not lost:
             return False
         self.n_discoveries += 1
+        self.has_lost_open_file |= not all(fragment.sealed for fragment in lost)
         for fragment in lost:
             fragment.damaged = True
+            fragment.stopped = True  # Further appends would vanish with the open file.
             self.damaged.add(fragment.chunk)
         others = f", as are those of {len(lost) - 1} more" if len(lost) > 1 else ""
         self._report("fragment-damaged", f"the file of chunk {lost[0].chunk} is missing{others}")

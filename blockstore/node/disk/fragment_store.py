@@ -206,10 +206,10 @@ class FragmentStore:
         """Replenish the reserved slots that deletes need, if there is space. Call this periodically."""
         self._slots.replenish_reserve()
 
-    def retire(self) -> None:
-        """Reject all further writes, because the disk is about to be closed while the node runs."""
+    def retire(self, why: str = "it is being closed") -> None:
+        """Reject all further writes, by default because the disk is about to be closed while the node runs."""
         fence_store = self._fence_store
-        fence_store.failed = fence_store.failed or DiskFailed(self._disk.path, "it is being closed")
+        fence_store.failed = fence_store.failed or DiskFailed(self._disk.path, why)
 
     def stop_open_fragments(self) -> None:
         """Reject appends to all unsealed fragments until the next start. Their owners seal them."""
@@ -313,6 +313,8 @@ class FragmentStore:
                 )))  # fmt: skip
                 return
             file = self._slots.file(fragment.slot)  # first, so that a failure changes nothing
+            if not fragment.pending and not fragment.stopped and file.is_deleted:
+                self.reads.quarantine_missing([fragment])
             pending = fragment.append(offset, data, crc)
         except BlockStoreError as error:
             on_done(error)

@@ -23,7 +23,12 @@ from blockstore_cli.cluster.disk_check import confirm_warnings, yes_option
 from blockstore_cli.cluster.disk_class import class_option, set_class
 from blockstore_cli.cluster.machine_report import machine_report
 from blockstore_cli.cluster.machines import set_machine
-from blockstore_cli.cluster.node_report import format_node_table, node_info_report, node_status_report
+from blockstore_cli.cluster.node_report import (
+    describe_liveness,
+    format_node_table,
+    node_info_report,
+    node_status_report,
+)
 from blockstore_cli.cluster.rotation import rotate_key
 from blockstore_cli.output import format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import MEMORY_SIZE
@@ -197,7 +202,7 @@ def show(number: int) -> None:
     print_result(report)
     if settings().json:
         return
-    state = "live" if member.live else "offline"
+    state = describe_liveness(member, status)
     role = "the leader" if member.node == status.leader else "a voter" if member.voter else "a learner"
     times = "once" if member.incarnation == 1 else f"{member.incarnation} times"
     print_line(f"Node {number} at {member.address} is {state}. It is {role} and has been started {times}.")

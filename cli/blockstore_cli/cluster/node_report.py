@@ -11,11 +11,19 @@ from blockstore.formatting import format_size
 from blockstore_cli.output import format_table
 
 
+def describe_liveness(node: blockstore.NodeStatus, status: blockstore.Status) -> str:
+    """Return "live", "offline", or "evicted" for a node that runs but cannot serve."""
+    if any((fact.code, fact.subject) == ("node-evicted", str(node.node)) for fact in status.facts):
+        return "evicted"
+    return "live" if node.live else "offline"
+
+
 def node_status_report(node: blockstore.NodeStatus, status: blockstore.Status) -> dict[str, Any]:
     """Convert a node's status, disks and owned volumes to a dictionary for JSON output."""
     return {
         "id": node.node,
         "live": node.live,
+        "evicted": describe_liveness(node, status) == "evicted",
         "state": node.state,
         "may_stop": node.may_stop,
         "leader": node.node == status.leader,
@@ -51,7 +59,7 @@ def format_node_table(status: blockstore.Status) -> str:
     rows = [
         (
             node.node,
-            ("live" if node.live else "offline") + ("" if node.state == "active" else f", {node.state}"),
+            describe_liveness(node, status) + ("" if node.state == "active" else f", {node.state}"),
             "leader" if node.node == status.leader else "voter" if node.voter else "learner",
             node.address,
             *([node.machine or "-"] if has_machines else []),

@@ -39,6 +39,16 @@ def test_no_write_is_acknowledged_after_the_report(
             assert store.bucket("b").get("before") == b"1"
 
 
+def test_no_write_is_acknowledged_after_the_only_journal_was_deleted(tmp_path: Path) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        bucket = store.create_bucket("b")
+        bucket.put("before", b"1")
+        shutil.rmtree(tmp_path / "store" / "disk-1" / "fragments", ignore_errors=True)
+        with pytest.raises(Unavailable):
+            bucket.put("after", b"2", timeout=1)
+        assert bucket.get("before") == b"1"
+
+
 def has_stopped(store: blockstore.Store) -> bool:
     try:
         store.status()

@@ -72,6 +72,7 @@ def test_node_list_and_show_as_json(say: ScriptedCommands) -> None:
         "id": 1,
         "live": True,
         "state": "active",
+        "evicted": False,
         "may_stop": False,
         "leader": True,
         "voter": True,

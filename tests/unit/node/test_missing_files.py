@@ -11,7 +11,9 @@ import pytest
 import trio
 import trio.testing
 
+from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
+from blockstore.errors import FragmentSealed
 from blockstore.node import missing_files_driver, scrub_driver
 from blockstore.node.missing_files_driver import FILE_CHECK_SECONDS, MissingFileDetector
 from blockstore.node.scrub import ScrubRound, encode_round
@@ -154,3 +156,14 @@ async def test_real_lookup_finds_deleted_open_file_and_lets_the_node_idle(tmp_pa
         assert await disk.missing_files(["fragments/1", "fragments/2"]) == ["fragments/2"]
         assert not uses
         file.close()
+
+
+def test_append_to_a_deleted_file_is_refused(bench: DiskHarness, files: list[str]) -> None:
+    bench.disk.remove(files[0])
+    outcomes = []
+    bench.shell.append(
+        chunk(1), chunk(1).epoch, 4, memoryview(b"more"), crc32c(b"more"), None, outcomes.append
+    )
+    bench.disk.settle()
+    assert [type(outcome) for outcome in outcomes] == [FragmentSealed]
+    assert damaged(bench) == {1}
