@@ -119,6 +119,8 @@ class Vitals(WireStruct, frozen=True, tag=133):
     """The ID of the file system at `/`. Empty if unknown, and from nodes below level 5."""
     encryption: tuple[tuple[DiskId, str], ...] = ()
     """Whether each disk is `encrypted`, `partial`, `unencrypted` or `unknown`. Empty below level 5."""
+    hung_disk: str = ""
+    """A directory in which the requested test write hangs. Empty from nodes below level 6."""
 
 
 @public("blockstore")
@@ -158,3 +160,5 @@ class CheckDisk(Request[DiskWarnings], frozen=True, tag=178):
 
 class FetchVitals(Request[Vitals], frozen=True, tag=132):
     """A request for information about the receiving node itself."""
+
+    checks_disks: bool = False  # Write to each disk first. Nodes below level 6 ignore this.

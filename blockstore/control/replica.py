@@ -393,6 +393,12 @@ def read_members(disk: DiskIo) -> SnapshotContent | None:
                 why = error
     if why is not None:
         if not intact:
+            if isinstance(why, Corrupt):
+                why.next_step = (
+                    f"Both member lists in {disk.path} are damaged. If the other nodes have a leader, "
+                    "move that directory away, and start this node again. If it is the only voter, "
+                    f"delete just the files {' and '.join(MEMBERS_FILES)} in it."
+                )
             raise why
         log.warning("member_list_damaged why=%s", why)  # rewritten once the leader is heard
     return max(intact, key=lambda members: members.revision, default=None)

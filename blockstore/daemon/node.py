@@ -19,6 +19,7 @@ from functools import partial
 from pathlib import Path
 
 import trio
+from msgspec.structs import replace
 
 from blockstore.chunk.client import ChunkReader, NodeTable
 from blockstore.codec.disk_messages import FetchDiskDependents, FetchNodeDependents, RemoveDisk
@@ -57,6 +58,7 @@ from blockstore.daemon.reports import build_node_report, build_vitals, find_depe
 from blockstore.daemon.setup.log_check import check_log
 from blockstore.daemon.setup.metadata_copies import maintain_metadata_copies, restore_metadata_if_lost
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
+from blockstore.daemon.write_check_driver import WriteCheck
 from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -166,6 +168,7 @@ class StorageNode:
         self.on_add_disk: Callable[[IncomingCall], None] | None = None
         self._early_events: list[tuple[str, str]] | None = []
         self._probes = ProbeHistory()
+        self._write_check = WriteCheck(backend.clock)
         self._machine = ""
         auth = Authenticator(node_file, lambda: self.control)
         self._admission = AuthCallbacks(auth.authorize, auth.check_server, auth.node_of_key)
@@ -463,10 +466,7 @@ class StorageNode:
         elif isinstance(call.message, ProbeNode):
             answer_probe(call, self.control, self.control_disk, self._data_disks.values())
         elif isinstance(call.message, FetchVitals):
-            if call.peer.role == "join":  # A joining node needs only the node ID.
-                call.respond(Vitals(self.node_file.node, "", 0.0, "", "", "", 0, ()))
-            else:
-                call.respond(build_vitals(self.node_file, self.backend, self.disk_set, self.metrics_address))
+            self._report_vitals(call, call.message)
         elif isinstance(call.message, AddDisk | CheckDisk):
             self._change_disks(call, self.on_add_disk, _CANNOT_ADD_TO_EMBEDDED)
         elif isinstance(call.message, RemoveDisk):
@@ -475,6 +475,19 @@ class StorageNode:
             self._report_dependents(call, call.message)
         else:
             call.fail(unsupported_request(type(call.message).__name__))
+
+    def _report_vitals(self, call: IncomingCall, message: FetchVitals) -> None:
+        def respond(hung_disk: str) -> None:
+            vitals = build_vitals(self.node_file, self.backend, self.disk_set, self.metrics_address)
+            call.respond(replace(vitals, hung_disk=hung_disk))
+
+        if call.peer.role == "join":  # A joining node needs only the node ID.
+            call.respond(Vitals(self.node_file.node, "", 0.0, "", "", "", 0, ()))
+        elif message.checks_disks:
+            disks = [self.control_disk, *self._data_disks.values()]
+            self._nursery.start_soon(self.guard.wrap("write check", self._write_check.run, disks, respond))
+        else:
+            respond("")
 
     def _change_disks(
         self, call: IncomingCall, handler: Callable[[IncomingCall], None] | None, embedded_refusal: str

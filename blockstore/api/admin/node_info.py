@@ -17,6 +17,9 @@ from blockstore.runtime.interfaces import RpcResponse, host_port
 
 T = TypeVar("T")
 
+DISK_CHECK_SECONDS = 6.0
+"""The wait for a node that checks its disks, which gives up after 4 s."""
+
 
 @public("blockstore")
 @dataclass(frozen=True, slots=True)
@@ -34,10 +37,11 @@ class NodeVitals:
 
 
 async def fetch_node_info(
-    cluster: ClusterSession, wall: Callable[[], float], deadline: float
+    cluster: ClusterSession, wall: Callable[[], float], deadline: float, *, check_disks: bool = False
 ) -> list[NodeVitals]:
     """Return the reports of the nodes that respond within one attempt, sorted by node ID."""
-    responses, _ = await query_all_nodes(cluster, FetchVitals(), deadline, wall)
+    wait = DISK_CHECK_SECONDS if check_disks else ATTEMPT_SECONDS
+    responses, _ = await query_all_nodes(cluster, FetchVitals(check_disks), deadline, wall, wait)
     nodes = [NodeVitals(report, report.wall - when) for report, when in responses]
     return sorted(nodes, key=lambda node: node.told.node)
 
@@ -69,7 +73,11 @@ async def diagnose_unreachable(cluster: ClusterSession, node: NodeId, deadline: 
 
 
 async def query_all_nodes(
-    cluster: ClusterSession, message: Request[T], deadline: float, wall: Callable[[], float]
+    cluster: ClusterSession,
+    message: Request[T],
+    deadline: float,
+    wall: Callable[[], float],
+    wait_seconds: float = ATTEMPT_SECONDS,
 ) -> tuple[list[tuple[T, float]], list[NodeId]]:
     """Send a request to all live nodes concurrently and wait for the duration of one attempt.
 
@@ -82,7 +90,7 @@ async def query_all_nodes(
     """
     caller = cluster.caller
     view = await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)
-    until = min(deadline, caller.now() + ATTEMPT_SECONDS)
+    until = min(deadline, caller.now() + wait_seconds)
     responses: list[tuple[T, float]] = []
     unreachable = [node.node for node in view.nodes if node.live]
     while unreachable:

@@ -152,10 +152,17 @@ class AdministrationMethods(StoreBase):
         deadline = cluster.caller.now() + seconds(timeout)
         return list((await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)).nodes)
 
-    async def vitals(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[NodeVitals]:
-        """Return the release, clock offset and metrics address of each node that responds."""
+    async def vitals(
+        self, *, check_disks: bool = False, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> list[NodeVitals]:
+        """Return the release, clock offset and metrics address of each node that responds.
+
+        With `check_disks`, each node first writes to its disks, and names one that hangs in `told.hung_disk`.
+        """
         cluster = self._cluster
-        return await fetch_node_info(cluster, self._ready.wall, cluster.caller.now() + seconds(timeout))
+        return await fetch_node_info(
+            cluster, self._ready.wall, cluster.caller.now() + seconds(timeout), check_disks=check_disks
+        )
 
     async def check_machine_stop(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> MachineStatus:
         """Check whether all nodes of a machine can be stopped together now.
@@ -171,7 +178,9 @@ class AdministrationMethods(StoreBase):
         status = await self.status(timeout=timeout)
         machine = find_machine(status, name)
         if machine.may_stop and any(node.live for node in status.nodes if node.node in machine.nodes):
-            return confirm_machine_stop(machine, status.nodes, await self.vitals(timeout=timeout))
+            return confirm_machine_stop(
+                machine, status.nodes, await self.vitals(check_disks=True, timeout=timeout)
+            )
         return machine
 
     async def why_silent(self, node: int, *, timeout: TimeLimit = OPERATION_SECONDS) -> str:

@@ -62,6 +62,9 @@ def advise_on_election(voters: Set[NodeId], live: Set[NodeId], is_doubtful: bool
     addresses = advise_on_addresses(probe)
     if silent:
         ids = ", ".join(map(str, silent))
-        start = f"Start the voters that do not respond (node IDs: {ids}), or check the network."
+        start = (
+            f"Start the voters that do not respond (node IDs: {ids}). If they are running, check the "
+            "network, and look for `node_refused` in this node's log."
+        )
         return f"{start} {addresses}".rstrip()
     return addresses or NETWORK_ADVICE

@@ -207,7 +207,7 @@ class FragmentStore:
         self._slots.replenish_reserve()
 
     def retire(self, why: str = "it is being closed") -> None:
-        """Reject all further writes, by default because the disk is about to be closed while the node runs."""
+        """Reject all further writes, by default because the disk is about to be closed."""
         fence_store = self._fence_store
         fence_store.failed = fence_store.failed or DiskFailed(self._disk.path, why)
 

@@ -32,7 +32,7 @@ import zmq
 from zmq.utils import z85
 
 from blockstore.config import BUS_PACK_BYTES_MAX, BUS_PACKS_QUEUED_MAX, HANDSHAKE_SECONDS_MAX
-from blockstore.errors import AddressInUse, Busy, InvalidRequest, ProtocolViolation
+from blockstore.errors import AddressInUse, Busy, Corrupt, InvalidRequest, ProtocolViolation
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer, Clock, OnBusMessage
 from blockstore.runtime.net.bus_pack import MESSAGE_BYTES_MAX, encode_packs, unpack
@@ -95,7 +95,12 @@ class BusKeys:
     @classmethod
     def from_secret(cls, secret: bytes) -> BusKeys:
         """Build the CURVE key pair by deriving the public key from `secret`."""
-        return cls(zmq.curve_public(secret), secret)
+        try:
+            return cls(zmq.curve_public(secret), secret)
+        except (ValueError, zmq.ZMQError) as cause:
+            error = Corrupt("The node's file bus.key", "it contains no valid key")
+            error.next_step = "Restore it, or replace the node with `blockstore cluster join --replace`."
+            raise error from cause
 
 
 @dataclass(slots=True)

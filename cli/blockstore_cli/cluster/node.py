@@ -264,7 +264,7 @@ def may_stop(number: int | None, machine: str | None) -> None:
             raise NotFound(f"node {number}", "node", str(number))
         member = nodes_by_id[NodeId(number)]
         if member.live and member.may_stop:
-            member = confirm_stop(member, nodes_by_id.values(), store.vitals())
+            member = confirm_stop(member, nodes_by_id.values(), store.vitals(check_disks=True))
     if member.may_stop and member.machine and not settings().json:
         machines = [peer.machine for peer in nodes_by_id.values()]
         if 1 < machines.count(member.machine) < len(machines):

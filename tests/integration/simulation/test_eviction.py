@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
+from blockstore.api.admin.stop_check import confirm_stop
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.errors import Unavailable
 from tests.support.simulation.impairments import FAULTS, impaired
@@ -112,6 +113,23 @@ def test_volumes_leave_an_impaired_node(fault, role):
         assert [record.count for record in leader_of(case).views.evictions()] == [1]
 
     run("replicated(3)", 3, script, SETTINGS, is_monitored=True)
+
+
+@pytest.mark.parametrize("fault", ["hung data disk", "hung control disk"])
+def test_idle_disk_that_hangs_forbids_stopping_another_node(fault):
+    async def script(case):
+        await case.settled()
+        nodes = (await case.store.status()).nodes
+
+        async def stoppable():
+            vitals = await case.store.vitals(check_disks=True)
+            return {node.node for node in nodes if confirm_stop(node, nodes, vitals).may_stop}
+
+        assert await stoppable() == {1, 2, 3}
+        async with impaired(case.cluster.node(2), fault):
+            assert await stoppable() == {2}
+
+    run("replicated(3)", 3, script)
 
 
 def test_one_bad_link_is_reported_but_evicts_nobody():

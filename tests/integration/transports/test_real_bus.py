@@ -12,7 +12,7 @@ import trio
 import zmq
 
 from blockstore.config import BUS_PACK_BYTES_MAX
-from blockstore.errors import Busy, InvalidRequest
+from blockstore.errors import Busy, Corrupt, InvalidRequest
 from blockstore.ids import MiB, NodeId
 from blockstore.runtime.interfaces import BusPeer
 from blockstore.runtime.loop.real_clock import RealClock
@@ -317,3 +317,9 @@ async def test_rotating_peers_connect_with_either_key(switched: tuple[NodeId, ..
             bus.set_peers({node: BusPeer("127.0.0.1", port, old[node].public, new[node].public)})
         await connect(inbox_a, b, A)
         await connect(inbox_b, a, B)
+
+
+@pytest.mark.parametrize("secret", [b"", b"\xff" * 40], ids=["empty", "garbage"])
+def test_damaged_key_file_is_named(secret: bytes) -> None:
+    with pytest.raises(Corrupt, match=r"bus\.key"):
+        BusKeys.from_secret(secret)
