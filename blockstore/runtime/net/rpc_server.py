@@ -381,7 +381,9 @@ class RpcServerConnection:
     def _on_tls_failure(self, error: ssl.SSLError) -> bytes:
         """Log a TLS failure. Return a frame that demands credentials if the peer does not use TLS."""
         reason = translate_socket_error(error)
-        if isinstance(reason, ConnectionLost) and not isinstance(error, ssl.SSLEOFError):
+        if isinstance(reason, ConnectionLost) and not isinstance(
+            error, ssl.SSLEOFError | ssl.SSLZeroReturnError
+        ):
             reason = ProtocolViolation(str(reason))  # more than a disconnect, so log it as a warning
         self._log_close(reason)
         if error.reason != NOT_TLS:

@@ -445,6 +445,14 @@ async def test_a_silent_tls_client_is_closed(tls_lanes: RpcHarness, caplog: pyte
         assert "handshake" in line
 
 
+async def test_port_probe_causes_no_warning(tls_lanes: RpcHarness, caplog: pytest.LogCaptureFixture) -> None:
+    async with attacked(tls_lanes) as listener:
+        async with await connect(listener.address) as stream:
+            await stream.send_eof()
+            await read_to_end(stream)
+        assert not warnings_of(caplog)
+
+
 async def test_a_malformed_frame_inside_tls_is_refused(
     tls_lanes: RpcHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
