@@ -725,6 +725,8 @@ def of_store_file(error: OSError, where: str) -> BlockStoreError:
     """Convert an error like `of_path`, for a file inside a store's directory."""
     if error.errno in (errno.EACCES, errno.EPERM):
         return FileRefused(str(error.filename or where), error.strerror or str(error))
+    if error.errno == errno.EIO:
+        return DiskFailed(where, error.strerror or str(error))
     return of_path(error, where)
 
 

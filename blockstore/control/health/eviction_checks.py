@@ -78,7 +78,7 @@ def _node_evicted(
         describe_ownership(views, node.node)
         + (" Its fragments do not count toward redundancy." if affects_data else ""),
         f"The node is readmitted once it has passed its probes for {probation_seconds(eviction):.0f} s.",
-        f"{advice} If the fault cannot be fixed soon, stop the node so that its data is rebuilt elsewhere."
+        f"{advice} If the fault cannot be fixed soon, stop the node, and remove or replace it."
         if is_failing
         else f"The node passes its probes now, but the fault may return. {advice}",
         subject=str(node.node),

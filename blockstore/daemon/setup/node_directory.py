@@ -162,7 +162,10 @@ class NodeDirectory:
             return NodeFile(**fields | {"zone": tuple(fields["zone"]), "disks": disks})
         except FileNotFoundError:
             reason = "it does not exist" if not self.path.exists() else "it contains no node.json"
-            raise NotAStore(str(self.path), reason) from None
+            missing = NotAStore(str(self.path), reason)
+            if os.path.exists(self.part):
+                missing.next_step = "Its setup has not finished. Repeat the command that was creating it."
+            raise missing from None
         except NotADirectoryError:
             raise NotAStore(str(self.path), "it is not a directory") from None
         except OSError as error:
