@@ -29,10 +29,12 @@ from blockstore.control.lost_commits import (
 )
 from blockstore.control.recovery import INDICES_SKIPPED
 from blockstore.control.replica import read_members
+from blockstore.control.state.views import Views
 from blockstore.daemon.setup.metadata_copies import read_copy
 from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.node.disk.fragment_store import FragmentStore
+from blockstore.node.disk.slots_driver import FOLDER
 from blockstore.node.disk.survey import survey_journal_fragment
 from blockstore.runtime.interfaces import DiskIo
 
@@ -53,6 +55,7 @@ def check_log(
 
     Raises:
         ControlLost: The log has lost commits, and no other voter has them. Nothing was changed.
+        Corrupt: All fragment files of the store are missing.
         NotAStore: The metadata was rebuilt from the other disks while this `control/` was missing.
     """
     stored = read_log(control_disk)
@@ -70,6 +73,7 @@ def check_log(
         return
     if stored.is_damaged:
         return  # Loading the log reports the damage.
+    _check_not_emptied(logged.views, disks, stores)
     evidence = CommitEvidence(
         0 if copy is None else copy.index,
         read_members_revision(control_disk),
@@ -82,6 +86,19 @@ def check_log(
             f"Rebuild it from the disks. Start with `blockstore cluster recover {shlex.quote(directory)} "
             "--plan`."
         )
+        raise error
+
+
+def _check_not_emptied(
+    views: Views, disks: Mapping[DiskId, DiskIo], stores: Mapping[DiskId, FragmentStore]
+) -> None:
+    """Refuse a store whose fragment files have all been deleted. Its volumes could appear to be empty."""
+    if len(stores) < len(views.disks()) or not any(volume.journal for volume in views.volumes()):
+        return
+    is_used = any(store.all_highest() for store in stores.values())
+    if is_used and not any(stores[disk].inventory.by_chunk or disks[disk].names(FOLDER) for disk in stores):
+        error = Corrupt(f"The store on {disks[min(stores)].path}", f"all files in {FOLDER}/ are missing")
+        error.next_step = "Put those files back, or restore the store from a backup."
         raise error
 
 

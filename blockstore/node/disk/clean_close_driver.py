@@ -59,6 +59,7 @@ async def close_cleanly(store: FragmentStore, disk: DiskIo) -> None:
         try:
             for header in filter(None, headers):
                 await disk.offload(partial(_write_header, disk, header))
+            await disk.offload(store.record_first_use)
         except BlockStoreError as error:
             log.warning("close_not_recorded disk=%d why=%s", store.disk_id, error)
     if scope.cancelled_caught:

@@ -8,7 +8,7 @@ callbacks, so there are no locks and no task per request. `on_done` may be calle
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Collection, Iterable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from functools import partial
 from typing import NamedTuple
 
@@ -87,6 +87,7 @@ class FragmentStore:
         """Initialize the store, which reports events for the operator to `on_event(code, text)`."""
         self.disk_id = disk_id
         self.suspect = False
+        self._had_fences = False
         self.on_complete: Callable[[], None] = lambda: None
         """Called when a disk that was restored from an older copy is complete again."""
         self._disk = disk
@@ -145,6 +146,7 @@ class FragmentStore:
             for fragment in self.inventory.open.values():
                 fragment.damaged = True
         self._fence_store.rewrite()
+        self._had_fences = bool(self.all_highest())
         reserve = self.stats().capacity_bytes // config.DISK_RESERVE_SHARE
         self._slots.reserve_bytes = max(config.DISK_RESERVE_BYTES_MIN, reserve)
 
@@ -226,6 +228,18 @@ class FragmentStore:
         self.latency.close()
         self._slots.close()
         self._fence_store.close()
+
+    def record_first_use(self) -> None:
+        """Store the first fences of a closed disk, which later reveal that all its slots were deleted.
+
+        This call blocks. It does nothing if the disk has had fences since it was opened.
+        """
+        if self._had_fences or not self._fragments or self._fence_store.failed is not None:
+            return
+        for chunk in self._fragments:
+            self._fences.raise_to(chunk.volume, chunk.epoch)
+        with closing(self._fence_store):
+            self._fence_store.rewrite()
 
     def report_event(self, code: str, text: str) -> None:
         """Report an event to the operator, or buffer it until `start`."""

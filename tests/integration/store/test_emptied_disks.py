@@ -212,3 +212,18 @@ def test_deleting_the_fragments_of_one_disk_loses_no_data(places: list[Path], nu
         path.unlink()
     with blockstore.open(places) as store:
         check(store)
+
+
+@pytest.mark.parametrize("n_opens", [1, 2])
+def test_store_without_any_fragment_file_is_refused(tmp_path: Path, n_opens: int) -> None:
+    path = tmp_path / "store"
+    for _ in range(n_opens):
+        with blockstore.open(path) as store:
+            store.create_bucket("b", exist_ok=True).put("key", b"value")
+    away = (path / "disk-1" / "fragments").rename(tmp_path / "away")
+    for read_only in (True, False):
+        with pytest.raises(Corrupt, match="fragments/ are missing"):
+            blockstore.open(path, read_only=read_only)
+    away.rename(path / "disk-1" / "fragments")
+    with blockstore.open(path) as store:
+        assert store.bucket("b").get("key") == b"value"
