@@ -168,7 +168,6 @@ class StorageNode:
         self.on_add_disk: Callable[[IncomingCall], None] | None = None
         self._early_events: list[tuple[str, str]] | None = []
         self._probes = ProbeHistory()
-        self._write_check = WriteCheck(backend.clock)
         self._machine = ""
         auth = Authenticator(node_file, lambda: self.control)
         self._admission = AuthCallbacks(auth.authorize, auth.check_server, auth.node_of_key)
@@ -269,6 +268,7 @@ class StorageNode:
     def _create_data_services(self, network: Network, nodes: NodeTable) -> None:
         """Create the services that serve, repair and scrub fragments, and the host of this node's volumes."""
         node_file, backend = self.node_file, self.backend
+        self._write_check = WriteCheck(backend.clock)
         pace = BackgroundThrottle()
         self._server = FragmentServer(
             self.disks,

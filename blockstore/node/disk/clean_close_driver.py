@@ -59,9 +59,12 @@ async def close_cleanly(store: FragmentStore, disk: DiskIo) -> None:
         try:
             for header in filter(None, headers):
                 await disk.offload(partial(_write_header, disk, header))
-            await disk.offload(store.record_first_use)
         except BlockStoreError as error:
             log.warning("close_not_recorded disk=%d why=%s", store.disk_id, error)
+        try:  # This matters most if the headers could not be written because their files are gone.
+            await disk.offload(store.record_first_use)
+        except BlockStoreError as error:
+            log.info("first_use_not_recorded disk=%d why=%s", store.disk_id, error)
     if scope.cancelled_caught:
         log.warning("close_not_recorded disk=%d why=timeout", store.disk_id)
 

@@ -234,7 +234,7 @@ class FragmentStore:
 
         This call blocks. It does nothing if the disk has had fences since it was opened.
         """
-        if self._had_fences or not self._fragments or self._fence_store.failed is not None:
+        if self._had_fences or not self._fragments:
             return
         for chunk in self._fragments:
             self._fences.raise_to(chunk.volume, chunk.epoch)

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 import blockstore
-from blockstore.errors import DiskFailed, Unavailable
+from blockstore.errors import Corrupt, DiskFailed, Unavailable
 from blockstore.ids import MiB
 from blockstore.runtime.disk import real_disk
 from blockstore.runtime.interfaces import FileWrite
@@ -47,6 +47,9 @@ def test_no_write_is_acknowledged_after_the_only_journal_was_deleted(tmp_path: P
         with pytest.raises(Unavailable):
             bucket.put("after", b"2", timeout=1)
         assert bucket.get("before") == b"1"
+    shutil.rmtree(tmp_path / "store" / "disk-1" / "fragments", ignore_errors=True)  # any new spare slots
+    with pytest.raises(Corrupt):
+        blockstore.open(tmp_path / "store")
 
 
 def has_stopped(store: blockstore.Store) -> bool:
