@@ -124,6 +124,8 @@ async def test_next_owner_finishes_cleanup_after_crash_before_checkpoint(
             patched.setattr(Checkpointer, "write", never)
             before = harness.chunks()
             await harness.store.delete_bucket("parent")
+            await async_wait_until(lambda: harness.chunks() - before)  # the next owner's journal
+            tidied.clear()
             await async_wait_until(lambda: tidied.count(VOLUME) > 5)
             assert harness.chunks() > before, "the checkpoint that control names refers to them"
     async with running(tmp_path) as harness:
