@@ -72,6 +72,8 @@ class FuseDispatcher:
 
     def handle_now(self, r: FuseRequest) -> Reply | None:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
+        if r.op == FuseOp.OPEN:
+            return None  # a release that is under way may make its database valid again
         if self._state.wal_indexes.invalid and (reply := self._wal_guard.intercept(r)) is not None:
             return reply
         if r.op == FuseOp.READ:

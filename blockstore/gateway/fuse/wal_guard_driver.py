@@ -11,6 +11,8 @@ import logging
 import os
 from collections.abc import Awaitable, Callable
 
+import trio
+
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import format_path
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
@@ -40,6 +42,7 @@ class WalGuard:
     def __init__(self, mounted: MountState) -> None:
         self._state, self._indexes = mounted, mounted.wal_indexes
         self._indexes.on_invalid.append(self._log_invalid)
+        self._releases: dict[int, trio.Event] = {}  # running releases of invalid indexes, by request ID
 
     def intercept(self, r: FuseRequest) -> bytes | None:
         """Return a reply or raise OSError if the request uses an invalid database, and else return None."""
@@ -66,6 +69,8 @@ class WalGuard:
 
     async def respond(self, handler: Callable[[FuseRequest], Awaitable[Reply]], r: FuseRequest) -> Reply:
         """Run a request's handler unless it uses an invalid database, and track the handles of indexes."""
+        if self._indexes.invalid:
+            await self._order_after_releases(r)
         if (replacement := self.intercept(r)) is not None:
             return replacement
         try:
@@ -73,6 +78,8 @@ class WalGuard:
         finally:
             if r.op == FuseOp.RELEASE:
                 self._indexes.note_release(*p.HANDLE_IN.unpack_from(r.body))
+                if (released := self._releases.pop(r.unique, None)) is not None:
+                    released.set()
         if r.op not in (FuseOp.OPEN, FuseOp.CREATE):
             return self.intercept(r) or reply  # the loss may have happened while the handler waited
         assert isinstance(reply, bytes)
@@ -81,6 +88,15 @@ class WalGuard:
         if is_index_key(handle.node.home) and not handle.node.access.at:
             self._note_open_index(number, handle)
         return reply
+
+    async def _order_after_releases(self, r: FuseRequest) -> None:
+        """Delay an OPEN until earlier releases of invalid indexes end. `close` does not wait for them."""
+        if r.op == FuseOp.RELEASE and self._indexes.is_invalid_handle(*p.HANDLE_IN.unpack_from(r.body)):
+            self._releases[r.unique] = trio.Event()
+        elif r.op == FuseOp.OPEN:
+            await trio.lowlevel.checkpoint()  # the tasks of requests that arrived together start in any order
+            for released in list(self._releases.values()):
+                await released.wait()
 
     def _note_open_index(self, number: int, handle: FuseFileHandle) -> None:
         """Track a handle. The first connection repairs the index and the log, which ends their marks."""

@@ -287,6 +287,26 @@ def test_refused_log_writes_invalidate_the_index(
         assert database.write(b"page") == 4
 
 
+def test_database_opens_directly_after_its_invalid_index_is_closed(
+    store: blockstore.Store, place: str, tmp_path: Path
+) -> None:
+    tree = store.create_file_tree(f"databases{next(NUMBERS)}")
+    tree.write("db", b"page")
+    tree.write("db-shm", b"")
+    mounted = MountProcess(place, tree.name, tmp_path, program="tests.integration.mounts.overtaken_releases")
+    try:
+        with (tmp_path / "db-shm").open("rb"):
+            log = os.open(tmp_path / "db-wal", os.O_CREAT | os.O_WRONLY)
+            os.write(log, bytes(500_000))
+            tree.set_quota(bytes=100_000)
+            assert errno_of(os.close, log) == errno.ENOSPC
+            os.listdir(tmp_path)  # RELEASE precedes this request
+            assert errno_of((tmp_path / "db").read_bytes) == errno.EIO
+        assert (tmp_path / "db").read_bytes() == b"page"
+    finally:
+        mounted.end()
+
+
 @pytest.mark.parametrize("options", [("--alone", "--stored-by-fsync")])
 def test_lost_batch_invalidates_the_index(held: HeldMount) -> None:
     """The batch may have held the creation of the log, with its first commits."""
