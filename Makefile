@@ -43,7 +43,7 @@ help:
 	@echo "make mutants      Run mutation testing (JOBS=2, SEED=...)"
 	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
 	@echo "make bench        Measure the throughput of buckets and block devices"
-	@echo "make benchmarks   Run all benchmarks and write docs/reference/benchmarks.md (root, quiet machine)"
+	@echo "make benchmarks   Run the benchmarks and write docs/reference/benchmarks.md (root, quiet machine)"
 	@echo "make docs         Build the manual into build/site/"
 	@echo "make wheel        Build the wheel into dist/"
 	@echo "make deb          Build the Debian package into dist/ (COMMIT=... selects a commit)"

@@ -45,6 +45,18 @@ SECTIONS = {
     "fsspec": "fsspec_overhead:measure",
     "start": "command_start:measure",
 }
+UNPUBLISHED = {
+    "claims",
+    "large",
+    "checkpoint",
+    "file_handles",
+    "aging",
+    "expiry",
+    "asyncio",
+    "fsspec",
+    "start",
+}
+"""Sections for developers, which run only with `--only`."""
 PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
 
@@ -83,7 +95,7 @@ def main() -> None:
     if args.output and (load := os.getloadavg()[0]) > LOAD_MAX:
         parser.error(f"the machine is busy (load {load:.1f}); published figures need a quiet machine")
     parts = [introduction()]
-    for name in args.only or SECTIONS:
+    for name in args.only or [name for name in SECTIONS if name not in UNPUBLISHED]:
         print(f"== {name}", file=sys.stderr, flush=True)
         module, _, function = SECTIONS[name].partition(":")
         parts.append(getattr(importlib.import_module(f"benchmarks.{module}"), function)())
