@@ -61,7 +61,6 @@ nav:
       - guides/objects.md
       - guides/snapshots.md
       - guides/expiry.md
-      - guides/data-lifecycle.md
       - guides/training.md
       - guides/datasets.md
       - guides/fsspec.md

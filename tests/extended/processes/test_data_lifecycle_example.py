@@ -1,4 +1,4 @@
-"""The guide to a data set's life cycle works as written, and has the effects that it describes."""
+"""The example of a data set's life cycle works as written, and has the effects that it describes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from pathlib import Path
 
 from blockstore.daemon.local_cluster import find_free_ports
 from blockstore.ids import MiB
-from tests.support.doc_examples import follow, prepare_reader, terminals
+from tests.support.doc_examples import follow, prepare_reader
+from tests.support.paths import ROOT
 
 CHECKS = """python3 - <<'PYTHON'
 import blockstore
@@ -19,12 +20,12 @@ with blockstore.connect() as store:
     assert bucket.usage().quota_bytes == 10 * 2**20
 PYTHON
 """
-"""Runs after the guide's last command, while the cluster still exists."""
+"""Runs after the example's last command, while the cluster still exists."""
 
 
-def test_data_lifecycle_guide(tmp_path: Path) -> None:
-    first, second = terminals("docs/guides/data-lifecycle.md")
-    first = first.replace("blockstore dev ", f"blockstore dev --port {find_free_ports(n_nodes=3)} ")
+def test_data_lifecycle_example(tmp_path: Path) -> None:
+    first = f"blockstore dev --port {find_free_ports(n_nodes=3)} --nodes 3\n"
+    second = (ROOT / "examples" / "data_lifecycle.sh").read_text()
     follow(first, second + CHECKS, folder=tmp_path, env=prepare_reader(tmp_path))
     # The snapshot holds all clips, but not the upload that exceeded the quota.
     assert sorted(path.name for path in (tmp_path / "recalled").iterdir()) == ["1.wav", "2.wav", "3.wav"]
