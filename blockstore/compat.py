@@ -19,11 +19,17 @@ if TYPE_CHECKING:
 # Maps released module -> released name -> current location. The keys are paths below the package. They use
 # slashes, so that replacing a dotted module path throughout the source changes only the targets.
 RELEASED_NAMES: dict[str, dict[str, str]] = {
-    "api/advice/node_plan": {
-        "NodePlan": "blockstore.api.admin.node_plan.NodePlan",
+    "api/admin/node_info": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
+    "api/admin/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
+    "api/advice/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
+    "api/advice/vitals": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
+    "api/aio_opening": {
+        "connect": "blockstore.api.aio_opening.connect",
+        "open": "blockstore.api.aio_opening.open",
     },
-    "api/advice/vitals": {
-        "NodeVitals": "blockstore.api.admin.node_info.NodeVitals",
+    "api/asyncio_support/opening": {
+        "connect": "blockstore.api.asyncio_support.opening.connect",
+        "open": "blockstore.api.asyncio_support.opening.open",
     },
     "api/awaited_opening": {
         "connect": "blockstore.api.aio_opening.connect",
@@ -56,81 +62,83 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "DeviceSnapshot": "blockstore.api.blocking_device.DeviceSnapshot",
     },
     "api/blocking_reading": {
+        "BlockingReadMethods": "blockstore.api.blocking_reading.BlockingReadMethods",
         "Reading": "blockstore.api.blocking_reading.BlockingReadMethods",
     },
     "api/blocking_tree": {
         "FileTree": "blockstore.api.blocking_tree.FileTree",
+        "TreePath": "blockstore.api.blocking_tree.TreePath",
     },
-    "api/bridge": {
-        "ConnectedBridge": "blockstore.api.bridge.ConnectedBridge",
-    },
+    "api/bridge": {"ConnectedBridge": "blockstore.api.bridge.ConnectedBridge"},
     "api/bucket": {
         "Batch": "blockstore.api.bucket.Batch",
         "Bucket": "blockstore.api.bucket.Bucket",
     },
-    "api/copying/awaited_tree": {
-        "FileTree": "blockstore.api.file_tree.FileTree",
+    "api/copying/awaited_tree": {"FileTree": "blockstore.api.file_tree.FileTree"},
+    "api/copying/outward": {"Copied": "blockstore.api.sync.download.Copied"},
+    "api/dataset_builder": {"_begin_mixture": "blockstore.api.dataset_builder._begin_mixture"},
+    "api/datasets/file_filter": {"FileFilter": "blockstore.api.datasets.file_filter.FileFilter"},
+    "api/datasets/groups": {
+        "Group": "blockstore.api.datasets.groups.Group",
+        "Grouping": "blockstore.api.datasets.groups.Grouping",
     },
-    "api/copying/outward": {
-        "Copied": "blockstore.api.sync.download.Copied",
+    "api/datasets/labels": {"LabelReader": "blockstore.api.datasets.labels.LabelReader"},
+    "api/datasets/lazy_names": {"LazyNames": "blockstore.api.datasets.lazy_names.LazyNames"},
+    "api/datasets/mixture": {"Mixture": "blockstore.api.datasets.mixture.Mixture"},
+    "api/datasets/sample_cache": {
+        "SampleCache": "blockstore.api.datasets.sample_cache.SampleCache",
+        "_FileNames": "blockstore.api.datasets.sample_cache._FileNames",
+    },
+    "api/datasets/sample_names": {"SampleNames": "blockstore.api.datasets.sample_names.SampleNames"},
+    "api/datasets/selection": {
+        "SampleOptions": "blockstore.api.datasets.selection.SampleOptions",
+        "Selection": "blockstore.api.datasets.selection.Selection",
+        "_NameAt": "blockstore.api.datasets.selection._NameAt",
     },
     "api/datasets/torch_data": {
         "SampleStream": "blockstore.api.datasets.torch_data.SampleStream",
         "SampleTable": "blockstore.api.datasets.torch_data.SampleTable",
+        "_Cursor": "blockstore.api.datasets.torch_data._Cursor",
+        "_EpochProgress": "blockstore.api.datasets.torch_data._EpochProgress",
+        "_Loop": "blockstore.api.datasets.torch_data._Loop",
         "_Now": "blockstore.api.datasets.torch_data._EpochProgress",
     },
-    "api/history": {
-        "Changes": "blockstore.client.history.Changes",
-    },
+    "api/datasets/torch_loader": {"SampleLoader": "blockstore.api.datasets.torch_loader.SampleLoader"},
+    "api/file_tree": {"FileTree": "blockstore.api.file_tree.FileTree"},
+    "api/history": {"Changes": "blockstore.client.history.Changes"},
     "api/location": {
         "Cluster": "blockstore.api.location.ClusterLocation",
+        "ClusterLocation": "blockstore.api.location.ClusterLocation",
         "Directories": "blockstore.api.location.EmbeddedLocation",
+        "EmbeddedLocation": "blockstore.api.location.EmbeddedLocation",
     },
-    "api/node_plan": {
-        "NodePlan": "blockstore.api.admin.node_plan.NodePlan",
-    },
-    "api/object_reader": {
-        "ObjectReader": "blockstore.api.objects.object_reader.ObjectReader",
-    },
-    "api/objects/awaited_file": {
-        "AwaitedFile": "blockstore.api.objects.async_file.AwaitedFile",
-    },
+    "api/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
+    "api/object_reader": {"ObjectReader": "blockstore.api.objects.object_reader.ObjectReader"},
+    "api/objects/async_file": {"AwaitedFile": "blockstore.api.objects.async_file.AwaitedFile"},
+    "api/objects/awaited_file": {"AwaitedFile": "blockstore.api.objects.async_file.AwaitedFile"},
     "api/objects/batch": {
         "BatchChanges": "blockstore.api.objects.batch.BatchChanges",
         "_Change": "blockstore.api.objects.batch._Change",
     },
-    "api/objects/cloning": {
-        "Sharing": "blockstore.api.volumes.cloning.Sharing",
-    },
-    "api/objects/drafts": {
-        "Draft": "blockstore.api.objects.write_buffer.ObjectWriteBuffer",
-    },
-    "api/objects/file_mode": {
-        "FileMode": "blockstore.api.objects.file_mode.FileMode",
-    },
+    "api/objects/cloning": {"Sharing": "blockstore.api.volumes.cloning.Sharing"},
+    "api/objects/drafts": {"Draft": "blockstore.api.objects.write_buffer.ObjectWriteBuffer"},
+    "api/objects/file_mode": {"FileMode": "blockstore.api.objects.file_mode.FileMode"},
     "api/objects/object_file": {
         "ObjectReader": "blockstore.api.objects.object_file.ObjectReader",
         "ObjectWriter": "blockstore.api.objects.object_file.ObjectWriter",
     },
-    "api/objects/object_reader": {
-        "ObjectReader": "blockstore.api.objects.object_reader.ObjectReader",
-    },
-    "api/objects/reading": {
-        "Listing": "blockstore.api.objects.reading.Listing",
+    "api/objects/object_reader": {"ObjectReader": "blockstore.api.objects.object_reader.ObjectReader"},
+    "api/objects/reading": {"Listing": "blockstore.api.objects.reading.Listing"},
+    "api/objects/write_buffer": {
+        "ObjectWriteBuffer": "blockstore.api.objects.write_buffer.ObjectWriteBuffer"
     },
     "api/opening": {
         "connect": "blockstore.api.aio_opening.connect",
         "open": "blockstore.api.aio_opening.open",
     },
-    "api/reading": {
-        "Listing": "blockstore.api.objects.reading.Listing",
-    },
-    "api/samples": {
-        "Samples": "blockstore.api.samples.Samples",
-    },
-    "api/shared_bridge": {
-        "_receive": "blockstore.api.shared_bridge._receive",
-    },
+    "api/reading": {"Listing": "blockstore.api.objects.reading.Listing"},
+    "api/samples": {"Samples": "blockstore.api.samples.Samples"},
+    "api/shared_bridge": {"_receive": "blockstore.api.shared_bridge._receive"},
     "api/snapshot": {
         "CachedSnapshot": "blockstore.api.snapshot.CachedSnapshot",
         "Snapshot": "blockstore.api.snapshot.Snapshot",
@@ -139,55 +147,41 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "SnapshotMap": "blockstore.client.snapshot_index.SnapshotIndex",
         "open_map": "blockstore.client.snapshot_index.open_index",
     },
-    "api/store": {
-        "Store": "blockstore.api.store.Store",
-    },
-    "api/tree_path": {
-        "TreePath": "blockstore.api.blocking_tree.TreePath",
-    },
+    "api/store": {"Store": "blockstore.api.store.Store"},
+    "api/sync/download": {"Copied": "blockstore.api.sync.download.Copied"},
+    "api/tree_path": {"TreePath": "blockstore.api.blocking_tree.TreePath"},
+    "api/trees/diff": {"TreeChange": "blockstore.api.trees.diff.TreeChange"},
+    "api/trees/file_handle": {"TreeFile": "blockstore.api.trees.file_handle.TreeFile"},
     "api/trees/file_tree": {
         "FileTree": "blockstore.api.file_tree.FileTree",
         "TreeEntry": "blockstore.api.trees.metadata.TreeEntry",
     },
-    "api/trees/tree_copying": {
-        "Copied": "blockstore.api.sync.download.Copied",
-    },
-    "api/trees/tree_diff": {
-        "TreeChange": "blockstore.api.trees.diff.TreeChange",
-    },
-    "api/trees/tree_file": {
-        "TreeFile": "blockstore.api.trees.file_handle.TreeFile",
-    },
-    "api/trees/tree_locks": {
-        "HeldLock": "blockstore.api.trees.locks.HeldLock",
-    },
-    "api/trees/tree_log": {
-        "PathVersion": "blockstore.api.trees.history.PathVersion",
-    },
-    "api/trees/tree_walking": {
-        "Arrival": "blockstore.api.trees.path_resolution.WalkResult",
-    },
+    "api/trees/history": {"PathVersion": "blockstore.api.trees.history.PathVersion"},
+    "api/trees/locks": {"HeldLock": "blockstore.api.trees.locks.HeldLock"},
+    "api/trees/metadata": {"TreeEntry": "blockstore.api.trees.metadata.TreeEntry"},
+    "api/trees/path_resolution": {"WalkResult": "blockstore.api.trees.path_resolution.WalkResult"},
+    "api/trees/tree_copying": {"Copied": "blockstore.api.sync.download.Copied"},
+    "api/trees/tree_diff": {"TreeChange": "blockstore.api.trees.diff.TreeChange"},
+    "api/trees/tree_file": {"TreeFile": "blockstore.api.trees.file_handle.TreeFile"},
+    "api/trees/tree_locks": {"HeldLock": "blockstore.api.trees.locks.HeldLock"},
+    "api/trees/tree_log": {"PathVersion": "blockstore.api.trees.history.PathVersion"},
+    "api/trees/tree_walking": {"Arrival": "blockstore.api.trees.path_resolution.WalkResult"},
     "api/under_asyncio/opening": {
         "connect": "blockstore.api.asyncio_support.opening.connect",
         "open": "blockstore.api.asyncio_support.opening.open",
     },
-    "api/vitals": {
-        "NodeVitals": "blockstore.api.admin.node_info.NodeVitals",
-    },
+    "api/vitals": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
     "api/volumes/blocking_volume": {
+        "BlockingVolumeBase": "blockstore.api.volumes.blocking_volume.BlockingVolumeBase",
         "Volume": "blockstore.api.volumes.blocking_volume.BlockingVolumeBase",
     },
-    "api/volumes/cloning": {
-        "Sharing": "blockstore.api.volumes.cloning.Sharing",
-    },
-    "api/volumes/volume_backup": {
-        "VolumeBackup": "blockstore.api.volumes.volume_backup.VolumeBackup",
-    },
-    "client/access_keys": {
-        "AccessKey": "blockstore.client.access_keys.AccessKey",
-    },
-    "client/history": {
-        "Changes": "blockstore.client.history.Changes",
+    "api/volumes/cloning": {"Sharing": "blockstore.api.volumes.cloning.Sharing"},
+    "api/volumes/volume_backup": {"VolumeBackup": "blockstore.api.volumes.volume_backup.VolumeBackup"},
+    "client/access_keys": {"AccessKey": "blockstore.client.access_keys.AccessKey"},
+    "client/history": {"Changes": "blockstore.client.history.Changes"},
+    "client/snapshot_index": {
+        "SnapshotIndex": "blockstore.client.snapshot_index.SnapshotIndex",
+        "open_index": "blockstore.client.snapshot_index.open_index",
     },
     "client/snapshot_map": {
         "SnapshotMap": "blockstore.client.snapshot_index.SnapshotIndex",
@@ -210,12 +204,14 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "View": "blockstore.codec.control_messages.View",
         "VolumeView": "blockstore.codec.control_messages.VolumeView",
     },
-    "codec/fragment_messages": {
-        "DiskScrub": "blockstore.codec.fragment_messages.DiskScrub",
-    },
+    "codec/fragment_messages": {"DiskScrub": "blockstore.codec.fragment_messages.DiskScrub"},
     "codec/general_messages": {
         "DiskAdded": "blockstore.codec.general_messages.DiskAdded",
         "Vitals": "blockstore.codec.general_messages.Vitals",
+    },
+    "codec/mirror_messages": {
+        "MirrorReport": "blockstore.codec.mirror_messages.MirrorReport",
+        "MirrorView": "blockstore.codec.mirror_messages.MirrorView",
     },
     "codec/volume_messages": {
         "ChunkReport": "blockstore.codec.volume_messages.ChunkReport",
@@ -229,20 +225,15 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
     },
     "gateway/fsspec/file_system": {
         "BlockstoreFileSystem": "blockstore.gateway.fsspec.file_system.BlockstoreFileSystem",
+        "LiteralMapper": "blockstore.gateway.fsspec.file_system.LiteralMapper",
     },
-    "gateway/fsspec/open_files": {
-        "_reopen": "blockstore.gateway.fsspec.open_files._reopen",
-    },
-    "gateway/fsspec/reading": {
-        "_make": "blockstore.gateway.fsspec.reading._make",
-    },
+    "gateway/fsspec/open_files": {"_reopen": "blockstore.gateway.fsspec.open_files._reopen"},
+    "gateway/fsspec/reading": {"_make": "blockstore.gateway.fsspec.reading._make"},
     "ids": {
         "ChunkId": "blockstore.ids.ChunkId",
         "RequestId": "blockstore.ids.RequestId",
     },
-    "kinds/block": {
-        "RangeChange": "blockstore.models.block.RangeChange",
-    },
+    "kinds/block": {"RangeChange": "blockstore.models.block.RangeChange"},
     "kinds/bucket": {
         "CommonPrefix": "blockstore.models.bucket.CommonPrefix",
         "ObjectInfo": "blockstore.models.bucket.ObjectInfo",
@@ -257,22 +248,44 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "Permutation": "blockstore.models.samples.Permutation",
         "Share": "blockstore.models.samples.Share",
     },
-    "kinds/tree": {
-        "Inode": "blockstore.models.tree.Inode",
-    },
+    "kinds/tree": {"Inode": "blockstore.models.tree.Inode"},
     "kinds/tree_rules": {
         "Spot": "blockstore.models.tree_rules.ResolvedPath",
         "Who": "blockstore.models.tree_rules.PosixUser",
     },
+    "models/block": {"RangeChange": "blockstore.models.block.RangeChange"},
+    "models/bucket": {
+        "CommonPrefix": "blockstore.models.bucket.CommonPrefix",
+        "ObjectInfo": "blockstore.models.bucket.ObjectInfo",
+    },
+    "models/object_history": {
+        "Change": "blockstore.models.object_history.Change",
+        "ObjectVersion": "blockstore.models.object_history.ObjectVersion",
+        "Restored": "blockstore.models.object_history.Restored",
+    },
+    "models/samples": {
+        "Part": "blockstore.models.samples.Part",
+        "Permutation": "blockstore.models.samples.Permutation",
+        "Share": "blockstore.models.samples.Share",
+    },
+    "models/tree": {"Inode": "blockstore.models.tree.Inode"},
+    "models/tree_rules": {
+        "PosixUser": "blockstore.models.tree_rules.PosixUser",
+        "ResolvedPath": "blockstore.models.tree_rules.ResolvedPath",
+    },
     "runtime/freed_memory": {
-        "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning.keep_freed_memory",
+        "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning.keep_freed_memory"
     },
     "runtime/interfaces": {
         "Address": "blockstore.runtime.interfaces.Address",
         "Answer": "blockstore.runtime.interfaces.RpcResponse",
+        "RpcResponse": "blockstore.runtime.interfaces.RpcResponse",
     },
     "runtime/machine/freed_memory": {
-        "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning.keep_freed_memory",
+        "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning.keep_freed_memory"
+    },
+    "runtime/machine/malloc_tuning": {
+        "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning.keep_freed_memory"
     },
 }
 

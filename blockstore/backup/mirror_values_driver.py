@@ -36,7 +36,7 @@ from blockstore.codec.messages import Entry
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
 from blockstore.mirroring.fetcher_driver import READ_SECONDS, EntryRange
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("blockstore.backup.mirror_values_driver")  # a released name
 
 LARGE_VALUES_CACHED_MAX = 32
 """Values whose proof is kept between the reads of their pieces. It exceeds the copier's concurrency."""

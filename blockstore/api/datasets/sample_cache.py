@@ -29,7 +29,7 @@ from blockstore.ids import GiB
 from blockstore.models.bucket import ObjectInfo, crc_of_etag
 from blockstore.runtime.file_creation import create_directories
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("blockstore.api.datasets.sample_cache")  # a released name
 
 ReadSamples = Callable[[list[str]], list[bytes]]
 

@@ -81,6 +81,36 @@ def create_objects(store: Any, directory: Path) -> tuple[dict[str, Any], dict[st
     return handles, results
 
 
+def create_lifecycle_results(store: Any, directory: Path) -> dict[str, Any]:
+    bucket = store.create_bucket("expiring")
+    bucket.put("a", b"cat")
+    bucket.set_rules([blockstore.Expiry("tmp/", days=7)])
+    return {
+        "rules": bucket.rules(),
+        "expiry_status": bucket.expiry_status(),
+        "usage": bucket.usage(),
+        "copied": bucket.copy_out("", directory / "copied"),
+        "tree_versions": list(store.file_tree("t").log("/a")),
+    }
+
+
+def create_datasets(store: Any, directory: Path) -> dict[str, Any]:
+    """Return datasets that together use every option."""
+    bucket = store.create_bucket("images")
+    for name in ("cats/1.jpg", "cats/1.txt"):
+        bucket.put(name, b"cat", metadata={"kind": "cats"})
+    snapshot = bucket.snapshot("v1")
+    labelled = snapshot.dataset(labels="directory", extensions=[".jpg"], cache=directory / "samples")
+    grouped = snapshot.dataset(indexed=True, group=[".jpg", ".txt"], split="train", validation_fraction=1e-9)
+    return {
+        "labelled_dataset": labelled,
+        "grouped_dataset": grouped,
+        "mixed_dataset": blockstore.mix([snapshot.dataset(prefix="cats/"), snapshot.dataset()]),
+        "tree_dataset": store.file_tree("t").at("v1").dataset(),
+        "loader_of_dataset": snapshot.dataset().loader(batch_size=2),
+    }
+
+
 def create_fsspec_objects(location: str, credentials: str | None) -> dict[str, Any]:
     from blockstore.gateway.fsspec.file_system import BlockstoreFileSystem
 
@@ -102,6 +132,9 @@ def main(directory: Path, location: str | None = None, credentials: str | None =
         if location is None and hasattr(handles["snapshot"], "dataset"):  # Needs torch.
             handles["dataset"] = handles["snapshot"].dataset()
             handles["indexed_dataset"] = handles["snapshot"].dataset(indexed=True)
+        if hasattr(blockstore, "mix"):
+            results |= create_lifecycle_results(store, directory)
+            handles |= {} if location else create_datasets(store, directory)
         if hasattr(blockstore, "AccessKey"):
             handles |= create_fsspec_objects(location or embedded, credentials)
         for name, value in (handles | results).items():
