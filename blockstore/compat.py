@@ -228,7 +228,7 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "LiteralMapper": "blockstore.gateway.fsspec.file_system.LiteralMapper",
     },
     "gateway/fsspec/open_files": {"_reopen": "blockstore.gateway.fsspec.open_files._reopen"},
-    "gateway/fsspec/reading": {"_make": "blockstore.gateway.fsspec.reading._make"},
+    "gateway/fsspec/reading": {"_make": "blockstore.gateway.fsspec.file_system._make"},
     "ids": {
         "ChunkId": "blockstore.ids.ChunkId",
         "RequestId": "blockstore.ids.RequestId",
