@@ -51,7 +51,7 @@ async def create_files(cluster: LocalCluster, n_files: int) -> None:
             directory = (await tree.stat(paths[0].parent, timeout=TIMEOUT_SECONDS)).st_ino
             change = TreeTransaction()
             for path in paths:
-                ino = await tree._new_number(TIMEOUT_SECONDS)
+                ino = await tree.new_number(TIMEOUT_SECONDS)
                 change.put(
                     entry_key(directory, path.name.encode()), Inode(ino, stat.S_IFREG | 0o644, data=ino)
                 )

@@ -264,10 +264,10 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         draft = await self._begin_draft(name, file_mode, timeout)
 
         def close(draft: ObjectWriteBuffer) -> ObjectInfo:
-            return run_in_loop(self.put_draft, draft, timeout)
+            return run_in_loop(self._put_draft, draft, timeout)
 
         uploads = self._file_uploads(timeout)
-        return AwaitedFile(open_writer(draft, close, lambda work: run_in_loop(work, uploads)))
+        return AwaitedFile(open_writer(draft, close, lambda work: run_in_loop(work, uploads)), draft)
 
     def _file_uploads(self, timeout: TimeLimit) -> FileUploads:
         """Return the uploads of this bucket's open files."""

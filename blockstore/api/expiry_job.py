@@ -18,6 +18,7 @@ from blockstore.api.blocking import open as open_store
 from blockstore.api.expiry.passes import run_pass
 from blockstore.api.expiry.rules import is_confirmed
 from blockstore.api.expiry.undo import prune_undo
+from blockstore.api.internal import bridge_of, resources_of
 from blockstore.api.store import Store
 from blockstore.backup.store_backup import lower_priority
 from blockstore.client.expiry_control import fetch_cluster_time, fetch_expiry_state, record_run, remove_record
@@ -39,7 +40,7 @@ class ExpiryJob(msgspec.Struct):
 
 async def visit_bucket(store: Store, name: str, volume: VolumeId) -> None:
     """Run the bucket's pass if it is due, and store the result, which may be a failure."""
-    session = VolumeSession(store.cluster_session(), name, "bucket", volume)
+    session = VolumeSession(resources_of(store).cluster, name, "bucket", volume)
     state = await fetch_expiry_state(session, OPERATION_SECONDS)
     if state is None:
         return
@@ -82,7 +83,7 @@ def main() -> int:
     try:
         with open_store(job.store, credentials=job.bundle or None, create=False) as store:
             for name, volume in job.buckets:
-                store.bridge.run(partial(visit_bucket, name=name, volume=volume))
+                bridge_of(store).run(partial(visit_bucket, name=name, volume=volume))
     except BlockStoreError as error:
         print(f"{error} {error.next_step}", file=sys.stderr)
         return error.exit_code

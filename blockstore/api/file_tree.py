@@ -32,6 +32,7 @@ from blockstore.api.trees.client_state import TreeClientState
 from blockstore.api.trees.cloning import clone_without_locks
 from blockstore.api.trees.content.versions import upgrade
 from blockstore.api.trees.context import (
+    TreeContext,
     allocate_number,
     check_held_locks,
     check_writable,
@@ -95,9 +96,9 @@ class FileTree(QuotaVolume["FileTree"]):
         record: SnapshotRecord | None = None,
         who: PosixUser = SUPERUSER,
     ) -> None:
-        self._session, self.view, self.record, self._who = session, view, record, who
+        self._session, self.view, self.record = session, view, record
         self.names = names or TreeClientState()
-        self._at = 0 if record is None else record.sequence
+        self._context = TreeContext(session, view, self.names, record, who)
 
     @property
     def name(self) -> str:
@@ -106,7 +107,7 @@ class FileTree(QuotaVolume["FileTree"]):
 
     async def _as_of(self, record: SnapshotRecord, timeout: TimeLimit) -> FileTree:
         """Return a view of this tree at the given snapshot, for the same user."""
-        return type(self)(self._session, self.view, None, record, self._who)
+        return type(self)(self._session, self.view, None, record, self._context.who)
 
     # --- Metadata
 
@@ -114,11 +115,11 @@ class FileTree(QuotaVolume["FileTree"]):
         self, path: AnyPath, *, follow_symlinks: bool = True, timeout: TimeLimit = OPERATION_SECONDS
     ) -> os.stat_result:
         """Return the status of a file or directory, like `os.stat`."""
-        return await metadata.stat_path(self, path, timeout, follow_symlinks=follow_symlinks)
+        return await metadata.stat_path(self._context, path, timeout, follow_symlinks=follow_symlinks)
 
     async def exists(self, path: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
         """Return whether the path exists. A broken symbolic link counts as missing."""
-        return await metadata.path_exists(self, path, timeout)
+        return await metadata.path_exists(self._context, path, timeout)
 
     async def scandir(
         self, path: AnyPath = "/", *, timeout: TimeLimit = OPERATION_SECONDS
@@ -129,7 +130,7 @@ class FileTree(QuotaVolume["FileTree"]):
             path: The directory.
             timeout: The time limit in seconds for every 1,000 entries.
         """
-        return await metadata.list_directory(self, path, timeout)
+        return await metadata.list_directory(self._context, path, timeout)
 
     async def etag(
         self, path: AnyPath, *, follow_symlinks: bool = True, timeout: TimeLimit = OPERATION_SECONDS
@@ -138,7 +139,7 @@ class FileTree(QuotaVolume["FileTree"]):
 
         For a safe read-modify-write, fetch the etag before reading and pass it to `write` as `if_etag`.
         """
-        return await metadata.fetch_etag(self, path, timeout, follow_symlinks=follow_symlinks)
+        return await metadata.fetch_etag(self._context, path, timeout, follow_symlinks=follow_symlinks)
 
     async def set_attributes(
         self,
@@ -164,14 +165,14 @@ class FileTree(QuotaVolume["FileTree"]):
             follow_symlinks: If `path` is a symbolic link, change its target instead of the link.
         """
         await metadata.set_attributes(
-            self, path, timeout, mode=mode, uid=uid, gid=gid, ns=ns, follow_symlinks=follow_symlinks
+            self._context, path, timeout, mode=mode, uid=uid, gid=gid, ns=ns, follow_symlinks=follow_symlinks
         )
 
     async def getxattrs(
         self, path: AnyPath, *, follow_symlinks: bool = True, timeout: TimeLimit = OPERATION_SECONDS
     ) -> Mapping[str, bytes]:
         """Return all extended attributes of a file or directory."""
-        _, inode = await resolve_existing(self, path, timeout, follow=follow_symlinks)
+        _, inode = await resolve_existing(self._context, path, timeout, follow=follow_symlinks)
         return dict(effective_xattrs(inode))
 
     async def setxattrs(
@@ -195,7 +196,7 @@ class FileTree(QuotaVolume["FileTree"]):
             OSError: An attribute to remove does not exist (`ENODATA`), or an ACL is malformed (`EINVAL`).
                 Nothing was changed.
         """
-        await metadata.set_xattrs(self, path, changes, timeout, follow_symlinks=follow_symlinks)
+        await metadata.set_xattrs(self._context, path, changes, timeout, follow_symlinks=follow_symlinks)
 
     async def acl_enforcement(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
         """Return whether mounts for several users enforce POSIX ACLs. Snapshots follow the live tree."""
@@ -207,7 +208,7 @@ class FileTree(QuotaVolume["FileTree"]):
         Args:
             enabled: The new setting. It is initially on, except in trees created before release 0.4.0.
         """
-        check_writable(self)
+        check_writable(self._context)
         await change_acl_enforcement(self._session, timeout, enabled=bool(enabled))
 
     # --- File contents
@@ -222,7 +223,7 @@ class FileTree(QuotaVolume["FileTree"]):
             start: The offset of the first byte to read.
             length: The maximum number of bytes to read. By default, read to the end.
         """
-        return await file_io.read_path(self, path, start, length, timeout)
+        return await file_io.read_path(self._context, path, start, length, timeout)
 
     async def read_many(
         self, paths: Iterable[AnyPath], *, timeout: TimeLimit = OPERATION_SECONDS
@@ -231,9 +232,9 @@ class FileTree(QuotaVolume["FileTree"]):
 
         One request fetches hundreds of small files, so this is much faster than calling `read` in a loop.
         """
-        if self._who.uid:
+        if self._context.who.uid:
             return [await self.read(path, timeout=timeout) for path in paths]  # Checks permissions per path.
-        return await read_many(self, map(path_text, paths), timeout)
+        return await read_many(self._context, map(path_text, paths), timeout)
 
     async def write(
         self,
@@ -265,12 +266,12 @@ class FileTree(QuotaVolume["FileTree"]):
             Unavailable: The timeout expired. The write may or may not have happened.
         """
         return await file_io.write_path(
-            self, path, data, timeout, mode=mode, exclusive=exclusive, if_etag=if_etag
+            self._context, path, data, timeout, mode=mode, exclusive=exclusive, if_etag=if_etag
         )
 
     async def truncate(self, path: AnyPath, size: int, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Set the size of the file to `size` bytes. If the file grows, the new range reads as zeros."""
-        await file_io.truncate_path(self, path, size, timeout)
+        await file_io.truncate_path(self._context, path, size, timeout)
 
     async def open_file(
         self, path: AnyPath, flags: int, mode: int = FILE_MODE, *, timeout: TimeLimit = OPERATION_SECONDS
@@ -282,7 +283,7 @@ class FileTree(QuotaVolume["FileTree"]):
             flags: Flags from the `os` module, such as `os.O_RDWR | os.O_CREAT`.
             mode: The permission bits, if the file is created.
         """
-        return await file_io.open_path(self, path, flags, mode, timeout)
+        return await file_io.open_path(self._context, path, flags, mode, timeout)
 
     # --- Directories and links
 
@@ -303,11 +304,11 @@ class FileTree(QuotaVolume["FileTree"]):
             FileExistsError: The path exists, and either `exist_ok` is false or the path is not a directory.
             FileNotFoundError: The parent directory is missing and `parents` is false.
         """
-        await namespace.make_directory(self, path, mode, timeout, parents=parents, exist_ok=exist_ok)
+        await namespace.make_directory(self._context, path, mode, timeout, parents=parents, exist_ok=exist_ok)
 
     async def rmdir(self, path: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Remove an empty directory atomically."""
-        await namespace.remove_directory(self, path, timeout)
+        await namespace.remove_directory(self._context, path, timeout)
 
     async def rmtree(
         self,
@@ -326,8 +327,8 @@ class FileTree(QuotaVolume["FileTree"]):
             timeout: The time limit in seconds for each batch of a few hundred entries.
         """
         path = path_text(path)
-        check_writable(self)
-        await remove_tree(self, path, on_removed, timeout)
+        check_writable(self._context)
+        await remove_tree(self._context, path, on_removed, timeout)
 
     async def unlink(
         self, path: AnyPath, *, if_etag: str | None = None, timeout: TimeLimit = OPERATION_SECONDS
@@ -343,7 +344,7 @@ class FileTree(QuotaVolume["FileTree"]):
         Raises:
             PreconditionFailed: The etag does not match. Nothing was removed.
         """
-        await namespace.unlink(self, path, timeout, if_etag=if_etag)
+        await namespace.unlink(self._context, path, timeout, if_etag=if_etag)
 
     async def rename(
         self,
@@ -363,25 +364,25 @@ class FileTree(QuotaVolume["FileTree"]):
         Raises:
             FileExistsError: The target exists and `replace` is false.
         """
-        await namespace.rename(self, source, target, timeout, replace=replace)
+        await namespace.rename(self._context, source, target, timeout, replace=replace)
 
     async def exchange(
         self, source: AnyPath, target: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
         """Swap two existing paths atomically, like `RENAME_EXCHANGE`."""
-        await namespace.exchange(self, source, target, timeout)
+        await namespace.exchange(self._context, source, target, timeout)
 
     async def symlink(self, target: str, path: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Create a symbolic link at `path` that points to `target`."""
-        await namespace.make_symlink(self, target, path, timeout)
+        await namespace.make_symlink(self._context, target, path, timeout)
 
     async def readlink(self, path: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS) -> str:
         """Return the target of a symbolic link."""
-        return await file_io.read_link(self, path, timeout)
+        return await file_io.read_link(self._context, path, timeout)
 
     async def link(self, source: AnyPath, path: AnyPath, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Create a hard link at `path` to the file `source`."""
-        await namespace.make_hard_link(self, source, path, timeout)
+        await namespace.make_hard_link(self._context, source, path, timeout)
 
     # --- Copying to and from local directories
 
@@ -423,8 +424,9 @@ class FileTree(QuotaVolume["FileTree"]):
         from blockstore.api.sync.tree_sync import upload_directory  # A lazy import keeps startup fast.
 
         return await copy_in_thread(
-            upload_directory, self, source, target, on_progress, on_left_out, rules, names, replace, delete
-        )
+            upload_directory, self, self._context, source, target, on_progress, on_left_out,
+            rules, names, replace, delete,
+        )  # fmt: skip
 
     async def copy_out(
         self,
@@ -460,8 +462,9 @@ class FileTree(QuotaVolume["FileTree"]):
         from blockstore.api.sync.tree_sync import download_directory
 
         return await copy_in_thread(
-            download_directory, self, source, target, on_progress, on_left_out, rules, names, replace, delete
-        )
+            download_directory, self, self._context, source, target, on_progress, on_left_out,
+            rules, names, replace, delete,
+        )  # fmt: skip
 
     # --- Locks
 
@@ -496,7 +499,7 @@ class FileTree(QuotaVolume["FileTree"]):
             BlockingIOError: The lock was not available within `wait` seconds.
             OSError: Waiting would cause a deadlock (`EDEADLK`).
         """
-        return await acquire_lock(self, path, start, length, shared=shared, wait=wait, owner=owner)
+        return await acquire_lock(self._context, path, start, length, shared=shared, wait=wait, owner=owner)
 
     async def renew(self, held: HeldLock) -> None:
         """Renew a lock that `lock` returned.
@@ -512,7 +515,7 @@ class FileTree(QuotaVolume["FileTree"]):
         Raises:
             OSError: The lock had expired, so another client may have held it in the meantime (`ENOLCK`).
         """
-        await release_lock(self, held)
+        await release_lock(self._context, held)
 
     @asynccontextmanager
     async def locked(
@@ -543,7 +546,7 @@ class FileTree(QuotaVolume["FileTree"]):
         held = await self.lock(path, start, length, shared=shared, wait=wait, owner=task_id())
         try:
             async with background_tasks() as tasks:
-                tasks.start_soon(partial(keep_renewed, self, held))
+                tasks.start_soon(partial(keep_renewed, self._context, held))
                 yield
         finally:
             with self._session.cluster.caller.shield(UNDO_SECONDS):
@@ -565,7 +568,8 @@ class FileTree(QuotaVolume["FileTree"]):
             FileNotFoundError: Neither the tree nor any snapshot contains the path.
         """
         path = path_text(path)
-        return await fetch_path_history([*await self.snapshots(timeout=timeout), self], path, timeout)
+        trees = [*await self.snapshots(timeout=timeout), self]
+        return await fetch_path_history([tree._context for tree in trees], path, timeout)
 
     async def restore(
         self,
@@ -599,8 +603,9 @@ class FileTree(QuotaVolume["FileTree"]):
         from blockstore.api.trees.restore import PathRestore
 
         path = path_text(path)
-        check_writable(self)
-        restoring = PathRestore(self, await self.at(snapshot, timeout=timeout), on_restored, timeout)
+        check_writable(self._context)
+        source = await self.at(snapshot, timeout=timeout)
+        restoring = PathRestore(self._context, source._context, on_restored, timeout)
         await restoring.restore(path, path if to is None else path_text(to), replace=replace)
         return restoring.n_names
 
@@ -623,8 +628,8 @@ class FileTree(QuotaVolume["FileTree"]):
             path: Report only changes at or below this path.
         """
         path = path_text(path)
-        old = (await self.at(since, timeout=timeout))._at
-        new = 0 if until is None else (await self.at(until, timeout=timeout))._at
+        old = (await self.at(since, timeout=timeout))._context.at
+        new = 0 if until is None else (await self.at(until, timeout=timeout))._context.at
         return changes_below(await diff_tree(self._session, old, new, timeout), path)
 
     async def rollback(
@@ -647,13 +652,13 @@ class FileTree(QuotaVolume["FileTree"]):
         Returns:
             The numbers of added, changed and removed entries, and the name of the safety snapshot.
         """
-        check_writable(self)
+        check_writable(self._context)
         record = (await self.at(snapshot, timeout=timeout)).record
         assert record is not None
         try:
             return await roll_back(self._session, record, time.time(), on_restored, timeout)
         finally:
-            self.names.forget()
+            self._context.names.forget()
 
     async def clone(
         self, snapshot: SnapshotSelector, name: str, *, timeout: TimeLimit = OPERATION_SECONDS
@@ -673,7 +678,7 @@ class FileTree(QuotaVolume["FileTree"]):
             AlreadyExists: A volume with this name already exists.
         """
         session = await clone_without_locks(self._session, snapshot, name, timeout)
-        return type(self)(session, await session.fetch_view(timeout), None, None, self._who)
+        return type(self)(session, await session.fetch_view(timeout), None, None, self._context.who)
 
     # --- Maintenance
 
@@ -707,7 +712,7 @@ class FileTree(QuotaVolume["FileTree"]):
             A list with a description of each problem, and the number of problems that were repaired.
         """
         return await check_and_repair(
-            self,
+            self._context,
             timeout,
             repair=repair or mend,
             offline=offline or nobody_writes,
@@ -724,14 +729,14 @@ class FileTree(QuotaVolume["FileTree"]):
         Returns:
             `True` if the tree was upgraded, or `False` if it already had the current format.
         """
-        check_writable(self)
+        check_writable(self._context)
         is_new = await upgrade(self._session, timeout)
-        self.names.may_have_blocks = True
+        self._context.names.may_have_blocks = True
         return is_new
 
-    # --- Internal methods, and the hidden names under which they were released
+    # --- Released hidden names, and the methods behind their blocking variants
 
-    async def _arrive(
+    async def arrive(
         self,
         path: AnyPath,
         timeout: TimeLimit,
@@ -741,25 +746,19 @@ class FileTree(QuotaVolume["FileTree"]):
         only_reads: bool = False,
     ) -> WalkResult:
         """Resolve `path` and fetch the byte range `data` of the file."""
-        return await walk_path(self, path, timeout, follow=follow, data=data, only_reads=only_reads)
+        return await walk_path(self._context, path, timeout, follow=follow, data=data, only_reads=only_reads)
 
-    arrive = _arrive
-
-    async def _new_number(self, timeout: TimeLimit) -> int:
+    async def new_number(self, timeout: TimeLimit) -> int:
         """Return a number that no file in the tree has ever had."""
-        return await allocate_number(self, timeout)
+        return await allocate_number(self._context, timeout)
 
-    new_number = _new_number
-
-    async def _check_locks(self, timeout: TimeLimit = OPERATION_SECONDS) -> None:
+    async def check_locks(self, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Raise `OSError` with `ENOLCK` if a lock that this client holds has expired."""
-        await check_held_locks(self, timeout)
-
-    check_locks = _check_locks
+        await check_held_locks(self._context, timeout)
 
     async def _may_have_blocks(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
         """Return whether the tree's format stores small writes as blocks."""
-        return await supports_blocks(self, timeout)
+        return await supports_blocks(self._context, timeout)
 
     may_have_blocks = _may_have_blocks
 
@@ -767,7 +766,7 @@ class FileTree(QuotaVolume["FileTree"]):
         self, folder: AnyPath, names: Sequence[str], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> list[tuple[TreeEntry, bytes] | None]:
         """Read small files of one directory. None marks a file that must be read separately."""
-        return await read_small_files(self, folder, names, timeout)
+        return await read_small_files(self._context, folder, names, timeout)
 
     read_files = _read_files
 
@@ -775,11 +774,11 @@ class FileTree(QuotaVolume["FileTree"]):
         self, folder: str, names: Sequence[NewTreeEntry], *, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
         """Create many entries in one directory, and raise `FileExistsError` if one exists."""
-        await create_entries(self, folder, names, timeout)
+        await create_entries(self._context, folder, names, timeout)
 
     create_many = _create_many
 
-    async def _put_whole(
+    async def put_whole(
         self,
         path: str,
         new: NewTreeEntry,
@@ -789,21 +788,15 @@ class FileTree(QuotaVolume["FileTree"]):
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> None:
         """Create or replace a file with its contents and attributes in one atomic change."""
-        await commit_file(self, path, new, content, timeout, exclusive=exclusive)
+        await commit_file(self._context, path, new, content, timeout, exclusive=exclusive)
 
-    put_whole = _put_whole
+    async def store_part(self, number: int, start: int, data: bytes, timeout: TimeLimit) -> int:
+        """Stage part of a file for `put_whole`, and return the number that it is stored under."""
+        return await stage_part(self._context, number, start, data, timeout)
 
-    async def _store_part(self, number: int, start: int, data: bytes, timeout: TimeLimit) -> int:
-        """Stage part of a file for `_put_whole`, and return the number that it is stored under."""
-        return await stage_part(self, number, start, data, timeout)
-
-    store_part = _store_part
-
-    async def _drop_stored(self, number: int, timeout: TimeLimit) -> None:
-        """Delete the data that `_store_part` staged under `number`."""
-        await drop_staged_data(self, number, timeout)
-
-    drop_stored = _drop_stored
+    async def drop_stored(self, number: int, timeout: TimeLimit) -> None:
+        """Delete the data that `store_part` staged under `number`."""
+        await drop_staged_data(self._context, number, timeout)
 
     @property
     def session(self) -> VolumeSession:
@@ -812,9 +805,9 @@ class FileTree(QuotaVolume["FileTree"]):
     @property
     def who(self) -> PosixUser:
         """The user whose permissions are checked."""
-        return self._who
+        return self._context.who
 
     @property
     def moment(self) -> int:
         """The sequence number of the snapshot that is shown, or 0 for the live tree."""
-        return self._at
+        return self._context.at

@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from blockstore.api.aio_opening import open as open_store
+from blockstore.api.internal import resources_of
 from blockstore.api.volumes.peers import connect_peer
 from blockstore.backup.store_backup import lower_priority
 from blockstore.client.cluster import ClusterSession
@@ -76,7 +77,7 @@ async def run_job(job: MirrorJob) -> None:
 
     async def run_mirrors() -> None:
         async with open_store(job.store, credentials=job.bundle or None, create=False) as store:
-            cluster = store.cluster_session()
+            cluster = resources_of(store).cluster
             access = await fetch_peer_access(cluster, job.peer, OPERATION_SECONDS)
             link, window = PeerLink(access), Window(access.peer.bytes_per_second)
             async with trio.open_nursery() as tasks:

@@ -16,6 +16,7 @@ from blockstore.api.objects.file_mode import FileMode
 from blockstore.api.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
 from blockstore.api.objects.object_reader import OpenVersion
 from blockstore.api.objects.with_block import WithBlock
+from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.client.snapshot_reader import VersionSource
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import SerialExecutor, is_under_asyncio, run_in_loop
@@ -42,7 +43,8 @@ class AwaitedFile(NeedsAsyncWith):
 
     _usage = "async with await bucket.open(...) as file:"
 
-    def __init__(self, file: Any) -> None:
+    def __init__(self, file: Any, draft: ObjectWriteBuffer | None = None) -> None:
+        self._draft = draft
         self._file = file
         self._thread = SerialExecutor()
         self._block = WithBlock()
@@ -128,7 +130,7 @@ class AwaitedFile(NeedsAsyncWith):
             if error is None:
                 await self._run(self._file.close)
         finally:
-            if self._file._has_parts:
+            if self._draft is not None and self._draft.parts is not None:  # Discarding needs the store.
                 with nullcontext() if is_under_asyncio() else trio.CancelScope(shield=True):
                     await self._run(self._file.discard)
             elif error is not None:

@@ -233,11 +233,6 @@ class ObjectWriter(io.BufferedIOBase):
             self._draft.parts = None  # A finalizer must not wait for the store. The parts expire.
             self.discard()
 
-    @property
-    def _has_parts(self) -> bool:
-        """Whether discarding the file needs the store."""
-        return self._draft.parts is not None
-
     def _store(self, draft: ObjectWriteBuffer) -> ObjectInfo:
         with self._fork_guard.storing():
             if draft.parts is None:
@@ -292,10 +287,6 @@ def _log_unclosed_file(draft: ObjectWriteBuffer, opener: int) -> None:
 
 class TextObjectWriter(io.TextIOWrapper):
     """A writable text file that is stored as an object when it is closed. See `ObjectWriter`."""
-
-    @property
-    def _has_parts(self) -> bool:
-        return cast("ObjectWriter", self.buffer)._has_parts
 
     def discard(self) -> None:
         """Close the file without storing anything."""

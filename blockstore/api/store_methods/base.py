@@ -14,6 +14,7 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.value_source import Offload
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.general_messages import Request, check_fields
+from blockstore.codec.messages import VolumeView
 from blockstore.errors import (
     InvalidRequest,
 )
@@ -30,7 +31,7 @@ M = TypeVar("M")
 
 @dataclass(frozen=True)
 class StoreResources:
-    """The resources of an open store."""
+    """The resources of an open store. `Store` wraps them; gateways and commands use them directly."""
 
     cluster: ClusterSession
     offload: Offload
@@ -43,6 +44,10 @@ class StoreResources:
     def volumes(self) -> VolumeSessions:
         """The registry of this store's volume sessions, created on first use."""
         return VolumeSessions(self.cluster)
+
+    def find_session(self, view: VolumeView) -> VolumeSession:
+        """Return the shared session for the volume that `view` describes."""
+        return self.volumes.of(view.name, view.kind, view.volume)
 
 
 class StoreBase(HidesNames):
@@ -70,11 +75,9 @@ class StoreBase(HidesNames):
 
     session = _session
 
-    def _cluster_session(self) -> ClusterSession:
-        """Return the cluster session, which gateways use to query the control plane about their clients."""
+    def cluster_session(self) -> ClusterSession:
+        """Return the cluster session. The product itself uses `resources_of` in `api/internal.py`."""
         return self._cluster
-
-    cluster_session = _cluster_session
 
     async def _control(self, message: Request[M], timeout: TimeLimit, wait: float = 0.0) -> M:
         """Validate a request, send it to the control plane, and return the response."""

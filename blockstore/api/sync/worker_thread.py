@@ -20,7 +20,8 @@ T = TypeVar("T")
 
 async def copy_in_thread(
     copy: Callable[..., Copied],
-    tree: TreeContext,
+    tree: object,
+    context: TreeContext,
     source: AnyPath,
     target: AnyPath,
     on_progress: OnProgress,
@@ -37,15 +38,15 @@ async def copy_in_thread(
 
     progress = ignore_copy_progress if on_progress is ignore_copy_progress else report
     return await run_in_thread(
-        lambda: copy(_BlockingTreeProxy(tree), source, target, progress, leave_out, *options)
+        lambda: copy(_BlockingTreeProxy(tree, context), source, target, progress, leave_out, *options)
     )
 
 
 class _BlockingTreeProxy:
     """A blocking proxy that calls an async tree's methods on the event loop."""
 
-    def __init__(self, tree: TreeContext) -> None:
-        self._tree = tree
+    def __init__(self, tree: object, context: TreeContext) -> None:
+        self._tree, self._context = tree, context
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         method = getattr(self._tree, name)
@@ -56,5 +57,5 @@ class _BlockingTreeProxy:
         return AtomicFileWriter(self._run)
 
     def _run(self, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` with the async tree in its event loop and block until it returns."""
-        return run_in_loop(work, self._tree)
+        """Run `work` with the tree's context in its event loop and block until it returns."""
+        return run_in_loop(work, self._context)

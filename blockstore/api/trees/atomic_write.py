@@ -84,13 +84,13 @@ async def commit_file(
         elif existing is not None and stat.S_ISREG(existing.mode):
             inode = existing._replace(size=content.size, mtime=now, ctime=now, data=number, has_blocks=False)
         else:
-            inode = rules.new_inode(spot, tree._who, number, stat.S_IFREG | FILE_MODE, now)
+            inode = rules.new_inode(spot, tree.who, number, stat.S_IFREG | FILE_MODE, now)
             inode = inode._replace(size=content.size)
         if existing is None or exclusive:
-            return rules.create(spot, tree._who, inode, content.first, now)
+            return rules.create(spot, tree.who, inode, content.first, now)
         if existing.is_directory:
             refuse(errno.EISDIR, path)
-        check_access(existing, tree._who, WRITE, path)
+        check_access(existing, tree.who, WRITE, path)
         change = TreeTransaction()
         change.rely_on(spot)
         inode = inode._replace(ino=existing.ino, links=existing.links, writes=existing.writes + 1)
@@ -114,14 +114,14 @@ async def stage_part(tree: TreeContext, number: int, start: int, data: bytes, ti
     """
     check_size(start + len(data), tree.view.name)
     number = number or await allocate_number(tree, timeout)
-    await write_spans(tree._session, number, memoryview(data), timeout, start)
+    await write_spans(tree.session, number, memoryview(data), timeout, start)
     return number
 
 
 async def drop_staged_data(tree: TreeContext, number: int, timeout: TimeLimit) -> None:
     """Delete the data that was staged under `number`, unless `number` is 0."""
     if number:
-        await drop_spans(tree._session, [Inode(number, 0, data=number)], timeout)
+        await drop_spans(tree.session, [Inode(number, 0, data=number)], timeout)
 
 
 async def create_entries(
@@ -139,9 +139,9 @@ async def create_entries(
             assert directory is not None
             if not directory.is_directory:
                 refuse(errno.ENOTDIR, folder)
-            check_access(directory, tree._who, WRITE | SEARCH, folder)
+            check_access(directory, tree.who, WRITE | SEARCH, folder)
             keys = [entry_key(directory.ino, os.fsencode(new.name)) for new in batch]
-            existing = await tree._session.look_up_many(keys, [(0, 0)] * len(keys), 0, timeout, 250)
+            existing = await tree.session.look_up_many(keys, [(0, 0)] * len(keys), 0, timeout, 250)
             for new, result in zip(batch, existing, strict=True):
                 if result is not None:
                     refuse(errno.EEXIST, f"{folder.rstrip('/')}/{new.name}")

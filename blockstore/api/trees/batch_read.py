@@ -38,8 +38,8 @@ async def _read_batch(tree: TreeContext, paths: Sequence[str], timeout: TimeLimi
     """Return the files' contents, reading small files together and the others one by one."""
     cached_paths = [await _resolve_cached(tree, path, timeout) for path in paths]
     ranges = _ranges(cached_paths)
-    results = await tree._session.look_up_many(
-        list(ranges), list(ranges.values()), tree._at, timeout, len(ranges), want_meta=True
+    results = await tree.session.look_up_many(
+        list(ranges), list(ranges.values()), tree.at, timeout, len(ranges), want_meta=True
     )
     by_key = dict(zip(ranges, results, strict=True))
     contents: dict[int, bytes] = {}
@@ -54,9 +54,7 @@ async def _read_batch(tree: TreeContext, paths: Sequence[str], timeout: TimeLimi
         if not inode.has_parts:
             small[index] = (looked, inode.size)
     with suppress(PreconditionFailed):  # One of the files changed during the read.
-        values = await fetch_values(
-            tree._session, [result for result, _ in small.values()], tree._at, timeout
-        )
+        values = await fetch_values(tree.session, [result for result, _ in small.values()], tree.at, timeout)
         for (index, (_, size)), value in zip(small.items(), values, strict=True):
             contents[index] = value.ljust(size, b"\0")
     return [
@@ -74,11 +72,11 @@ async def read_small_files(
     """
     folder = path_text(folder)
     directory = (await resolve_existing(tree, folder, timeout))[1]
-    check_access(directory, tree._who, SEARCH, folder)
+    check_access(directory, tree.who, SEARCH, folder)
     files = await _read_names(tree, directory.ino, names, timeout)
     for file in files:
         if file is not None:
-            check_access(file[0], tree._who, READ, folder)
+            check_access(file[0], tree.who, READ, folder)
     return [
         None if file is None else (TreeEntry(folder, name, file[0]), file[1])
         for name, file in zip(names, files, strict=True)
@@ -94,8 +92,8 @@ async def _read_names(
     """
     files: list[tuple[Inode, bytes] | None] = [None] * len(names)
     keys = [entry_key(folder, os.fsencode(name)) for name in names]
-    results = await tree._session.look_up_many(
-        keys, [(0, SPAN_BYTES)] * len(keys), tree._at, timeout, FILES_PER_REQUEST, want_meta=True
+    results = await tree.session.look_up_many(
+        keys, [(0, SPAN_BYTES)] * len(keys), tree.at, timeout, FILES_PER_REQUEST, want_meta=True
     )
     small: list[tuple[int, Inode, FetchedVersion]] = []
     for index, looked in enumerate(results):
@@ -104,7 +102,7 @@ async def _read_names(
             if stat.S_ISREG(inode.mode) and not inode.is_elsewhere and not inode.has_parts:
                 small.append((index, inode, looked))
     with suppress(PreconditionFailed):  # One of the files changed during the read.
-        values = await fetch_values(tree._session, [looked for _, _, looked in small], tree._at, timeout)
+        values = await fetch_values(tree.session, [looked for _, _, looked in small], tree.at, timeout)
         for (index, inode, _), value in zip(small, values, strict=True):
             files[index] = inode, value.ljust(inode.size, b"\0")
     return files

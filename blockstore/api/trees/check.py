@@ -353,21 +353,21 @@ async def check_and_repair(
     on_checked: OnChecked,
 ) -> tuple[list[str], int]:
     """Check a temporary snapshot, and return the problems and the number that were repaired."""
-    name = f"checking-{tree._session.cluster.rng.getrandbits(64):016x}"
-    record = await take_snapshot(tree._session, name, timeout, exist_ok=False)
+    name = f"checking-{tree.session.cluster.rng.getrandbits(64):016x}"
+    record = await take_snapshot(tree.session, name, timeout, exist_ok=False)
     try:
-        checked = await check_tree(tree._session, record.sequence, on_checked, timeout)
+        checked = await check_tree(tree.session, record.sequence, on_checked, timeout)
     finally:
-        with tree._session.cluster.caller.shield(UNDO_SECONDS):
-            await tree._session.request(SnapshotDelete(name), timeout)
+        with tree.session.cluster.caller.shield(UNDO_SECONDS):
+            await tree.session.request(SnapshotDelete(name), timeout)
     problems, n_repaired = checked.finish(), 0
     if ignore_deleted:
         problems = [problem for problem in problems if problem.orphan is None]
     if repair:
         check_writable(tree)
-        await repair_sequence(tree._session, checked, timeout)
+        await repair_sequence(tree.session, checked, timeout)
         n_repaired = await repair_problems(
-            tree._session,
+            tree.session,
             problems,
             lambda: allocate_number(tree, timeout),
             timeout,

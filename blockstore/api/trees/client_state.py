@@ -49,15 +49,17 @@ class TreeClientState:
         """The locks that this client holds, by key. Every commit is conditional on them."""
         self.lock_renewals: ObservedRenewals = BoundedDict(OBSERVED_LOCKS_MAX)
         """The locks that have blocked this client, which show whether their holders are alive."""
+        self.lock_owner_salt = 0
+        """Distinguishes this client's lock owners. Unless it is inherited, it is drawn on first use."""
         self._lock = threading.Lock()
-        self._next = self._end = self._client_id = 0
+        self._next = self._end = 0
         self._has_removed = False
 
     def owner_number(self, owner: int, rng: random.Random) -> int:
         """Convert a thread or task ID to an ID that is unique across clients. 0 stays 0."""
         with self._lock:
-            self._client_id = self._client_id or rng.getrandbits(64)
-        return owner and (owner ^ self._client_id) % 2**64
+            self.lock_owner_salt = self.lock_owner_salt or rng.getrandbits(64)
+        return owner and (owner ^ self.lock_owner_salt) % 2**64
 
     def guards(self) -> list[tuple[bytes, int, int, int]]:
         """Return the commit conditions that require every held lock to still exist."""

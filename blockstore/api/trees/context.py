@@ -1,4 +1,4 @@
-"""Path resolution and optimistic commits, which all file tree operations share.
+"""The state of an open file tree, and the path resolution and optimistic commits that all operations share.
 
 An operation resolves its paths, validates the request with `models/tree_rules.py`, and commits one change
 that is conditional on what it read. If another client changed any of that first, the operation starts again.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Awaitable, Callable
-from typing import Protocol
+from dataclasses import dataclass, field
 
 from blockstore.api.trees.client_state import TreeClientState
 from blockstore.api.trees.content.versions import fetch_version
@@ -22,26 +22,35 @@ from blockstore.client.retry import ConflictRetry
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import FORMAT_VERSION, AnyPath, Inode, path_text
-from blockstore.models.tree_rules import PosixUser, ResolvedPath, TreeTransaction, refuse
+from blockstore.models.tree_rules import SUPERUSER, PosixUser, ResolvedPath, TreeTransaction, refuse
 
 ChangeBuilder = Callable[[], Awaitable[TreeTransaction | None]]
 
 
-class TreeContext(Protocol):
-    """The state of an open file tree. `FileTree` passes itself to the functions in this package."""
+@dataclass(slots=True, eq=False)
+class TreeContext:
+    """The state of an open file tree. `FileTree` wraps it; gateways and this package use it directly."""
 
+    session: VolumeSession
     view: VolumeView
     names: TreeClientState
-    record: SnapshotRecord | None
+    record: SnapshotRecord | None = None
     """The snapshot that is shown, or None for the live tree."""
-    _at: int
-    """The sequence number of that snapshot, or 0 for the live tree."""
-    _session: VolumeSession
-    _who: PosixUser
+    who: PosixUser = SUPERUSER
     """The user whose permissions are checked."""
+    at: int = field(init=False)
+    """The sequence number of the snapshot, or 0 for the live tree."""
+
+    def __post_init__(self) -> None:
+        self.at = 0 if self.record is None else self.record.sequence
+
+    @property
+    def name(self) -> str:
+        return self.view.name
 
 
 async def walk_path(
@@ -54,7 +63,7 @@ async def walk_path(
     only_reads: bool = False,
 ) -> WalkResult:
     """Resolve `path` and fetch the byte range `data` of the file in the same request."""
-    walker = PathWalker(tree._session, tree.names, tree._at, tree._who, timeout)
+    walker = PathWalker(tree.session, tree.names, tree.at, tree.who, timeout)
     return await walker.walk(path_text(path), follow=follow, data=data, only_reads=only_reads)
 
 
@@ -87,19 +96,19 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
         The sequence number of the commit, or 0 if `judge` returned None.
     """
     check_writable(tree)
-    retry = ConflictRetry(tree._session.cluster, f"File tree {tree.view.name!r}", timeout)
+    retry = ConflictRetry(tree.session.cluster, f"File tree {tree.view.name!r}", timeout)
     while True:
         change = await judge()
         if change is None:
             return 0
         change.bounds += tree.names.guards()
         try:
-            sequence = await commit(tree._session, change, timeout)
+            sequence = await commit(tree.session, change, timeout)
         except (PreconditionFailed, NotFound) as error:
             if isinstance(error, NotFound) and not is_missing_object(error):
                 raise
             await check_held_locks(tree, timeout)
-            await recall_leases(tree._session, tree.view.volume, change, timeout)
+            await recall_leases(tree.session, tree.view.volume, change, timeout)
             await retry.pause()
             continue
         await _delete_unlinked_data(tree, change, timeout)
@@ -108,32 +117,32 @@ async def apply_change(tree: TreeContext, judge: ChangeBuilder, timeout: TimeLim
 
 async def _delete_unlinked_data(tree: TreeContext, change: TreeTransaction, timeout: TimeLimit) -> None:
     """Reclaim the data of removed files and, on the first removal, of expired orphans."""
-    await reclaim_removed_files(tree._session, change, timeout)
+    await reclaim_removed_files(tree.session, change, timeout)
     if change.orphans and tree.names.is_first_removal():
-        await reclaim_expired_orphans(tree._session, timeout)
+        await reclaim_expired_orphans(tree.session, timeout)
 
 
 def check_writable(tree: TreeContext) -> None:
     """Raise `OSError` with `EROFS` if the tree shows a snapshot."""
-    if tree._at:
+    if tree.at:
         refuse(errno.EROFS, tree.view.name)
 
 
 async def allocate_number(tree: TreeContext, timeout: TimeLimit) -> int:
     """Return a number that no file in the tree has ever had."""
     while not (number := tree.names.take_number()):
-        tree.names.add_numbers(await claim_range(tree._session, timeout))
+        tree.names.add_numbers(await claim_range(tree.session, timeout))
     return number
 
 
 async def check_held_locks(tree: TreeContext, timeout: TimeLimit) -> None:
     """Raise `OSError` with `ENOLCK` if a lock that this client holds has expired."""
     if held := list(tree.names.locks.copy().values()):
-        await check_locks(tree._session, held, timeout)
+        await check_locks(tree.session, held, timeout)
 
 
-async def supports_blocks(tree: TreeContext, timeout: TimeLimit) -> bool:
+async def supports_blocks(tree: TreeContext, timeout: TimeLimit = OPERATION_SECONDS) -> bool:
     """Return whether the tree's format stores small writes as blocks (`models/tree_blocks.py`)."""
     if tree.names.may_have_blocks is None:
-        tree.names.may_have_blocks = await fetch_version(tree._session, timeout) > FORMAT_VERSION
+        tree.names.may_have_blocks = await fetch_version(tree.session, timeout) > FORMAT_VERSION
     return tree.names.may_have_blocks

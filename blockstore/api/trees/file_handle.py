@@ -57,14 +57,14 @@ class TreeFile(HidesNames):
 
     @property
     def _session(self) -> VolumeSession:
-        return self._tree._session
+        return self._tree.session
 
     async def _relocate(self, timeout: TimeLimit) -> None:
         """Locate the file's home key after a rename, link or unlink. Raise `ESTALE` if the file is gone."""
         moved = self._tree.names.moved.get(self.ino)
         for key in (*(() if moved is None else (moved,)), inode_key(self.ino), orphan_key(self.ino)):
             [result] = await self._session.look_up_many(
-                [key], [(0, 0)], self._tree._at, timeout, 1, want_meta=True
+                [key], [(0, 0)], self._tree.at, timeout, 1, want_meta=True
             )
             if result is not None and is_stored_at(decode_inode(result.meta, self.path), self.ino, key):
                 self.home = key
@@ -94,7 +94,7 @@ class TreeFile(HidesNames):
         """Read the inode and a byte range at the last known key, retrying on concurrent changes."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             with suppress(PreconditionFailed):  # The file changed during the read.
-                return await read_file(self._session, self.home, self._tree._at, start, end, timeout)
+                return await read_file(self._session, self.home, self._tree.at, start, end, timeout)
         raise in_use(f"Cannot read {self.path} because other clients keep modifying it.")
 
     async def size(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> int:

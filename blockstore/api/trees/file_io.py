@@ -38,17 +38,17 @@ async def read_path(tree: TreeContext, path: AnyPath, start: int, length: int, t
     first_range = (min(start, SPAN_BYTES), min(end, SPAN_BYTES))
     for _ in range(LOOKUP_ATTEMPTS_MAX):
         with suppress(PreconditionFailed):  # The file changed during the read.
-            data = None if tree._who.uid else await read_by_cached_path(tree, path, start, end, timeout)
+            data = None if tree.who.uid else await read_by_cached_path(tree, path, start, end, timeout)
             if data is not None:
                 return data
         arrival, inode = await resolve_existing(tree, path, timeout, data=first_range)
         if inode.is_directory:
             refuse(errno.EISDIR, path)
-        check_access(inode, tree._who, READ, path)
+        check_access(inode, tree.who, READ, path)
         assert arrival.looked is not None
         with suppress(PreconditionFailed):  # The file changed during the read.
             return await read_rest(
-                tree._session, arrival.spot.inode_key, arrival.looked, inode, tree._at, start, end, timeout
+                tree.session, arrival.spot.inode_key, arrival.looked, inode, tree.at, start, end, timeout
             )
     raise in_use(f"Cannot read {path} because other clients keep modifying it.")
 
@@ -62,7 +62,7 @@ async def read_link(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -> str
     assert arrival.looked is not None
     return os.fsdecode(
         await read_rest(
-            tree._session, arrival.spot.inode_key, arrival.looked, inode, tree._at, 0, inode.size, timeout
+            tree.session, arrival.spot.inode_key, arrival.looked, inode, tree.at, 0, inode.size, timeout
         )
     )
 
@@ -96,11 +96,11 @@ async def write_path(
             raise PreconditionFailed(f"{path!r} no longer has the expected etag, so it was not written.")
         if inode is None or exclusive:
             ino = number or await allocate_number(tree, timeout)
-            new = rules.new_inode(spot, tree._who, ino, stat.S_IFREG | (mode & 0o7777), now)
-            return rules.create(spot, tree._who, new._replace(size=len(content)), first, now)
+            new = rules.new_inode(spot, tree.who, ino, stat.S_IFREG | (mode & 0o7777), now)
+            return rules.create(spot, tree.who, new._replace(size=len(content)), first, now)
         if inode.is_directory:
             refuse(errno.EISDIR, path)
-        check_access(inode, tree._who, WRITE, path)
+        check_access(inode, tree.who, WRITE, path)
         ino, change = inode.ino, TreeTransaction()
         change.rely_on(spot)
         new = inode._replace(
@@ -119,7 +119,7 @@ async def write_path(
         return format_etag(ino, sequence)  # The commit has set `ino`.
     await judge()  # Report errors before staging any data.
     number = await allocate_number(tree, timeout)
-    await write_spans(tree._session, number, content, timeout)
+    await write_spans(tree.session, number, content, timeout)
     try:
         sequence = await apply_change(tree, judge, timeout)
     except (OSError, PreconditionFailed) as error:
@@ -137,7 +137,7 @@ async def truncate_path(tree: TreeContext, path: AnyPath, size: int, timeout: Ti
     assert spot.inode is not None
     if spot.inode.is_directory:
         refuse(errno.EISDIR, path)
-    check_access(spot.inode, tree._who, WRITE, path)
+    check_access(spot.inode, tree.who, WRITE, path)
     await TreeFile(tree, path, spot.inode_key, spot.inode.ino).truncate(size, timeout=timeout)
 
 
@@ -153,7 +153,7 @@ async def open_path(tree: TreeContext, path: AnyPath, flags: int, mode: int, tim
     if inode.is_directory:
         refuse(errno.EISDIR, path)
     access = {os.O_RDONLY: READ, os.O_WRONLY: WRITE}.get(flags & os.O_ACCMODE, READ | WRITE)
-    check_access(inode, tree._who, access, path)
+    check_access(inode, tree.who, access, path)
     file = TreeFile(tree, path, arrival.spot.inode_key, inode.ino)
     tree.names.begin(inode.ino)
     if flags & os.O_TRUNC and wants_write and inode.size:
@@ -173,7 +173,7 @@ async def _create_empty_file(
         spot, now = await resolve_path(tree, path, timeout, follow=not exclusive), time.time_ns()
         if spot.inode is not None and not exclusive:
             return None
-        inode = rules.new_inode(spot, tree._who, number, stat.S_IFREG | (mode & 0o7777), now)
-        return rules.create(spot, tree._who, inode, b"", now)
+        inode = rules.new_inode(spot, tree.who, number, stat.S_IFREG | (mode & 0o7777), now)
+        return rules.create(spot, tree.who, inode, b"", now)
 
     await apply_change(tree, judge, timeout)

@@ -88,9 +88,9 @@ async def list_directory(tree: TreeContext, path: AnyPath, timeout: TimeLimit) -
     path = path_text(path)
     prefix = await _fetch_directory_prefix(tree, path, timeout)
     entries: list[TreeEntry] = []
-    at, start = tree._at, b""
+    at, start = tree.at, b""
     while True:
-        page = await tree._session.fetch_page(ListKeys(prefix=prefix, at=at, start=start), timeout)
+        page = await tree.session.fetch_page(ListKeys(prefix=prefix, at=at, start=start), timeout)
         entries += await _fetch_entries(tree, path, prefix, page.entries, timeout)
         if not page.more:
             return entries
@@ -103,8 +103,8 @@ async def fetch_directory_page(
     """Return up to `limit` entries from the name `start` on, and the start of the next page or b""."""
     prefix = await _fetch_directory_prefix(tree, path, timeout)
     first = prefix + max(start, name_prefix)
-    request = ListKeys(prefix=prefix + name_prefix, limit=limit, at=tree._at, start=first)
-    page = await tree._session.fetch_page(request, timeout)
+    request = ListKeys(prefix=prefix + name_prefix, limit=limit, at=tree.at, start=first)
+    page = await tree.session.fetch_page(request, timeout)
     entries = await _fetch_entries(tree, path, prefix, page.entries, timeout)
     return entries, page.next[len(prefix) :] if page.more else b""
 
@@ -115,7 +115,7 @@ async def _fetch_directory_prefix(tree: TreeContext, path: str, timeout: TimeLim
     assert spot.inode is not None
     if not spot.inode.is_directory:
         refuse(errno.ENOTDIR, path)
-    check_access(spot.inode, tree._who, READ, path)
+    check_access(spot.inode, tree.who, READ, path)
     return directory_prefix(spot.inode.ino)
 
 
@@ -137,8 +137,8 @@ async def _resolve_hard_links(tree: TreeContext, inodes: Sequence[Inode], timeou
     """
     inos = [inode.ino for inode in inodes if inode.is_elsewhere]
     keys = [inode_key(ino) for ino in inos]
-    results = await tree._session.look_up_many(
-        keys, [(0, 0)] * len(keys), tree._at, timeout, INODES_PER_REQUEST, want_meta=True
+    results = await tree.session.look_up_many(
+        keys, [(0, 0)] * len(keys), tree.at, timeout, INODES_PER_REQUEST, want_meta=True
     )
     resolved = {
         ino: decode_inode(result.meta, "an inode")
@@ -177,7 +177,7 @@ async def set_attributes(
     async def judge() -> TreeTransaction:
         spot = await resolve_path(tree, path, timeout, follow=follow_symlinks)
         now = time.time_ns()
-        return rules.change_attributes(spot, tree._who, now, mode=mode, uid=uid, gid=gid, times=ns)
+        return rules.change_attributes(spot, tree.who, now, mode=mode, uid=uid, gid=gid, times=ns)
 
     await apply_change(tree, judge, timeout)
 
@@ -195,6 +195,6 @@ async def set_xattrs(
 
     async def judge() -> TreeTransaction:
         spot = await resolve_path(tree, path, timeout, follow=follow_symlinks)
-        return rules.change_xattrs(spot, tree._who, changes, time.time_ns())
+        return rules.change_xattrs(spot, tree.who, changes, time.time_ns())
 
     await apply_change(tree, judge, timeout)

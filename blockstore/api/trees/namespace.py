@@ -53,8 +53,8 @@ async def make_directory(
 
     async def judge() -> TreeTransaction:
         spot, now = await resolve_path(tree, path, timeout, follow=False), time.time_ns()
-        inode = rules.new_inode(spot, tree._who, number, stat.S_IFDIR | (mode & 0o7777), now)
-        return rules.make_directory(spot, tree._who, inode, now)
+        inode = rules.new_inode(spot, tree.who, number, stat.S_IFDIR | (mode & 0o7777), now)
+        return rules.make_directory(spot, tree.who, inode, now)
 
     try:
         await apply_change(tree, judge, timeout)
@@ -74,7 +74,7 @@ async def remove_directory(tree: TreeContext, path: AnyPath, timeout: TimeLimit)
 
     async def judge() -> TreeTransaction:
         return rules.remove_directory(
-            await resolve_path(tree, path, timeout, follow=False), tree._who, time.time_ns()
+            await resolve_path(tree, path, timeout, follow=False), tree.who, time.time_ns()
         )
 
     await apply_change(tree, judge, timeout)
@@ -90,7 +90,7 @@ async def unlink(tree: TreeContext, path: AnyPath, timeout: TimeLimit, *, if_eta
             raise PreconditionFailed(
                 f"{path_text(path)!r} no longer has the expected etag, so it was not removed."
             )
-        change = rules.unlink(spot, tree._who, time.time_ns(), is_open=_orphan_if_open(tree, spot))
+        change = rules.unlink(spot, tree.who, time.time_ns(), is_open=_orphan_if_open(tree, spot))
         if is_conditional:
             change.conditions[spot.inode_key] = spot.version  # A hard-linked file's inode has its own key.
         return change
@@ -108,7 +108,7 @@ async def rename(
         target_spot = await resolve_path(tree, target, timeout, follow=False)
         _track_rename(tree, source_spot, target_spot)
         now, is_open = time.time_ns(), _orphan_if_open(tree, target_spot)
-        return rules.rename(source_spot, target_spot, tree._who, now, replace=replace, is_open=is_open)
+        return rules.rename(source_spot, target_spot, tree.who, now, replace=replace, is_open=is_open)
 
     await apply_change(tree, judge, timeout)
 
@@ -121,7 +121,7 @@ async def exchange(tree: TreeContext, source: AnyPath, target: AnyPath, timeout:
         target_spot = await resolve_path(tree, target, timeout, follow=False)
         _track_rename(tree, source_spot, target_spot)
         _track_rename(tree, target_spot, source_spot)
-        return rules.exchange(source_spot, target_spot, tree._who, time.time_ns())
+        return rules.exchange(source_spot, target_spot, tree.who, time.time_ns())
 
     await apply_change(tree, judge, timeout)
 
@@ -152,8 +152,8 @@ async def make_symlink(tree: TreeContext, target: str, path: AnyPath, timeout: T
 
     async def judge() -> TreeTransaction:
         spot, now = await resolve_path(tree, path, timeout, follow=False), time.time_ns()
-        inode = rules.new_inode(spot, tree._who, number, stat.S_IFLNK | 0o777, now)
-        return rules.create(spot, tree._who, inode._replace(size=len(value)), value, now)
+        inode = rules.new_inode(spot, tree.who, number, stat.S_IFLNK | 0o777, now)
+        return rules.create(spot, tree.who, inode._replace(size=len(value)), value, now)
 
     await apply_change(tree, judge, timeout)
 
@@ -164,7 +164,7 @@ async def make_hard_link(tree: TreeContext, source: AnyPath, path: AnyPath, time
     async def judge() -> TreeTransaction:
         source_spot = (await resolve_existing(tree, source, timeout, follow=False))[0].spot
         return rules.link(
-            source_spot, await resolve_path(tree, path, timeout, follow=False), tree._who, time.time_ns()
+            source_spot, await resolve_path(tree, path, timeout, follow=False), tree.who, time.time_ns()
         )
 
     await apply_change(tree, judge, timeout)

@@ -70,14 +70,14 @@ async def read_by_cached_path(
     inode = decode_inode(looked.meta, path)
     if inode.is_elsewhere or not stat.S_ISREG(inode.mode):
         return None
-    return await read_rest(tree._session, cached_path.key, looked, inode, tree._at, start, end, timeout)
+    return await read_rest(tree.session, cached_path.key, looked, inode, tree.at, start, end, timeout)
 
 
 async def _look_up_validated(
     tree: TreeContext, cached_path: CachedPath, start: int, end: int, timeout: TimeLimit
 ) -> FetchedVersion | None:
     """Look up the file's entry. Return None if it is missing or the cached path is stale."""
-    session, at, through = tree._session, tree._at, cached_path.dependencies
+    session, at, through = tree.session, tree.at, cached_path.dependencies
     cached = None if at else await session.fetch_cached(cached_path.key, start, end, timeout, through)
     if cached is not None:
         return FetchedVersion(*cached, None)

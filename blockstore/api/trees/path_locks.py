@@ -24,10 +24,10 @@ async def acquire_lock(
     check_writable(tree)
     _, inode = await resolve_existing(tree, path, OPERATION_SECONDS)
     number = await allocate_number(tree, OPERATION_SECONDS)
-    held = HeldLock(inode.ino, number, path, tree.names.owner_number(owner, tree._session.cluster.rng))
+    held = HeldLock(inode.ino, number, path, tree.names.owner_number(owner, tree.session.cluster.rng))
     end = start + length if length else END_OF_FILE
     await take_lock(
-        tree._session, held, start, end, exclusive=not shared, wait=wait, observed=tree.names.lock_renewals
+        tree.session, held, start, end, exclusive=not shared, wait=wait, observed=tree.names.lock_renewals
     )
     tree.names.locks[held.key] = held
     return held
@@ -36,15 +36,15 @@ async def acquire_lock(
 async def release_lock(tree: TreeContext, held: HeldLock) -> None:
     """Release a lock, and raise `OSError` with `ENOLCK` if it had expired."""
     tree.names.locks.pop(held.key, None)
-    await delete_lock(tree._session, held)
+    await delete_lock(tree.session, held)
 
 
 async def keep_renewed(tree: TreeContext, held: HeldLock) -> None:
     """Renew a lock periodically until the task is canceled or the lock has expired."""
     while True:
-        await tree._session.cluster.caller.sleep(RENEW_SECONDS)
+        await tree.session.cluster.caller.sleep(RENEW_SECONDS)
         try:
-            await renew_lock(tree._session, held)
+            await renew_lock(tree.session, held)
         except OSError as error:
             if error.errno == errno.ENOLCK:
                 return  # The next write reports the lost lock.

@@ -67,7 +67,7 @@ async def _empty(
     prefix, start = directory_prefix(folder.ino), b""
     while True:
         op = ListKeys(prefix=prefix, start=start, limit=ENTRIES_PER_REQUEST)
-        page = await tree._session.fetch_page(op, timeout)
+        page = await tree.session.fetch_page(op, timeout)
         plain: list[tuple[Entry, Inode]] = []
         for entry in page.entries:
             name = os.fsdecode(entry.key[len(prefix) :])
@@ -76,7 +76,7 @@ async def _empty(
             if inode.is_directory:
                 await remove_tree(tree, child_path, on_removed, timeout)
             elif (
-                tree._who.uid  # Permissions must be checked for each entry.
+                tree.who.uid  # Permissions must be checked for each entry.
                 or inode.is_elsewhere
                 or inode.has_parts
                 or tree.names.open.get(inode.ino)
@@ -112,4 +112,4 @@ async def _remove_plain(
     for entry, _ in files:
         change.drop(entry.key, entry.sequence)
     change.touch(folder.ino, time.time_ns(), -len(files))
-    return await try_commit(tree._session, change, timeout)
+    return await try_commit(tree.session, change, timeout)

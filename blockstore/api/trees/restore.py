@@ -48,7 +48,7 @@ class PathRestore:
     ) -> None:
         self._live, self._snapshot, self._timeout = live, snapshot, timeout
         self._on_restored = on_restored
-        self._at = snapshot._at
+        self._at = snapshot.at
         self._hard_link_paths: dict[int, str] = {}  # The first restored path of each hard-linked inode.
         self.n_names = 0
 
@@ -67,7 +67,7 @@ class PathRestore:
             raise FileExistsError(17, os.strerror(17), target)
         parent = os.path.dirname(target.rstrip("/")) or "/"
         folder = await self._prepare_parent(parent, recreate=target == path)
-        hidden = f"{parent.rstrip('/')}/{HIDDEN_PREFIX}{live._session.cluster.rng.getrandbits(64):016x}"
+        hidden = f"{parent.rstrip('/')}/{HIDDEN_PREFIX}{live.session.cluster.rng.getrandbits(64):016x}"
         if spot.inode.is_directory:
             await self._restore_directory(spot.inode, hidden)
         else:
@@ -128,7 +128,7 @@ class PathRestore:
         self._count(1)
         prefix, start = directory_prefix(inode.ino), b""
         while True:
-            page = await live._session.fetch_page(
+            page = await live.session.fetch_page(
                 ListKeys(prefix=prefix, at=self._at, start=start, limit=ENTRIES_PER_REQUEST), timeout
             )
             await self._restore_page(page.entries, prefix, created.ino, target)
@@ -156,7 +156,7 @@ class PathRestore:
             inode, home = decode_inode(entry.meta, path), entry.key
             if inode.is_elsewhere:
                 home = inode_key(inode.ino)
-                [looked] = await self._live._session.look_up_many(
+                [looked] = await self._live.session.look_up_many(
                     [home], [(0, 0)], self._at, self._timeout, 1, want_meta=True
                 )
                 assert looked is not None, "a snapshot has what it names"
@@ -182,14 +182,14 @@ class PathRestore:
         for name, inode, home in files:
             number = await allocate_number(self._live, self._timeout)
             if inode.has_parts:
-                await copy_parts(self._live._session, inode.data, number, self._at, self._timeout)
+                await copy_parts(self._live.session, inode.data, number, self._at, self._timeout)
             numbers = ((INO, SET, number), (DATA, SET, number), (LINKS, SET, 1), (CTIME, SET, now))
             key = entry_key(folder, name)
             change.mutations[key] = KeyMutation(
                 key, expected=ABSENT, source=home, at=self._at, numbers=numbers
             )
         change.touch(folder, now, len(files))
-        await commit_with_recall(self._live._session, self._live.view.volume, change, self._timeout)
+        await commit_with_recall(self._live.session, self._live.view.volume, change, self._timeout)
         self._count(len(files))
 
     def _count(self, n_names: int) -> None:

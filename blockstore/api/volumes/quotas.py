@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from blockstore.api.volumes.volume import SnapshotT, VolumeBase
+from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
@@ -68,6 +69,10 @@ class QuotaVolume(VolumeBase[SnapshotT]):
             InvalidRequest: A node runs an older release.
             Unavailable: The timeout expired. A scan continues in the background.
         """
-        await self._session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, "usage counters", timeout)
-        usage = await self._session.request(FetchUsage(), timeout)
-        return VolumeUsage(usage.n_bytes, usage.n_objects, usage.quota_bytes, usage.quota_objects)
+        return await fetch_volume_usage(self._session, timeout)
+
+
+async def fetch_volume_usage(session: VolumeSession, timeout: TimeLimit) -> VolumeUsage:
+    await session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, "usage counters", timeout)
+    usage = await session.request(FetchUsage(), timeout)
+    return VolumeUsage(usage.n_bytes, usage.n_objects, usage.quota_bytes, usage.quota_objects)

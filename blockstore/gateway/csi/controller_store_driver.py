@@ -14,7 +14,8 @@ from typing import Any, Final, Generic, TypeVar
 from blockstore.api.blocking import Store
 from blockstore.api.blocking_bucket import Bucket
 from blockstore.api.file_tree import FileTree
-from blockstore.api.store import Store as AsyncStore
+from blockstore.api.internal import context_of, run_on_store
+from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.history import fetch_snapshots, take_snapshot
 from blockstore.client.volume_settings import change_setting, fetch_setting
 from blockstore.codec.csi_record import (
@@ -108,13 +109,13 @@ class ControllerStore:
             Archived: The tree exists in a backup repository.
         """
 
-        async def work(store: AsyncStore) -> VolumeView:
-            cluster = store.cluster_session()
+        async def work(resources: StoreResources) -> VolumeView:
+            cluster = resources.cluster
             deadline = cluster.caller.now() + OPERATION_SECONDS
             return await cluster.retry(lambda: cluster.fetch_volume(name, KIND, deadline), deadline)
 
         try:
-            view = self._store.bridge.run(work)
+            view = run_on_store(self._store, work)
         except Archived:
             raise
         except NotFound:
@@ -139,10 +140,10 @@ class ControllerStore:
     def delete_tree(self, view: VolumeView) -> None:
         """Delete a tree with its snapshots. The caller has checked their holds."""
 
-        async def work(store: AsyncStore) -> None:
-            await store._ready.volumes.delete(store.session(view.name, KIND, view.volume), OPERATION_SECONDS)
+        async def work(resources: StoreResources) -> None:
+            await resources.volumes.delete(resources.find_session(view), OPERATION_SECONDS)
 
-        self._store.bridge.run(work)
+        run_on_store(self._store, work)
 
     def change_policy(self, view: VolumeView, policy: str, durability: str) -> VolumeView:
         """Give a tree a storage policy or durability target."""
@@ -162,7 +163,9 @@ class ControllerStore:
 
     def fetch_quota(self, view: VolumeView) -> int | None:
         """Fetch a tree's quota in bytes."""
-        setting = self._run(view, lambda tree: fetch_setting(tree._session, QUOTA_SETTING, OPERATION_SECONDS))
+        setting = self._run(
+            view, lambda tree: fetch_setting(context_of(tree).session, QUOTA_SETTING, OPERATION_SECONDS)
+        )
         return None if setting is None else decode_quota(setting).n_bytes
 
     def replace_quota(self, view: VolumeView, old_bytes: int | None, new_bytes: int) -> None:
@@ -172,7 +175,7 @@ class ControllerStore:
             self._run(
                 view,
                 lambda tree: change_setting(
-                    tree._session, QUOTA_SETTING, new, OPERATION_SECONDS, expected=old
+                    context_of(tree).session, QUOTA_SETTING, new, OPERATION_SECONDS, expected=old
                 ),
             )
         except PreconditionFailed:
@@ -186,13 +189,13 @@ class ControllerStore:
 
     def fetch_snapshots(self, view: VolumeView) -> dict[str, SnapshotRecord]:
         """Fetch a tree's snapshots by name."""
-        records = self._run(view, lambda tree: fetch_snapshots(tree._session, OPERATION_SECONDS))
+        records = self._run(view, lambda tree: fetch_snapshots(context_of(tree).session, OPERATION_SECONDS))
         return {record.name: record for record in records}
 
     def take_snapshot(self, view: VolumeView, name: str) -> SnapshotRecord:
         """Take a snapshot, or return the one that has this name."""
         return self._run(
-            view, lambda tree: take_snapshot(tree._session, name, OPERATION_SECONDS, exist_ok=True)
+            view, lambda tree: take_snapshot(context_of(tree).session, name, OPERATION_SECONDS, exist_ok=True)
         )
 
     def delete_snapshot(self, view: VolumeView, name: str) -> None:
@@ -204,7 +207,7 @@ class ControllerStore:
                 raise
 
     def _run(self, view: VolumeView, work: Callable[[FileTree], Coroutine[Any, Any, T]]) -> T:
-        return self._store.bridge.run(lambda store: work(store.tree_of(view)))
+        return run_on_store(self._store, lambda resources: work(FileTree(resources.find_session(view), view)))
 
 
 def concurrent_change(name: str) -> CsiError:

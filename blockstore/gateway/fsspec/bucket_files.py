@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Any, BinaryIO, TypeVar, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
+from blockstore.api.internal import run_on_store, view_of
 from blockstore.api.objects.file_uploads import FileUploads
 from blockstore.api.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.api.trees.atomic_write import NewTreeEntry
@@ -44,10 +45,10 @@ class BucketFiles:
     def _is_remembered(self, name: str) -> bool:
         """Return True if this process has created the directory. Snapshots have no such directories."""
         objects = self._objects
-        return isinstance(objects, Bucket) and self._empty_directories.contains(objects._view.volume, name)
+        return isinstance(objects, Bucket) and self._empty_directories.contains(view_of(objects).volume, name)
 
     def _forget_directories(self, names: Sequence[str]) -> None:
-        self._empty_directories.remove(self._bucket._view.volume, names)
+        self._empty_directories.remove(view_of(self._bucket).volume, names)
 
     def _path(self, name: str) -> str:
         """Return the fsspec path of `name`, including the volume."""
@@ -184,7 +185,13 @@ class BucketFiles:
 
     def run_upload(self, work: Callable[[FileUploads], Coroutine[Any, Any, T]]) -> T:
         """Run one step of an open file's upload."""
-        return self._bucket._run(lambda bucket: work(bucket._file_uploads(OPERATION_SECONDS)))
+        view = view_of(self._bucket)
+        return run_on_store(
+            self._bucket,
+            lambda resources: work(
+                FileUploads(resources.find_session(view), resources.wall, OPERATION_SECONDS)
+            ),
+        )
 
     def _exists_error(self, name: str) -> AlreadyExists:
         return AlreadyExists(describe_object(self._bucket.name, name), "object", name)
@@ -236,7 +243,7 @@ class BucketFiles:
     def remember_directory(self, name: str) -> None:
         """Make the directory exist for this process, without storing an object."""
         if name:
-            self._empty_directories.add(self._bucket._view.volume, name)
+            self._empty_directories.add(view_of(self._bucket).volume, name)
 
     def fetch_attributes(self, name: str) -> NewTreeEntry | None:
         """Return None, because objects have no POSIX attributes."""

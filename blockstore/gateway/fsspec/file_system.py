@@ -21,7 +21,7 @@ from typing import Any, TypeVar
 
 from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.core import get_compression
-from fsspec.implementations.local import LocalFileSystem, make_path_posix
+from fsspec.implementations.local import make_path_posix
 from fsspec.mapping import FSMap
 from fsspec.spec import AbstractFileSystem
 
@@ -43,8 +43,10 @@ from blockstore.gateway.fsspec.open_files import (
 from blockstore.gateway.fsspec.options import STORAGE_OPTIONS, warn_of_unknown_options
 from blockstore.gateway.fsspec.paths import (
     LiteralPath,
+    LocalFiles,
     PathPair,
     PathPairing,
+    PathSource,
     check_collisions,
     expand,
     find_covered,
@@ -157,6 +159,10 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         text = path if isinstance(path, str) else os.fspath(path)
         return text.removeprefix("blockstore://").strip("/")
 
+    @property
+    def _paths(self) -> PathSource:
+        return PathSource(self._strip_protocol, self.lexists, self.isdir, self.glob, self.find)
+
     def _find(self, volume: str) -> VolumeFiles:
         """Look up `NAME[@SNAPSHOT]` and return the adapter for that bucket or file tree."""
         name, at, snapshot = volume.partition("@")
@@ -223,7 +229,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             name = self._normalize(self._strip_protocol(path))
             if literal or isinstance(path, LiteralPath):
                 name = LiteralPath(name)
-            if covered := find_covered(self, name, pending, recursive=recursive):
+            if covered := find_covered(self._paths, name, pending, recursive=recursive):
                 raise InvalidRequest(
                     f"{covered[0]!r} is being written in the current transaction. Copy, move or delete it "
                     "after the transaction ends."
@@ -315,7 +321,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         **options: Any,
     ) -> list[str]:
         """Expand patterns and, with `recursive`, directories. A path that exists is taken literally."""
-        return list(expand(self, path, recursive=recursive, maxdepth=maxdepth, literal=assume_literal))
+        return list(expand(self._paths, path, recursive=recursive, maxdepth=maxdepth, literal=assume_literal))
 
     def du(
         self,
@@ -362,7 +368,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def cat(self, path: Any, recursive: bool = False, on_error: str = "raise", **options: Any) -> Any:
         """Read one or more files. Reads of several files are batched into a few requests."""
-        paths = list(expand(self, path))
+        paths = list(expand(self._paths, path))
         if recursive:
             paths = sorted({file for name in paths for file in self.find(name)})
         elif isinstance(path, str) and paths == [self._strip_protocol(path)]:
@@ -387,12 +393,12 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             root = make_path_posix(os.fspath(lpath))
             is_directory = has_final_slash(lpath) or os.path.isdir(root)
             pairs, listed = pair_paths(
-                self, rpath, root, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
+                self._paths, rpath, root, is_directory=is_directory, recursive=recursive, maxdepth=maxdepth
             )
             roots = {_locate(root)}
         else:
             pair = partial(pair_paths, is_directory=False) if is_single(rpath) else pair_lists
-            pairs, listed = pair(self, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
+            pairs, listed = pair(self._paths, rpath, lpath, recursive=recursive, maxdepth=maxdepth)
             roots = {_locate(path) for path in lpath}
         located = [PathPair(source, _locate(target)) for source, target in pairs]
         for source, target in located:
@@ -539,7 +545,9 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def start_transaction(self) -> Any:
         """Return the current transaction, starting one if there is none."""
-        return self.transaction if self._intrans else super().start_transaction()
+        if not self._intrans:
+            super().start_transaction().start()
+        return self.transaction
 
     def put_contents(self, contents: Sequence[tuple[str, FileContent]]) -> None:
         """Store each content at its path.
@@ -640,12 +648,12 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     ) -> None:
         """Upload files. A local path that exists is taken literally, even if it contains wildcards."""
         warn_of_unknown_options(options)
-        local = LocalFileSystem()
+        local = LocalFiles()
         if is_single(lpath) or is_single(rpath):
-            pairs = self._pair(local, lpath, rpath, recursive, maxdepth).pairs
+            pairs = self._pair(local.paths, lpath, rpath, recursive, maxdepth).pairs
         else:
             targets = self._strip_protocol(list(rpath))
-            pairs = pair_lists(local, lpath, targets, recursive=recursive, maxdepth=maxdepth).pairs
+            pairs = pair_lists(local.paths, lpath, targets, recursive=recursive, maxdepth=maxdepth).pairs
         check_collisions(
             (PathPair(source, self._normalize(target)) for source, target in pairs), local.isfile
         )
@@ -665,7 +673,9 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             return False
         return bool(info["type"] == "directory" and info.get("stored", True))
 
-    def _pair(self, fs: Any, source: Any, target: Any, recursive: bool, maxdepth: int | None) -> PathPairing:
+    def _pair(
+        self, fs: PathSource, source: Any, target: Any, recursive: bool, maxdepth: int | None
+    ) -> PathPairing:
         """Pair sources in `fs` with targets in this file system."""
         is_directory = is_single(target) and self._is_target_directory(target)
         target = self._strip_protocol(target if is_single(target) else list(target))
@@ -695,13 +705,13 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         if are_lists:
             targets = self._strip_protocol(list(path2))
             pairing = pair_lists(
-                self, path1, targets, recursive=recursive, maxdepth=maxdepth, missing_ok=skips_missing
+                self._paths, path1, targets, recursive=recursive, maxdepth=maxdepth, missing_ok=skips_missing
             )
         else:
-            pairing = self._pair(self, path1, path2, recursive, maxdepth)
+            pairing = self._pair(self._paths, path1, path2, recursive, maxdepth)
             if recursive and not skips_missing and not is_single(path1):
                 for source in self._strip_protocol(list(path1)):
-                    if source not in pairing.sources and not is_pattern(self, source):
+                    if source not in pairing.sources and not is_pattern(self._paths, source):
                         raise not_found_error(source)
         self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
         for source, target in self._order_copies(pairing):
@@ -768,13 +778,13 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """
         are_lists = not (is_single(path1) or is_single(path2))
         self._refuse_pending(path1, recursive=True, literal=are_lists)
-        is_literal = is_single(path1) and not is_pattern(self, self._strip_protocol(path1))
+        is_literal = is_single(path1) and not is_pattern(self._paths, self._strip_protocol(path1))
         if is_literal and is_single(path2) and self._rename(path1, path2, recursive, maxdepth):
             return
         if are_lists:
             pairing = self._pair_lists(list(path1), list(path2), recursive, maxdepth)
         elif is_literal or not is_single(path2):
-            pairing = self._pair(self, path1, path2, recursive, maxdepth)
+            pairing = self._pair(self._paths, path1, path2, recursive, maxdepth)
         else:
             pairing = self._pair_matches(path1, path2, recursive, maxdepth)
         self._refuse_pending([pair.target for pair in pairing.pairs], literal=True)
@@ -823,7 +833,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     ) -> PathPairing:
         """Pair two lists for a move, and refuse to move a directory into itself."""
         pairing = pair_lists(
-            self, sources, self._strip_protocol(targets), recursive=recursive, maxdepth=maxdepth
+            self._paths, sources, self._strip_protocol(targets), recursive=recursive, maxdepth=maxdepth
         )
         parents = {path.rpartition("/")[0] for path in pairing.sources}
         for source, target in pairing.pairs:
@@ -841,11 +851,11 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         target = self._strip_protocol(path2)
         if not is_single(path1) or (recursive and maxdepth is None and self._has_one_match(path1, path2)):
             groups = [path1] if is_single(path1) or not recursive else path1  # each group needs a match
-            sources = sorted({path for group in groups for path in expand(self, group)} - {target})
+            sources = sorted({path for group in groups for path in expand(self._paths, group)} - {target})
             targets = [f"{target}/{path.rpartition('/')[2]}" for path in sources]
             return self._pair_lists(sources, targets, recursive, maxdepth)
-        pairing = self._pair(self, path1, path2, recursive, maxdepth)
-        base = split_pattern(self, self._strip_protocol(path1))[0]
+        pairing = self._pair(self._paths, path1, path2, recursive, maxdepth)
+        base = split_pattern(self._paths, self._strip_protocol(path1))[0]
         if not target.startswith(base):
             return pairing
         if any(
@@ -857,7 +867,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
 
     def _has_one_match(self, pattern: Any, directory: Any) -> bool:
         """Return True if `directory` denotes a directory and `pattern` has exactly one match."""
-        return self._is_target_directory(directory) and len(expand(self, pattern)) == 1
+        return self._is_target_directory(directory) and len(expand(self._paths, pattern)) == 1
 
     def rm_file(self, path: str) -> None:
         """Delete one file. `path` is never a pattern."""
@@ -872,7 +882,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """
         path = path if is_single(path) else list(path)
         self._refuse_pending(path, recursive=recursive)
-        paths = list(expand(self, path, slash_means_directory=True, literal_brackets=True))
+        paths = list(expand(self._paths, path, slash_means_directory=True, literal_brackets=True))
         if recursive and maxdepth is not None:
             paths = sorted({file for root in paths for file in self._find_without_following(root, maxdepth)})
             recursive = False

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from tempfile import SpooledTemporaryFile
 from types import TracebackType
 from typing import Any, BinaryIO, Protocol, Self, cast
@@ -81,6 +81,15 @@ class SpooledWriteFile(ObjectWriter):
         """Return the spooled data as a `FileContent`."""
         return content_of(self._draft)
 
+    @property
+    def has_parts(self) -> bool:
+        """Whether the file has uploaded parts, so that it cannot be stored in a batch."""
+        return self._draft.parts is not None
+
+    def storing(self) -> AbstractContextManager[None]:
+        """Guard the file against forked processes while a transaction stores its `content`."""
+        return self._fork_guard.storing()
+
     def commit(self) -> None:
         """Store a file that was opened with `autocommit=False` outside a transaction."""
         try:
@@ -142,11 +151,13 @@ class BatchTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
     def __init__(self, fs: FileOwner, **options: Any) -> None:
         super().__init__(fs, **options)
         self._n_files_at_entry = list[int]()  # one number for each enclosing `with` block
+        self._is_open = False
 
     def start(self) -> None:
         """Start the transaction unless one is already open."""
-        if not self.fs._intrans:  # otherwise fsspec would forget the files written so far
+        if not self._is_open:  # otherwise fsspec would forget the files written so far
             super().start()
+            self._is_open = True
 
     def __enter__(self) -> Self:
         self.start()
@@ -187,18 +198,18 @@ class BatchTransaction(Transaction):  # type: ignore[misc]  # fsspec has no type
                     )
                 last = {file.path: file for file in files if file.is_complete}
                 # Large files come first, so that a manifest does not appear before them.
-                for path in [path for path, file in last.items() if file._has_parts]:
+                for path in [path for path, file in last.items() if file.has_parts]:
                     last.pop(path).commit()
                 with ExitStack() as stack:
                     for file in last.values():
-                        stack.enter_context(file._fork_guard.storing())
+                        stack.enter_context(file.storing())
                     fs.put_contents([(path, file.content()) for path, file in last.items()])
         finally:
             for file in files:
                 file.discard()
             self.files.clear()
-            fs._intrans, fs._transaction = False, None
-            self.fs = None
+            self._is_open = False
+            super().complete(commit=False)  # detaches the transaction from the file system
 
 
 class CompressingWriter(StoreWriter):

@@ -2,7 +2,7 @@
 
 The rules are those of fsspec, with one difference: a path that exists is never treated as a pattern, so
 `img[1].jpg` does not stand for `img1.jpg`. The same holds for the leading directories of a pattern. The
-functions take any fsspec file system, because the sources of `put` are local.
+functions take a `PathSource`, because the sources of `put` are local.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Any, NamedTuple
 
+from fsspec.implementations.local import LocalFileSystem
 from fsspec.utils import glob_translate, other_paths
 
 from blockstore.gateway.fsspec.volume_files import Info, not_found_error
@@ -26,6 +27,28 @@ class LiteralPath(str):
     """A path that is never a pattern, even if it does not exist."""
 
     __slots__ = ()
+
+
+class PathSource(NamedTuple):
+    """The methods of a file system that the expansion of paths needs."""
+
+    strip_protocol: Callable[[Any], str]
+    lexists: Callable[[str], bool]
+    isdir: Callable[[str], bool]
+    glob: Callable[..., dict[str, Info]]
+    find: Callable[..., dict[str, Info]]
+
+
+class LocalFiles(LocalFileSystem):  # type: ignore[misc]  # fsspec has no types
+    """The local side of `put` and `get`."""
+
+    @property
+    def paths(self) -> PathSource:
+        return PathSource(self._strip_protocol, self.lexists, self.isdir, self.glob, self.find)
+
+    @classmethod
+    def create_parent(cls, path: str) -> None:
+        os.makedirs(cls._parent(path), exist_ok=True)
 
 
 class PathPair(NamedTuple):
@@ -44,12 +67,12 @@ def is_single(path: Any) -> bool:
     return isinstance(path, str | os.PathLike)
 
 
-def is_pattern(fs: Any, path: str) -> bool:
+def is_pattern(fs: PathSource, path: str) -> bool:
     """Return True if `path` has glob characters and does not exist literally."""
     return glob.has_magic(path) and not fs.lexists(path)
 
 
-def split_pattern(fs: Any, pattern: str) -> tuple[str, str]:
+def split_pattern(fs: PathSource, pattern: str) -> tuple[str, str]:
     """Split a pattern into its literal leading directories, with a final slash, and the rest."""
     *directories, _ = pattern.removesuffix("/").split("/")
     base = ""
@@ -61,7 +84,7 @@ def split_pattern(fs: Any, pattern: str) -> tuple[str, str]:
 
 
 def expand(
-    fs: Any,
+    fs: PathSource,
     path: Any,
     *,
     recursive: bool = False,
@@ -83,7 +106,7 @@ def expand(
     if maxdepth is not None and maxdepth < 1:
         raise ValueError("maxdepth must be at least 1")
     arguments = [path] if is_single(path) else list(path)
-    names = [fs._strip_protocol(argument) for argument in arguments]
+    names = [fs.strip_protocol(argument) for argument in arguments]
     entries = dict[str, Info]()
     for argument, name in zip(arguments, names, strict=True):
         is_literal = literal or isinstance(argument, LiteralPath)
@@ -109,9 +132,9 @@ def _replace_plain_brackets(pattern: str, replace: Callable[[str], str]) -> str:
     )
 
 
-def find_covered(fs: Any, path: Any, candidates: Iterable[str], *, recursive: bool) -> list[str]:
+def find_covered(fs: PathSource, path: Any, candidates: Iterable[str], *, recursive: bool) -> list[str]:
     """Return the candidates that one path or pattern would stand for if they existed."""
-    name = fs._strip_protocol(path)
+    name = fs.strip_protocol(path)
     expression = re.escape(name)
     if not isinstance(path, LiteralPath) and is_pattern(fs, name):
         base, rest = split_pattern(fs, name)
@@ -127,7 +150,7 @@ def find_covered(fs: Any, path: Any, candidates: Iterable[str], *, recursive: bo
 
 
 def _match(
-    fs: Any, pattern: str, recursive: bool, maxdepth: int | None, literal_brackets: bool
+    fs: PathSource, pattern: str, recursive: bool, maxdepth: int | None, literal_brackets: bool
 ) -> dict[str, Info]:
     """Return the info of each glob match by path, with descendants if `recursive`."""
     base, rest = split_pattern(fs, pattern)
@@ -144,7 +167,7 @@ def _match(
     return entries
 
 
-def _list_recursively(fs: Any, path: str, maxdepth: int | None) -> dict[str, Info]:
+def _list_recursively(fs: PathSource, path: str, maxdepth: int | None) -> dict[str, Info]:
     """Return the info of `path` and its descendants down to `maxdepth`, by path."""
     entries: dict[str, Info] = fs.find(path, maxdepth=maxdepth, withdirs=True, detail=True)
     if path not in entries and fs.lexists(path):
@@ -153,7 +176,7 @@ def _list_recursively(fs: Any, path: str, maxdepth: int | None) -> dict[str, Inf
 
 
 def pair_paths(
-    fs: Any, source: Any, target: Any, *, is_directory: bool, recursive: bool, maxdepth: int | None
+    fs: PathSource, source: Any, target: Any, *, is_directory: bool, recursive: bool, maxdepth: int | None
 ) -> PathPairing:
     """Return the target of every file and directory that `source` expands to.
 
@@ -161,7 +184,7 @@ def pair_paths(
     `is_directory` means that the target is an existing directory or was written with a final slash.
     """
     source_is_single = is_single(source)
-    has_pattern = source_is_single and is_pattern(fs, fs._strip_protocol(source))
+    has_pattern = source_is_single and is_pattern(fs, fs.strip_protocol(source))
     is_literal = source_is_single and not has_pattern
     entries = expand(fs, source, recursive=recursive, maxdepth=maxdepth, literal=is_literal)
     sources = list(entries)
@@ -176,7 +199,7 @@ def pair_paths(
     if not isinstance(target, str):
         _check_lengths(sources, target)
     # fsspec replaces the common prefix of the paths. That must be the source, even if it has one file only.
-    root = [fs._strip_protocol(source)] if is_literal and isinstance(target, str) else []
+    root = [fs.strip_protocol(source)] if is_literal and isinstance(target, str) else []
     targets = other_paths(root + sources, target, exists=keeps_name, flatten=not source_is_single)[
         len(root) :
     ]
@@ -184,7 +207,7 @@ def pair_paths(
 
 
 def pair_lists(
-    fs: Any,
+    fs: PathSource,
     sources: Sequence[Any],
     targets: Sequence[Any],
     *,
@@ -195,7 +218,7 @@ def pair_lists(
     """Pair two lists of literal paths. With `recursive`, a directory takes its contents along."""
     _check_lengths(sources, targets)
     pairing = PathPairing([], {})
-    for source, target in zip(map(fs._strip_protocol, sources), targets, strict=True):
+    for source, target in zip(map(fs.strip_protocol, sources), targets, strict=True):
         try:
             entries = expand(fs, source, recursive=recursive, maxdepth=maxdepth, literal=True)
         except FileNotFoundError:

@@ -13,6 +13,7 @@ from typing import Any
 from weakref import WeakValueDictionary, finalize
 
 from blockstore.api import blocking
+from blockstore.api.internal import bridge_of
 from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
 
@@ -26,7 +27,7 @@ class OpenStore:
         # This avoids `__del__`: in a reference cycle, the bridge's finalizer could run first and warn of an
         # unclosed store. `close_nowait` never blocks, so any thread may run it. At exit, the bridge
         # closes itself.
-        finalize(self, store.bridge.close_nowait).atexit = False
+        finalize(self, bridge_of(store).close_nowait).atexit = False
 
 
 @cache

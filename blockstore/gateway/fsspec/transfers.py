@@ -13,10 +13,8 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from fsspec.implementations.local import LocalFileSystem
-
 from blockstore.config import BATCH_KEYS_MAX, INLINE_BYTES_MAX
-from blockstore.gateway.fsspec.paths import PathPair, is_single
+from blockstore.gateway.fsspec.paths import LocalFiles, PathPair, is_single
 from blockstore.gateway.fsspec.volume_files import FileContent, Info
 from blockstore.ids import KiB, MiB
 
@@ -143,7 +141,7 @@ def _fetch_batch(
 def _write_local_file(path: str, data: bytes, directories: set[str]) -> None:
     """Write a local file, and create its parent unless that is among the existing `directories`."""
     if (directory := os.path.dirname(path)) not in directories:
-        os.makedirs(LocalFileSystem._parent(path), exist_ok=True)
+        LocalFiles.create_parent(path)
         directories.add(directory)
     with open(path, "wb") as file:
         file.write(data)

@@ -17,7 +17,8 @@ from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.devices.sparse_file import read_fully, read_stream
-from blockstore.api.trees.atomic_write import FILE_MODE, NewTreeEntry
+from blockstore.api.internal import run_on_tree
+from blockstore.api.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
 from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
@@ -211,7 +212,7 @@ class TreeFiles:
         """Store a file of any size and its attributes in one change."""
         path, data = f"/{content.name}", content.data
         self._make_parents(content.name)
-        with self._tree._whole_file() as writer:
+        with AtomicFileWriter(lambda work: run_on_tree(self._tree, work)) as writer:
             size = read_stream(
                 io.BytesIO(data) if isinstance(data, bytes) else data, writer.write, lambda _: None
             )

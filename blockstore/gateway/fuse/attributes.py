@@ -178,10 +178,10 @@ class AttributeHandlers:
     async def _check_existence(self) -> None:
         """Raise NotFound or ESTALE if the mounted tree or snapshot was deleted. No cache is consulted."""
         tree = self._state.tree
-        if (await tree._session.fetch_view(EXISTENCE_SECONDS)).volume != tree.view.volume:
+        if (await tree.session.fetch_view(EXISTENCE_SECONDS)).volume != tree.view.volume:
             refuse(errno.ESTALE, "it")
         if tree.record is not None:
-            records = await fetch_snapshots(tree._session, EXISTENCE_SECONDS)
+            records = await fetch_snapshots(tree.session, EXISTENCE_SECONDS)
             if (tree.record.name, tree.record.sequence) not in {(r.name, r.sequence) for r in records}:
                 refuse(errno.ESTALE, "it")
 
@@ -189,7 +189,7 @@ class AttributeHandlers:
         state, node = self._state, self._state.nodes.find(r.node)
         view, record = state.tree.view, state.tree.record
         # The creation times tell apart volumes and snapshots whose numbers were reused after a recovery.
-        identity = f"{state.tree._session.cluster.cluster_id} {view.volume} {view.created!r}"
+        identity = f"{state.tree.session.cluster.cluster_id} {view.volume} {view.created!r}"
         description = MountDescription(
             tree=state.tree.name,
             snapshot=record.name if record else "",

@@ -77,8 +77,8 @@ class MountBackgroundTasks:
             with suppress(OSError, BlockStoreError):
                 for file in list(self._state.files):
                     if file.node.home.startswith(b"g"):
-                        await renew_orphan(self._state.tree._session, file.node.ino, TIMEOUT_SECONDS)
-                await reclaim_expired_orphans(self._state.tree._session, TIMEOUT_SECONDS)
+                        await renew_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
+                await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
             await trio.sleep(ORPHAN_RENEWAL_SECONDS)
 
     async def end(self) -> None:
@@ -87,7 +87,7 @@ class MountBackgroundTasks:
         for file in self._state.files:
             if file.node.home.startswith(b"g") and not file.node.is_unlinked_elsewhere:
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week
-                    await reclaim_orphan(self._state.tree._session, file.node.ino, TIMEOUT_SECONDS)
+                    await reclaim_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
 
     async def follow(self, forget_names: NotifyEntries) -> None:
         """Watch the owner for changed keys and invalidate the caches accordingly.
@@ -103,9 +103,7 @@ class MountBackgroundTasks:
         while not self._state.access.at:
             requested_at = self._state.access.now()
             try:
-                changed = await self._state.tree._session.request(
-                    Watch(since, WATCH_SECONDS), TIMEOUT_SECONDS
-                )
+                changed = await self._state.tree.session.request(Watch(since, WATCH_SECONDS), TIMEOUT_SECONDS)
             except BlockStoreError:
                 await trio.sleep(WATCH_SECONDS)
                 continue

@@ -55,7 +55,7 @@ class DirectoryLeaseDriver:
         """Fetch the pending recall requests and start releasing their directories."""
         leases = self._state.access.leases
         with suppress(BlockStoreError):  # the requester retries
-            for entry in await fetch_lock_entries(self._state.tree._session, recall_prefix(leases.mount)):
+            for entry in await fetch_lock_entries(self._state.tree.session, recall_prefix(leases.mount)):
                 directory = recalled_directory(entry.key)
                 leases.begin_release(directory, self._state.access.now())
                 nursery.start_soon(self._grant, directory)
@@ -65,7 +65,7 @@ class DirectoryLeaseDriver:
         await self._release([directory])
         with suppress(BlockStoreError):
             await delete_recall(
-                self._state.tree._session, self._state.access.leases.mount, directory, TIMEOUT_SECONDS
+                self._state.tree.session, self._state.access.leases.mount, directory, TIMEOUT_SECONDS
             )
 
     async def _release(self, directories: list[int]) -> None:
@@ -83,7 +83,7 @@ class DirectoryLeaseDriver:
                         await file.create_empty()
         await self._state.access.batches.drain()
         with suppress(BlockStoreError):
-            await release_leases(self._state.tree._session, leases.mount, directories, TIMEOUT_SECONDS)
+            await release_leases(self._state.tree.session, leases.mount, directories, TIMEOUT_SECONDS)
             for directory in directories:
                 leases.finish_release(directory)
 
@@ -91,4 +91,4 @@ class DirectoryLeaseDriver:
         """Release all leases, so that other clients need not recall them. All files must be flushed."""
         leases = self._state.access.leases
         with suppress(BlockStoreError):
-            await release_leases(self._state.tree._session, leases.mount, leases.all(), TIMEOUT_SECONDS)
+            await release_leases(self._state.tree.session, leases.mount, leases.all(), TIMEOUT_SECONDS)

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
+from blockstore.api.trees.context import allocate_number
 from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.errors import BlockStoreError, NoSpace
@@ -290,7 +291,7 @@ class FileHandlers:
         the only one that can add the name.
         """
         parent, access = self._state.writable(r.node), self._state.access
-        number = await self._state.tree._new_number(TIMEOUT_SECONDS)
+        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
         spot = await access.resolve(parent.ino, name, refresh=False, is_new=True)
         inode = rules.new_inode(spot, PosixUser(r.uid, r.gid), number, mode, time.time_ns(), p.parse_umask(r))
         if not (self._state.is_alone or access.leases.is_leased(parent.ino)):

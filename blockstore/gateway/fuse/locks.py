@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import trio
 
+from blockstore.api.trees.context import allocate_number
 from blockstore.api.trees.locks import (
     ALWAYS,
     DEADLOCK_CHECK_SECONDS,
@@ -78,7 +79,7 @@ class LockHandlers:
         self._pids: dict[FuseLockHolder, int] = {}  # PID of each holder
         self._handles: dict[int, set[FuseLockHolder]] = {}  # holders that locked through each handle
         self._busy = trio.Lock()  # serializes this mount's lock changes
-        self._expiry = LockExpiry(mounted.tree._session)  # outlives a request, which need not wait
+        self._expiry = LockExpiry(mounted.tree.session)  # outlives a request, which need not wait
         self._databases = WalDatabases(mounted)
         self._joining: BoundedDict[FuseLockHolder, bool] = BoundedDict(REMEMBERED_MAX)
         """Holders that GETLK has told that this mount uses an index, so that they will not rebuild it."""
@@ -121,7 +122,7 @@ class LockHandlers:
         The caller holds `_busy`, so that this mount's locks are all known.
         """
         _, others, blocking = await fetch_conflicts(
-            self._state.tree._session, holder.ino, self._held.get(holder, []), start, end,
+            self._state.tree.session, holder.ino, self._held.get(holder, []), start, end,
             exclusive=exclusive, group=self._find_group(holder.ino, start, end),
         )  # fmt: skip
         local, now = {lock.key for lock in self._find_locks(holder.ino)}, self._state.access.now()
@@ -266,8 +267,8 @@ class LockHandlers:
         """Send a lock change to the store and return the holder's updated locks, or None."""
         tree = self._state.tree
         updated, blocking = await change_locks(
-            tree._session, holder.ino, held, start, end, exclusive=exclusive, owner=self._number(holder),
-            new_number=lambda: tree._new_number(TIMEOUT_SECONDS), timeout=TIMEOUT_SECONDS,
+            tree.session, holder.ino, held, start, end, exclusive=exclusive, owner=self._number(holder),
+            new_number=lambda: allocate_number(tree, TIMEOUT_SECONDS), timeout=TIMEOUT_SECONDS,
             group=self._find_group(holder.ino, start, end),
             before_commit=partial(self._note_proposal, holder),
         )  # fmt: skip
@@ -321,14 +322,14 @@ class LockHandlers:
 
     def _number(self, holder: FuseLockHolder) -> int:
         """Return the number that identifies the holder's lock owner in the store."""
-        return self._state.tree.names.owner_number(holder.owner, self._state.tree._session.cluster.rng)
+        return self._state.tree.names.owner_number(holder.owner, self._state.tree.session.cluster.rng)
 
     async def _wait(
         self, holder: FuseLockHolder, start: int, end: int, scope: trio.CancelScope, *, exclusive: bool
     ) -> None:
         """Wait until the range is locked. Raise EDEADLK if a deadlock is detected."""
-        session, now = self._state.tree._session, self._state.access.now
-        number = await self._state.tree._new_number(TIMEOUT_SECONDS)
+        session, now = self._state.tree.session, self._state.access.now
+        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
         request = HeldLock(holder.ino, number, "it", self._number(holder))
         waiting = LockWaiter(session, request, LOCK.pack(0, start, end, exclusive), blocks_itself=False)
         began, backoff = now(), Backoff(0.01, POLL_SECONDS_MAX)
@@ -433,4 +434,4 @@ class LockHandlers:
         change = TreeTransaction()
         for key in keys:
             change.take(key, key, ((0, ADD, 1),))
-        return await try_commit(self._state.tree._session, change, TIMEOUT_SECONDS)
+        return await try_commit(self._state.tree.session, change, TIMEOUT_SECONDS)

@@ -14,6 +14,7 @@ from contextlib import suppress
 
 import trio
 
+from blockstore.api.trees.context import allocate_number
 from blockstore.api.trees.locks import (
     ALWAYS,
     END_OF_FILE,
@@ -53,7 +54,7 @@ class MountLock:
             Unavailable: A live mount holds a conflicting lock.
             OSError: With EIO if an exclusive mount has files that were open without the lock.
         """
-        session, exclusive = self._state.tree._session, self._state.is_alone
+        session, exclusive = self._state.tree.session, self._state.is_alone
         self._mount = mount_lock = await self._new_lock()
         waiting = LockWaiter(session, mount_lock, b"")
         heartbeats: dict[bytes, int] = {}
@@ -100,7 +101,7 @@ class MountLock:
 
     async def _new_lock(self) -> HeldLock:
         tree = self._state.tree
-        return HeldLock(MOUNTS, await tree._new_number(TIMEOUT_SECONDS), tree.name, tree.view.volume)
+        return HeldLock(MOUNTS, await allocate_number(tree, TIMEOUT_SECONDS), tree.name, tree.view.volume)
 
     def _use_lock(self, lock: HeldLock) -> None:
         """Make all changes conditional on an acquired lock. An exclusive mount needs no leases."""
@@ -133,4 +134,4 @@ class MountLock:
         mount, self._mount = self._mount, None
         if mount is not None:
             with suppress(OSError, BlockStoreError):
-                await delete_lock(self._state.tree._session, mount)
+                await delete_lock(self._state.tree.session, mount)

@@ -10,6 +10,7 @@ import errno
 import stat
 import time
 
+from blockstore.api.trees.context import allocate_number
 from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
@@ -60,7 +61,7 @@ class NamespaceHandlers:
         parent, leases = self._state.writable(r.node), self._state.access.leases
         should_lease = leases.is_due(parent.ino, self._state.access.now())
         folders: list[Inode] = []
-        number = await self._state.tree._new_number(TIMEOUT_SECONDS)
+        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
         created: list[Inode] = []
 
         async def judge(refresh: bool) -> TreeTransaction:
@@ -110,7 +111,7 @@ class NamespaceHandlers:
         mode, umask = p.MKDIR_IN.unpack_from(r.body)
         [name] = p.parse_names(r.body, p.MKDIR_IN.size)
         parent, leases = self._state.writable(r.node), self._state.access.leases
-        number = await self._state.tree._new_number(TIMEOUT_SECONDS)
+        number = await allocate_number(self._state.tree, TIMEOUT_SECONDS)
         created: list[Inode] = []
 
         async def judge(refresh: bool) -> TreeTransaction:

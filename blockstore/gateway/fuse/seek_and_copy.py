@@ -38,7 +38,7 @@ class SeekAndCopyHandlers:
             refuse(errno.ESTALE, "it")
         looked, seen = result
         keys = await span_keys(
-            self._state.tree._session, seen.inode.data, TIMEOUT_SECONDS, file.node.access.at
+            self._state.tree.session, seen.inode.data, TIMEOUT_SECONDS, file.node.access.at
         )
         return bool(looked.size), keys
 

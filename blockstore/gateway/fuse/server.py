@@ -10,8 +10,10 @@ from pathlib import Path
 import trio
 
 from blockstore.api.admin.usable_space import find_usable_space
-from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
+from blockstore.api.trees.acl_enforcement import fetch_acl_enforcement
+from blockstore.api.trees.context import TreeContext
+from blockstore.api.volumes.quotas import fetch_volume_usage
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.messages import QUOTA_SETTING
@@ -41,9 +43,9 @@ def changes_lost(message: str) -> Unavailable:
     return error
 
 
-async def fetch_is_mirror(tree: FileTree) -> bool:
+async def fetch_is_mirror(tree: TreeContext) -> bool:
     """Return True if `tree` is a live tree that is not the primary."""
-    return not tree._at and (await fetch_role(tree._session, OPERATION_SECONDS)).is_read_only
+    return not tree.at and (await fetch_role(tree.session, OPERATION_SECONDS)).is_read_only
 
 
 def follow_space(store: Store, mounted: MountState) -> Callable[[], Awaitable[tuple[int, int]]]:
@@ -63,13 +65,13 @@ def follow_space(store: Store, mounted: MountState) -> Callable[[], Awaitable[tu
     async def fetch_usage(timeout: float) -> tuple[int, int | None]:
         """Return the used bytes and the quota. Without a quota, do not make the owner count the tree."""
         if mounted.access.quota.limit is None and not await fetch_setting(
-            tree._session, QUOTA_SETTING, timeout
+            tree.session, QUOTA_SETTING, timeout
         ):
             return 0, None
-        usage = await tree.usage(timeout=timeout)
+        usage = await fetch_volume_usage(tree.session, timeout)
         return usage.bytes, usage.quota_bytes
 
-    if not tree._at:
+    if not tree.at:
         mounted.access.quota.follow(fetch_usage, mounted.count_unstored_bytes)
     return space
 
@@ -116,7 +118,7 @@ async def finish_mount(mounted: MountState, background: MountBackgroundTasks, lo
 
 async def serve(
     store: Store,
-    tree: FileTree,
+    tree: TreeContext,
     directory: Path,
     *,
     flags: int = FORCED_FLAGS,
@@ -137,11 +139,13 @@ async def serve(
         Unavailable: Buffered writes or acknowledged changes could not be stored.
     """
     is_mirror = await fetch_is_mirror(tree)
-    is_fixed = bool(tree._at or flags & READ_ONLY or is_mirror)
+    is_fixed = bool(tree.at or flags & READ_ONLY or is_mirror)
     is_alone &= not is_mirror  # publications change a mirror like another writer
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
     mounted.has_local_locks |= is_mirror
-    mounted.permissions = MountPermissions(allow_other, await tree.acl_enforcement())
+    mounted.permissions = MountPermissions(
+        allow_other, await fetch_acl_enforcement(tree.session, OPERATION_SECONDS)
+    )
     background = MountBackgroundTasks(mounted)
     operations = FuseDispatcher(mounted, follow_space(store, mounted))
     own_mount = OwnMount(directory)

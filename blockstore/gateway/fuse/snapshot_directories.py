@@ -9,7 +9,9 @@ from __future__ import annotations
 import errno
 import stat
 
-from blockstore.api.file_tree import FileTree
+from blockstore.api.trees.client_state import TreeClientState
+from blockstore.api.trees.context import TreeContext
+from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import BY_TIME, FuseNode, SnapshotRoot
@@ -84,8 +86,7 @@ class SnapshotDirectories:
     async def _fetch_snapshots(self) -> list[SnapshotRecord]:
         """Fetch all snapshots, and drop the caches of deleted ones."""
         cached = set(self._snapshots)  # the response may lack a snapshot that is cached during the request
-        snapshots = await self._state.tree.snapshots(timeout=TIMEOUT_SECONDS)
-        records = [snapshot.record for snapshot in snapshots if snapshot.record is not None]
+        records = list(await fetch_snapshots(self._state.tree.session, TIMEOUT_SECONDS))
         for sequence in cached - {record.sequence for record in records}:
             self._snapshots.pop(sequence, None)
         return records
@@ -94,6 +95,6 @@ class SnapshotDirectories:
         """Return the cached `TreeAccess` for a snapshot, creating it on first use."""
         access = self._snapshots.get(record.sequence)
         if access is None:
-            tree = FileTree(self._state.tree._session, self._state.tree.view, None, record)
+            tree = TreeContext(self._state.tree.session, self._state.tree.view, TreeClientState(), record)
             access = self._snapshots[record.sequence] = TreeAccess(tree)
         return access

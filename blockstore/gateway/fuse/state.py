@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from blockstore.api.file_tree import FileTree
+from blockstore.api.trees.context import TreeContext
 from blockstore.api.trees.storage import is_stored_at
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
@@ -68,7 +68,7 @@ class FuseFileHandle:
 class MountState:
     def __init__(
         self,
-        tree: FileTree,
+        tree: TreeContext,
         *,
         is_alone: bool = False,
         is_fixed: bool = False,

@@ -19,6 +19,7 @@ from typing import Final
 
 import trio
 
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.access_keys import call_upgraded_node
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession
@@ -50,7 +51,7 @@ async def open_authenticator(store: Store, path: Path) -> AsyncGenerator[Control
             "Create a credential with a host name: blockstore credential create NAME --role edit --host "
             "HOST"
         )
-    gate = ControlPlaneAuthenticator(store.cluster_session(), bundle)
+    gate = ControlPlaneAuthenticator(resources_of(store).cluster, bundle)
     try:
         await gate.fetch_role(bundle.der)
     except PermissionDenied as error:

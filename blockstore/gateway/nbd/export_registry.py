@@ -7,6 +7,7 @@ from functools import partial
 from typing import Final
 
 from blockstore.api.devices.reading import resolve_snapshot
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.history import fetch_snapshots
@@ -17,7 +18,6 @@ from blockstore.gateway.nbd.options import ALLOCATION, CHANGED_SINCE
 from blockstore.gateway.nbd.presence_driver import ClientPresence
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
-from blockstore.models.block import KIND
 
 SNAPSHOTS_MAX: Final = 8
 """Number of snapshot exports cached for later connections. Each has an index of up to 40 MB."""
@@ -57,7 +57,7 @@ class ExportRegistry:
 
     async def _open(self, device: str, snapshot: str | None) -> NbdExport:
         view = (await self._retry(partial(self._store.block_device, device))).view
-        session = self._store.session(device, KIND, view.volume)
+        session = resources_of(self._store).find_session(view)
         if snapshot is not None:
             at = (await self._retry(partial(resolve_snapshot, session, snapshot, None))).sequence
             export = self._snapshots.get((view.volume, at)) or NbdExport(

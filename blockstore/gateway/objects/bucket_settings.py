@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 import trio
 
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.bucket_settings import fetch_bucket_settings, set_bucket_setting
@@ -114,7 +115,7 @@ class BucketSettingsCache:
         session, started = bucket.session, trio.current_time()
         try:
             response = await set_bucket_setting(
-                self._store.cluster_session(), session.name, session.volume, name, value, None
+                resources_of(self._store).cluster, session.name, session.volume, name, value, None
             )
         except BaseException:
             self._entry_of(bucket).refresh_at = -math.inf  # The change may have happened.
@@ -151,7 +152,7 @@ class BucketSettingsCache:
         if waiting.cancelled_caught:
             raise Unavailable("Too many lookups of bucket settings are in progress. Retry the request.")
         try:
-            cluster, session = self._store.cluster_session(), bucket.session
+            cluster, session = resources_of(self._store).cluster, bucket.session
             return await fetch_bucket_settings(cluster, session.name, session.volume, timeout_seconds)
         finally:
             self._fetch_slots.release()

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Final, TypeVar
 
 from blockstore.api.bucket import Bucket
+from blockstore.api.internal import resources_of
 from blockstore.api.objects.copying import supports_key_mutations
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import KIND
@@ -99,7 +100,7 @@ class BucketCache:
             bucket = await self._store.bucket(name)
         except InvalidRequest:
             raise NotFound(f"bucket {name[:64]!r}", KIND, name) from None
-        opened = OpenBucket(bucket, self._store.session(name, KIND, bucket.view.volume))
+        opened = OpenBucket(bucket, resources_of(self._store).find_session(bucket.view))
         self._cache.keep(name, opened)
         return opened
 

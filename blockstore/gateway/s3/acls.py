@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
 from blockstore.gateway.objects.bucket_policy import GET_OBJECT, PublicRead
@@ -63,7 +64,7 @@ async def create_bucket_with_acl(
         return await create_bucket(call, store, buckets)
     call.check_key("CreateBucket with the ACL public-read", "write", "")
     check_allows_policies(access)
-    await store.cluster_session().require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket settings", None)
+    await resources_of(store).cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket settings", None)
     response = await create_bucket(call, store, buckets)
     await access.settings.change(await buckets.find(call.bucket), ACL_SETTING, PUBLIC_READ_VALUE)
     return response

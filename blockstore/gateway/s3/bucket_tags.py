@@ -8,6 +8,7 @@ from typing import Final
 
 import msgspec
 
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
@@ -57,7 +58,7 @@ async def create_tagged_bucket(store: Store, name: str, tags: Mapping[str, str])
     if not tags:
         await store.create_bucket(name)
         return
-    cluster, value = store.cluster_session(), _stored_value(tags)
+    cluster, value = resources_of(store).cluster, _stored_value(tags)
     await cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket tags", None)
     bucket = await store.create_bucket(name)
     try:

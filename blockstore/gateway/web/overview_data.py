@@ -12,10 +12,12 @@ from typing import Final
 
 import trio
 
+from blockstore.api.bucket import Bucket
 from blockstore.api.devices.reading import fetch_size
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.history import fetch_snapshots
-from blockstore.codec.messages import VolumeView
+from blockstore.codec.messages import VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, ProtocolViolation
 from blockstore.gateway.objects.buckets import OpenBucket
@@ -65,7 +67,9 @@ async def _fetch_details(
 
     async def fetch_labels(views: Iterator[VolumeView]) -> None:
         for view in views:
-            bucket = OpenBucket(store.bucket_of(view), store.session(view.name, view.kind, view.volume))
+            resources = resources_of(store)
+            session = resources.find_session(view)
+            bucket = OpenBucket(Bucket(session, view, resources.offload, resources.wall), session)
             with suppress(BlockStoreError):
                 labels[view.name] = "public" if await public.is_public(bucket) else ""
 
@@ -80,11 +84,11 @@ async def _fetch_details(
 
 async def _fetch_stats(store: Store, volume: VolumeView) -> OverviewStats:
     """Fetch a volume's snapshot statistics and its object count and size."""
-    session = store.session(volume.name, volume.kind, volume.volume)
+    session = resources_of(store).find_session(volume)
     snapshots = await fetch_snapshots(session, OPERATION_SECONDS)
     amount = size_bytes = None
     if volume.kind == "bucket":
-        facts = await store.bucket_of(volume).facts()
+        facts = (await session.request(VolumeInfo(), OPERATION_SECONDS)).facts
         amount, size_bytes = int(facts["keys"]), int(facts["live_bytes"])
     elif volume.kind == "block":
         amount = await fetch_size(session, 0, OPERATION_SECONDS)

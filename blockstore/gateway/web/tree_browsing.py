@@ -14,7 +14,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from blockstore.api.file_tree import FileTree
+from blockstore.api.internal import context_of
 from blockstore.api.store import Store
+from blockstore.api.trees.context import TreeContext
 from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, fetch_directory_page
 from blockstore.client.history import fetch_snapshots
 from blockstore.config import OPERATION_SECONDS
@@ -75,9 +77,9 @@ async def show_tree(
         if place.is_file:
             return await _show_file(tree, request, place, query)
         if "states" in query:
-            return snapshots_page(place, await fetch_snapshots(tree.session, None))
+            return snapshots_page(place, await fetch_snapshots(context_of(tree).session, None))
         find, start = text_of(query.get("find", b"")), query.get("from", b"")
-        return folder_page(await _fetch_folder(tree, place, find, start), viewer)
+        return folder_page(await _fetch_folder(context_of(tree), place, find, start), viewer)
     except BlockStoreError:
         raise
     except OSError as error:
@@ -86,7 +88,7 @@ async def show_tree(
         raise NotFound(f"path {place.name!r}", "path", place.name) from None
 
 
-async def _fetch_folder(tree: FileTree, place: WebPath, find: str, start: bytes) -> FolderListing:
+async def _fetch_folder(tree: TreeContext, place: WebPath, find: str, start: bytes) -> FolderListing:
     """Return the page of a directory that begins at `start`, limited to names that start with `find`."""
     entries, rest = await fetch_directory_page(
         tree, f"/{place.name}", find.encode(), start, browsing.PAGE_NAMES, OPERATION_SECONDS

@@ -17,8 +17,10 @@ from pathlib import Path
 from typing import Any
 
 from blockstore import aio
+from blockstore.api.internal import context_of
 from blockstore.api.sync.object_transfer import run_concurrently
-from blockstore.api.trees.atomic_write import NewTreeEntry
+from blockstore.api.trees.atomic_write import NewTreeEntry, create_entries
+from blockstore.config import OPERATION_SECONDS
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from blockstore_cli.files.transfers import run
@@ -120,7 +122,7 @@ async def _measure_large_directory(store: aio.Store, n_names: int) -> dict[str, 
             names = [
                 _empty_file(f"f{number:09}") for number in range(start, min(end, start + CREATE_BATCH_SIZE))
             ]
-            await tree._create_many("/d", names)
+            await create_entries(context_of(tree), "/d", names, OPERATION_SECONDS)
 
     async def measure(n_entries: int, prefix: str) -> tuple[float, float]:
         """Return the creates and lookups per second at the directory's current size."""

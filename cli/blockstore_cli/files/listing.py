@@ -8,6 +8,7 @@ import click
 
 import blockstore
 from blockstore.api.bucket_totals import fetch_totals
+from blockstore.api.internal import run_on_store, view_of
 from blockstore.api.sync.bucket_prefix import as_folder
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import parse_object_address
@@ -123,7 +124,9 @@ def show_help_and_exit() -> None:
 
 def _sum_bucket(bucket: blockstore.Bucket, progress: ProgressLine) -> tuple[int, int]:
     """Return the object and byte counts of a whole bucket, without listing it if possible."""
-    if (totals := bucket._run(fetch_totals)) is not None:
+    view = view_of(bucket)
+    totals = run_on_store(bucket, lambda resources: fetch_totals(resources.find_session(view)))
+    if totals is not None:
         progress.advance(*totals)
         return totals
     sums = _sum_by_folder(bucket.list(), "", progress).values()

@@ -10,6 +10,7 @@ import trio
 
 from blockstore import aio
 from blockstore.api.devices.claims import device_identity, fetch_use, lift_fence, release_claim
+from blockstore.api.internal import resources_of
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, TakenOver
@@ -74,4 +75,4 @@ async def _with_session(
         read_only="--read-only" in options,
     ) as store:
         view = (await store.block_device(name)).view
-        await action(store.session(name, view.kind, view.volume))
+        await action(resources_of(store).find_session(view))

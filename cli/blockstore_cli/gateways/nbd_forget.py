@@ -8,6 +8,7 @@ from typing import TypeVar
 import trio
 
 from blockstore.api.devices import claims
+from blockstore.api.internal import resources_of
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
@@ -76,4 +77,4 @@ def _try_in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T
 async def _in_store(name: str, step: Callable[[VolumeSession], Awaitable[T]]) -> T:
     async with open_async_store(settings()) as store:
         device = await store.block_device(name)
-        return await step(store.session(name, device.view.kind, device.view.volume))
+        return await step(resources_of(store).find_session(device.view))

@@ -6,6 +6,8 @@ from collections import Counter
 
 import click
 
+from blockstore.api.internal import run_on_tree
+from blockstore.api.trees.context import supports_blocks
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore_cli.output import ProgressLine, confirm, print_result
 from blockstore_cli.settings import CommandGroup, example, settings
@@ -123,7 +125,7 @@ def upgrade(name: str, yes: bool) -> None:
     """
     with settings().open() as store:
         tree = store.file_tree(name)
-        if not tree._may_have_blocks():
+        if not run_on_tree(tree, supports_blocks):
             warning = (
                 "Releases that predate the current tree format cannot use an upgraded tree. First unmount "
                 "the tree on any machine that runs such a release."

@@ -16,6 +16,7 @@ import trio
 
 import blockstore
 from blockstore import aio
+from blockstore.api.internal import context_of
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
@@ -175,7 +176,7 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
 
     async with open_async_store(config) as store:
         await serve(
-            store, await _open_tree(store, options), options.directory, flags=options.flags,
+            store, context_of(await _open_tree(store, options)), options.directory, flags=options.flags,
             is_alone=options.alone, allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
             on_ready=on_ready, on_busy=_report_busy,
         )  # fmt: skip
@@ -241,7 +242,7 @@ async def _serve_descriptor(
             raise
         try:
             await serve_descriptor(
-                store, await _open_tree(store, options), file, state_dir, is_alone=options.alone,
+                store, context_of(await _open_tree(store, options)), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
                 allow_other=options.allow_other, on_ready=on_ready,
             )  # fmt: skip

@@ -13,6 +13,7 @@ from typing import BinaryIO, cast
 
 import click
 
+from blockstore.api.internal import view_of
 from blockstore.api.sync.local_source import open_source
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.formatting import format_size
@@ -105,7 +106,7 @@ def resize(name: str, n_bytes: int, yes: bool, force: bool) -> None:
                 f"{format_size(n_bytes)}, and revoke the write access of any client that uses it",
                 yes,
             )
-            device = open_unclaimed(store, device._view, force)
+            device = open_unclaimed(store, view_of(device), force)
         device.resize(n_bytes)
         if n_bytes < old_size:
             report_fence(device)
@@ -163,7 +164,7 @@ def write(name: str, source: str, offset: int, force: bool) -> None:
                 f"{n_bytes:,} bytes at offset {offset:,} do not fit into {name}, which has {reader.size:,} "
                 "bytes."
             )
-        device = open_unclaimed(store, reader._view, force)
+        device = open_unclaimed(store, view_of(reader), force)
         report_fence(device)
         progress = ProgressLine("written", 1, n_bytes)
         if path is None:
@@ -194,7 +195,7 @@ def discard(name: str, offset: int, length: int, yes: bool, force: bool) -> None
         _check_range(name, offset, length, reader.size)
         warning = check_claim(name, reader.claim_status(), force)
         confirm(f"{warning}Discard {format_size(length)} of {name!r} at offset {offset:,}", yes)
-        device = open_unclaimed(store, reader._view, force)
+        device = open_unclaimed(store, view_of(reader), force)
         report_fence(device)
         device.discard(offset, length)
     print_result(

@@ -7,6 +7,7 @@ import click
 import blockstore
 from blockstore.api.devices.claims import DeviceClaim, device_in_use
 from blockstore.api.devices.guards import ClaimStatus, fence_claim, fetch_claim_status, take_over_guarded
+from blockstore.api.internal import bridge_of, resources_of
 from blockstore.backup.volume import BackupVolume
 from blockstore.config import OPERATION_SECONDS
 from blockstore.formatting import escape_name
@@ -46,10 +47,10 @@ def open_unclaimed(
     store: blockstore.Store, view: blockstore.VolumeView, force: bool
 ) -> blockstore.BlockDevice:
     """Open a device for writing, atomically refusing it if it is in use, or fencing it with `force`."""
-    bridge = store.bridge
+    bridge = bridge_of(store)
     writer = bridge.run(
         lambda opened: take_over_guarded(
-            opened.session(view.name, view.kind, view.volume), bridge.new_wake, OPERATION_SECONDS, force=force
+            resources_of(opened).find_session(view), bridge.new_wake, OPERATION_SECONDS, force=force
         )
     )
     return blockstore.BlockDevice(bridge, view, writer.size, writer)

@@ -10,6 +10,8 @@ from datetime import datetime
 from typing import Any, NamedTuple, Protocol
 
 import blockstore
+from blockstore.api.internal import run_on_tree
+from blockstore.api.trees.context import supports_blocks
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_size
 from blockstore_cli.timestamps import parse_snapshot_or_time, parse_times
@@ -227,7 +229,10 @@ TREE = VolumeKindSpec(
     snapshot_together=lambda store, names, snapshot, **kwargs: store.snapshot_file_trees(
         names, snapshot, **kwargs
     ),
-    extra_stats=lambda tree: {"entries": tree.stat("/").st_size, "may_upgrade": not tree._may_have_blocks()},
+    extra_stats=lambda tree: {
+        "entries": tree.stat("/").st_size,
+        "may_upgrade": not run_on_tree(tree, supports_blocks),
+    },
 )
 KINDS = (BUCKET, BLOCK, TREE)
 

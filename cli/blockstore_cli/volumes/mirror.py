@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 import blockstore
+from blockstore.api.internal import bridge_of, run_on_store
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.formatting import format_count, format_duration, format_size
 from blockstore_cli.backup.unlock import key_option, unlock_repository
@@ -121,8 +122,8 @@ def add(
 
                 with _show_progress() as progress:
                     added, counts["backup_bytes"], counts["fetched_bytes"] = add_mirror_from_backup(
-                        store.bridge, repository, name, peer=peer, remote=remote, every=every, policy=policy,
-                        progress=progress, delete_snapshots_after=delete_snapshots_after,
+                        bridge_of(store), repository, name, peer=peer, remote=remote, every=every,
+                        policy=policy, progress=progress, delete_snapshots_after=delete_snapshots_after,
                     )  # fmt: skip
             text = _describe_added(added)
             if counts:
@@ -333,7 +334,7 @@ def _find_live_sources(store: blockstore.Store, roles: dict[str, str | None]) ->
     from blockstore.api.volumes.mirrors import find_live_sources
 
     names = [name for name, role in roles.items() if role in ("mirror", "demoted")]
-    return store.bridge.run(lambda opened: find_live_sources(opened.cluster_session(), names))
+    return run_on_store(store, lambda resources: find_live_sources(resources.cluster, names))
 
 
 @contextmanager

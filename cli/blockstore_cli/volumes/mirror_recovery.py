@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import click
 
+from blockstore.api.internal import run_on_store
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.volumes.each_volume import run_for_each
@@ -68,8 +69,8 @@ def lost_writes(context: click.Context, target: str) -> None:
 
     name, _, chosen = target.partition("@")
     with settings().open() as store, ExitStack() as cleanup:
-        kind, kept, base = store.bridge.run(
-            lambda opened: fetch_kept_state(opened.cluster_session(), name, chosen)
+        kind, kept, base = run_on_store(
+            store, lambda resources: fetch_kept_state(resources.cluster, name, chosen)
         )
         if base is None:
             print_notice(

@@ -8,6 +8,7 @@ from dataclasses import asdict
 import click
 
 import blockstore
+from blockstore.api.internal import run_on_store
 from blockstore.config import OPERATION_SECONDS
 from blockstore.formatting import format_count
 from blockstore_cli.output import escape_lines, print_notice, print_result
@@ -60,8 +61,8 @@ def fetch_names(store: blockstore.Store, peer: str | None) -> list[str]:
     """Fetch the names that --all selects, or raise `NotFound` if there are none."""
     from blockstore.api.volumes.sites import select_records
 
-    records = store.bridge.run(
-        lambda opened: select_records(opened.cluster_session(), peer, OPERATION_SECONDS)
+    records = run_on_store(
+        store, lambda resources: select_records(resources.cluster, peer, OPERATION_SECONDS)
     )
     return [record.name for record in records]
 

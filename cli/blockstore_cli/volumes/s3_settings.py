@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 import blockstore
+from blockstore.api.internal import bridge_of, resources_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import fetch_bucket_settings
 
@@ -14,10 +15,10 @@ def describe_settings(store: blockstore.Store, name: str) -> dict[str, str]:
 
     async def fetch(opened: Store) -> dict[str, str]:
         bucket = await opened.bucket(name)
-        response = await fetch_bucket_settings(opened.cluster_session(), name, bucket.view.volume, None)
+        response = await fetch_bucket_settings(resources_of(opened).cluster, name, bucket.view.volume, None)
         return {entry.name: "disabled" if entry.is_disabled else "enabled" for entry in response.settings}
 
-    return store.bridge.run(fetch)
+    return bridge_of(store).run(fetch)
 
 
 def format_settings(states: Mapping[str, str]) -> str:

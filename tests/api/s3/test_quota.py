@@ -51,6 +51,6 @@ def test_show_names_the_uploads_that_count(s3, bucket):
 def test_du_does_not_use_the_counter_during_an_upload(s3, bucket):
     upload = BotoMultipartUpload(s3, bucket)
     part = upload.put(1, bytes(10))
-    assert bucket._run(fetch_totals) is None
+    assert bucket._run(lambda opened: fetch_totals(opened._session)) is None
     upload.complete(part)
-    assert bucket._run(fetch_totals) == (1, 10)
+    assert bucket._run(lambda opened: fetch_totals(opened._session)) == (1, 10)

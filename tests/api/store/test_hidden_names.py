@@ -10,9 +10,10 @@ import trio
 
 import blockstore
 from blockstore import aio
+from blockstore.api.trees.atomic_write import NewTreeEntry, StagedContent
 from blockstore.hidden_names import hidden_names
 
-# For each class: methods that alias a private method, then properties and instance attributes.
+# For each class: methods that alias a private method, then other methods, properties and instance attributes.
 OLD_NAMES = {
     blockstore.Store: ("note_backup", "bridge"),
     blockstore.Bucket: ("commit", ""),
@@ -20,7 +21,7 @@ OLD_NAMES = {
     blockstore.CachedSnapshot: ("", "known"),
     blockstore.FileTree: ("whole_file read_files create_many may_have_blocks", "view record names"),
     blockstore.TreePath: ("", "pure"),
-    aio.Store: ("note_backup session cluster_session bucket_of tree_of device_of", ""),
+    aio.Store: ("note_backup session bucket_of tree_of device_of", "cluster_session"),
     aio.Bucket: ("begin_draft put_draft commit open_version not_found", "view"),
     aio.Batch: ("", "changes"),
     aio.Snapshot: ("open_version not_found", "volume record"),
@@ -28,9 +29,8 @@ OLD_NAMES = {
     aio.BlockDevice: ("", "writer view"),
     aio.DeviceSnapshot: ("", "volume record"),
     aio.FileTree: (
-        "arrive new_number check_locks read_files create_many may_have_blocks "
-        "put_whole store_part drop_stored",
-        "session who moment view record names",
+        "read_files create_many may_have_blocks",
+        "arrive new_number check_locks put_whole store_part drop_stored session who moment view record names",
     ),
     aio.TreeFile: ("clear", "home ino"),
 }
@@ -89,6 +89,12 @@ def test_old_names_work_on_async_objects(tmp_path) -> None:
             snapshot = await bucket.snapshot("s")
             await tree.write("/file", b"")
             assert await tree.new_number(5.0) > 0
+            await tree.check_locks()
+            await tree.drop_stored(await tree.store_part(0, 1 << 20, b"part", None), None)
+            new = NewTreeEntry("whole", 0o100644, 0, 0, 0, 0, {}, 0, b"")
+            await tree.put_whole("/whole", new, StagedContent(4, b"data", 0), exclusive=True)
+            assert (await tree.arrive("/whole", None)).spot.inode.size == 4
+            assert store.cluster_session() is tree.session.cluster
             assert store.bucket_of(bucket.view).name == "bucket"
             check_instances(store, bucket, bucket.batch(), snapshot, await snapshot.cached())
             check_instances(device, await device.snapshot("s"), tree, await tree.open_file("/file", 0))

@@ -13,6 +13,7 @@ import pytest
 import trio
 
 import blockstore.aio
+from blockstore.api.internal import context_of
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
 from blockstore.gateway.fuse.listing import ListingHandlers
@@ -30,7 +31,7 @@ def test_name_that_is_replaced_while_it_is_listed_is_not_missed(
             tree = await store.create_file_tree("home")
             for path in ("/removed", "/replaced", "/z", "/z/successor"):
                 await tree.mkdir(path)
-            successor, access = await tree.stat("/z/successor"), TreeAccess(tree)
+            successor, access = await tree.stat("/z/successor"), TreeAccess(context_of(tree))
 
             async def change_then_fetch(keys):
                 monkeypatch.undo()
@@ -54,7 +55,7 @@ def test_pages_without_a_view_do_not_break_another_listing(tmp_path: Path) -> No
             tree = await store.create_file_tree("home")
             for path in ("/a", "/b"):
                 await tree.write(path, b"")
-            access = TreeAccess(tree)
+            access = TreeAccess(context_of(tree))
             _, at, start = await access.list_names(ROOT, 0, b"", limit=1)
             for number in range(VIEWS_MAX + 1):
                 await tree.write(f"/c{number}", b"")
@@ -85,7 +86,7 @@ def test_exported_listing_fetches_each_name_about_once(
         async with blockstore.aio.open(tmp_path / "store") as store:
             tree = await store.create_file_tree("home")
             await tree.copy_in(tmp_path / "files", "/")
-            mounted, listed, cookie = MountState(tree, export=tmp_path / "state"), [], 0
+            mounted, listed, cookie = MountState(context_of(tree), export=tmp_path / "state"), [], 0
             while True:
                 body = memoryview(p.READ_IN.pack(len(listed), cookie, 4096, 0, 0, os.O_DIRECTORY, 0))
                 with closing(ListingHandlers(mounted, SnapshotDirectories(mounted))) as listings:
@@ -108,7 +109,7 @@ def test_caches_of_deleted_snapshots_are_freed(tmp_path: Path) -> None:
     async def check() -> None:
         async with blockstore.aio.open(tmp_path / "store") as store:
             tree = await store.create_file_tree("home")
-            mounted = MountState(tree)
+            mounted = MountState(context_of(tree))
             snapshots, caches = SnapshotDirectories(mounted), {}
             for name in ("deleted", "kept"):
                 sequence = (await tree.snapshot(name)).record.sequence

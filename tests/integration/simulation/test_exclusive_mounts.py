@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from blockstore.api.internal import context_of
 from blockstore.api.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from blockstore.gateway.fuse.mount_lock_driver import MountLock
 from blockstore.gateway.fuse.state import MountState
@@ -16,7 +17,7 @@ async def take_tree(tree, machine) -> None:
     """Suspend the mount, and take the tree like another mount that then dies."""
     machine.freeze()
     try:
-        await MountLock(MountState(tree)).enter()
+        await MountLock(MountState(context_of(tree))).enter()
     finally:
         machine.thaw()
 

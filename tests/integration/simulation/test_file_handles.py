@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from blockstore import aio
+from blockstore.api.internal import context_of
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.export import locator_driver
 from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
@@ -33,7 +34,7 @@ class ExportedMount:
 
     def __init__(self, tree: aio.FileTree, directory: Path, *, stored_by_fsync: bool) -> None:
         self.state = MountState(
-            tree, export=directory, is_alone=stored_by_fsync, stored_by_fsync=stored_by_fsync
+            context_of(tree), export=directory, is_alone=stored_by_fsync, stored_by_fsync=stored_by_fsync
         )
         assert isinstance(self.state.nodes, ExportedNodeTable)
         self.nodes, self.locator = self.state.nodes, self.state.nodes.locator

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from blockstore.api.internal import context_of
 from blockstore.api.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from blockstore.api.volumes.cloning import create_clone
 from blockstore.codec.files.takeover_file import ConnectionRecord
@@ -36,7 +37,7 @@ class NodeServer(SimKernel):
     def __init__(self, tree, state_dir: Path) -> None:
         state_dir.mkdir(exist_ok=True)
         records = read_records(state_dir) or [ConnectionRecord((), 1, "", 1, 0, False, False, 1, 1)]
-        mounted = MountState(tree)
+        mounted = MountState(context_of(tree))
         self.locks = RecordedLocks(mounted, TakeoverLog(state_dir, records))
         self.node_lock = self.locks.mount_lock.node_lock
         super().__init__(FuseDispatcher(mounted, fetch_space, self.locks), tree.session)

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
+from blockstore.api.internal import context_of
 from blockstore.codec.messages import Watch
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache import inodes
@@ -131,7 +132,9 @@ def test_deferred_file_is_visible_to_writable_mounts(call) -> None:
             elif call == "listing":
                 assert await other.list(directory) == {"f"}
             else:
-                reader = SimKernel(FuseDispatcher(MountState(tree, is_fixed=True), None), tree.session)
+                reader = SimKernel(
+                    FuseDispatcher(MountState(context_of(tree), is_fixed=True), None), tree.session
+                )
                 assert not await reader.list(await reader.look_up(1, "d"))
                 with pytest.raises(FileNotFoundError):
                     await reader.look_up(directory, "f")

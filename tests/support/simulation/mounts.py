@@ -21,6 +21,7 @@ from functools import partial
 import trio
 
 from blockstore import aio
+from blockstore.api.internal import context_of
 from blockstore.api.trees.locks import END_OF_FILE, EXPIRE_SECONDS
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -148,7 +149,7 @@ async def mounted_tree(
     store: aio.Store, *, is_alone: bool = False, stored_by_fsync: bool = False
 ) -> AsyncGenerator[SimKernel]:
     tree = await store.file_tree("t", timeout=60.0)
-    mounted = MountState(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
+    mounted = MountState(context_of(tree), is_alone=is_alone, stored_by_fsync=stored_by_fsync)
     background, operations = MountBackgroundTasks(mounted), FuseDispatcher(mounted, _fetch_space)
     await operations.locks.mount_lock.enter()
     async with trio.open_nursery() as nursery:
@@ -318,7 +319,7 @@ def try_dead_mount() -> float:
 
         async def mount() -> None:
             async with case.cluster.open_store(machine) as store:
-                mounted = MountState(await store.file_tree("t", timeout=60.0))
+                mounted = MountState(context_of(await store.file_tree("t", timeout=60.0)))
                 operations = FuseDispatcher(mounted, _fetch_space)
                 await operations.locks.mount_lock.enter()
                 await SimKernel(operations, mounted.tree.session).make_directory(1, "kept")

@@ -24,12 +24,7 @@ class Control:
         self.volume, self.revision, self.values = 1, 1, {"policy": "public"}
         self.calls = Counter[str]()
         self.delay, self.has_lost_quorum, self.loses_responses = 0.01, False, False
-
-    def cluster_session(self):
-        return self
-
-    def session(self, name, kind, volume):
-        return SimpleNamespace(name=name, volume=volume)
+        self._ready = SimpleNamespace(cluster=self, find_session=lambda view: view)
 
     async def buckets(self, timeout):
         self.calls["list"] += 1
@@ -40,7 +35,7 @@ class Control:
         self.calls["open"] += 1
         if name != "photos":
             raise NotFound(name, "bucket", name)
-        return SimpleNamespace(view=SimpleNamespace(volume=self.volume))
+        return SimpleNamespace(view=SimpleNamespace(name=name, volume=self.volume))
 
     async def fetch(self, name, volume, timeout):
         self.calls["fetch"] += 1
@@ -79,7 +74,7 @@ def cache(control) -> BucketSettingsCache:
 
 @pytest.fixture
 def photos(control) -> OpenBucket:
-    return OpenBucket(None, control.session("photos", "bucket", 1))
+    return OpenBucket(None, SimpleNamespace(name="photos", volume=1))
 
 
 async def test_a_change_elsewhere_takes_three_seconds_at_most(autojump_clock, control, cache, photos) -> None:

@@ -30,6 +30,7 @@ from blockstore.api.trees.content.writing import (
     truncate_file,
     write_runs,
 )
+from blockstore.api.trees.context import supports_blocks
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
@@ -358,7 +359,7 @@ class OpenFile(Generic[NodeT]):
             await self._begin(self.deferred_create)
             if self.is_clean:
                 return
-        await self._access.tree._may_have_blocks(timeout=TIMEOUT_SECONDS)
+        await supports_blocks(self._access.tree, TIMEOUT_SECONDS)
         if self._appended is not None and self._appended.tried is not None:
             await self.reload()
             if self.is_clean:

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
-from blockstore.api.file_tree import FileTree
+from blockstore.api.trees.context import TreeContext
 from blockstore.api.trees.dir_leases import recall_lease, recall_leases
 from blockstore.api.trees.orphans import reclaim_removed_files
 from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
@@ -98,9 +98,9 @@ async def _nothing() -> None:
 class TreeAccess:
     """A cached view of the live tree or of one snapshot."""
 
-    def __init__(self, tree: FileTree, *, is_alone: bool = False, stored_by_fsync: bool = False) -> None:
-        self.tree, self.session, self.at = tree, tree._session, tree._at
-        self.inode_cache = InodeCache(is_fixed=bool(tree._at))
+    def __init__(self, tree: TreeContext, *, is_alone: bool = False, stored_by_fsync: bool = False) -> None:
+        self.tree, self.session, self.at = tree, tree.session, tree.at
+        self.inode_cache = InodeCache(is_fixed=bool(tree.at))
         self.leases = DirectoryLeases()
         self.guards: list[Guard] = []
         """Conditions added to every change. They require this mount's lock on the tree."""
@@ -122,7 +122,7 @@ class TreeAccess:
         self.shared_directories = SharedDirectories()
         self.quota = QuotaEstimate(self.now)
         self._confirmed_at = float("-inf")  # when the last successful commit was sent
-        self._caller = tree._session.cluster.caller
+        self._caller = tree.session.cluster.caller
 
     def now(self) -> float:
         """Return the current time on the RPC caller's clock."""

@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import trio
 
+from blockstore.client.history import fetch_snapshots
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
@@ -78,8 +79,8 @@ class ExportDispatcher(FuseDispatcher):
 
     async def _prune_snapshots(self) -> None:
         if recorded := set(self._nodes.ledger.read_snapshots()):
-            snapshots = await self._state.tree.snapshots(timeout=TIMEOUT_SECONDS)
-            existing = {snapshot.record.sequence for snapshot in snapshots if snapshot.record is not None}
+            snapshots = await fetch_snapshots(self._state.tree.session, TIMEOUT_SECONDS)
+            existing = {snapshot.sequence for snapshot in snapshots}
             self._nodes.ledger.remove_snapshots(recorded - existing)
 
     def is_cancellable(self, r: FuseRequest) -> bool:

@@ -16,6 +16,7 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
+from blockstore.api.trees.context import allocate_number
 from blockstore.api.trees.locks import (
     ALWAYS,
     END_OF_FILE,
@@ -40,7 +41,7 @@ log = logging.getLogger("blockstore.fuse")
 
 class NodeLock:
     def __init__(self, mounted: MountState, records: TakeoverLog) -> None:
-        self._state, self._records, self._session = mounted, records, mounted.tree._session
+        self._state, self._records, self._session = mounted, records, mounted.tree.session
         self._held: HeldLock | None = None
         self._requested: HeldLock | None = None  # an attempt that timed out may have stored it
         self._expiry = LockExpiry(self._session)  # its observations span the kubelet's retries
@@ -71,7 +72,7 @@ class NodeLock:
 
     async def _take(self) -> HeldLock:
         session, tree, now = self._session, self._state.tree, self._state.access.now
-        lock = self._requested = self._requested or self._build(await tree._new_number(TIMEOUT_SECONDS))
+        lock = self._requested = self._requested or self._build(await allocate_number(tree, TIMEOUT_SECONDS))
         _, _, stored = await fetch_conflicts(session, WRITING_NODE, (), 0, END_OF_FILE, exclusive=True)
         if any(existing.key == lock.key for existing in stored):
             await renew_lock(session, lock)

@@ -74,14 +74,14 @@ class RecordedMountLock(MountLock):
         tree = self._state.tree
         await self.node_lock.take_over()
         if await self.node_lock.fetch_is_lost():
-            await delete_recorded_locks(tree._session, self._records.find_all(MountLockRecord))
+            await delete_recorded_locks(tree.session, self._records.find_all(MountLockRecord))
             return
         for record in self._records.find_all(MountLockRecord):
             lock, change = await self._new_lock(), _build_deletion(_mount_key(record))
             meta = LOCK.pack(0, 0, END_OF_FILE, self._state.is_alone)
             change.mutations[lock.key] = KeyMutation(lock.key, meta, expected=ABSENT)
             change.values[lock.key] = OWNER.pack(lock.owner)
-            if await try_commit(tree._session, change, TIMEOUT_SECONDS):
+            if await try_commit(tree.session, change, TIMEOUT_SECONDS):
                 self._use_lock(lock)
                 return
             for number in (lock.holder, *record.key):

@@ -18,8 +18,10 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from blockstore.api.file_tree import FileTree
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
+from blockstore.api.trees.acl_enforcement import fetch_acl_enforcement
+from blockstore.api.trees.context import TreeContext
 from blockstore.codec.files.takeover_file import (
     ConnectionRecord,
     DirtyRecord,
@@ -27,6 +29,7 @@ from blockstore.codec.files.takeover_file import (
     LossRecord,
     TakeoverRecord,
 )
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.permissions import MountPermissions
@@ -82,7 +85,7 @@ def check_same_store(store: Store, file: int, state_dir: Path) -> None:
     for record in read_records(state_dir):
         if not isinstance(record, ConnectionRecord) or record.token != token:
             continue
-        if record.cluster_id != store._ready.cluster.cluster_id:
+        if record.cluster_id != resources_of(store).cluster.cluster_id:
             raise InvalidRequest(
                 "The tree was mounted from another store. Correct the store's location and the credential."
             )
@@ -90,7 +93,7 @@ def check_same_store(store: Store, file: int, state_dir: Path) -> None:
 
 async def serve_descriptor(
     store: Store,
-    tree: FileTree,
+    tree: TreeContext,
     file: int,
     state_dir: Path,
     *,
@@ -111,12 +114,12 @@ async def serve_descriptor(
         Unavailable: Acknowledged changes could not be stored.
     """
     is_mirror = await fetch_is_mirror(tree)
-    tree_enforces_acls = await tree.acl_enforcement()
-    rng = tree._session.cluster.rng
+    tree_enforces_acls = await fetch_acl_enforcement(tree.session, OPERATION_SECONDS)
+    rng = tree.session.cluster.rng
     identity = ConnectionRecord(
-        (), token=rng.getrandbits(62) + 1, cluster_id=tree._session.cluster.cluster_id,
-        volume=tree.view.volume, snapshot=tree._at, is_alone=is_alone and not is_mirror,
-        is_fixed=bool(tree._at or is_read_only or is_mirror), lock_owner_salt=rng.getrandbits(63) + 1,
+        (), token=rng.getrandbits(62) + 1, cluster_id=tree.session.cluster.cluster_id,
+        volume=tree.view.volume, snapshot=tree.at, is_alone=is_alone and not is_mirror,
+        is_fixed=bool(tree.at or is_read_only or is_mirror), lock_owner_salt=rng.getrandbits(63) + 1,
         generation=0, tree_enforces_acls=tree_enforces_acls,
     )  # fmt: skip
     try:
@@ -134,12 +137,12 @@ async def serve_descriptor(
     mounted.permissions = MountPermissions(allow_other, identity.tree_enforces_acls)
     if allow_other and tree_enforces_acls and not identity.tree_enforces_acls:
         log.warning("acls_not_enforced tree=%s", tree.name)
-    tree.names._client_id = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
+    tree.names.lock_owner_salt = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
     await _DescriptorServer(store, mounted, file, buffer, records).run(on_ready)
 
 
 async def _open_log(
-    tree: FileTree, file: int, state_dir: Path, buffer: mmap.mmap, identity: ConnectionRecord
+    tree: TreeContext, file: int, state_dir: Path, buffer: mmap.mmap, identity: ConnectionRecord
 ) -> tuple[ConnectionRecord, TakeoverLog]:
     """Continue the log of this connection, or start one if no server has read from the descriptor yet."""
     token, previous = read_token(file), list[TakeoverRecord]()
@@ -155,7 +158,7 @@ async def _open_log(
     if not token:
         losses = list[TakeoverRecord]()
         if is_same_tree and not identity.is_fixed:
-            await delete_recorded_locks(tree._session, previous)
+            await delete_recorded_locks(tree.session, previous)
             if is_nfs_server_running():  # its clients resend uncommitted writes only after it has restarted
                 losses = [record for record in previous if isinstance(record, DirtyRecord | LossRecord)]
         buffer[: IN_HEADER.size] = bytes(IN_HEADER.size)
@@ -259,7 +262,5 @@ class _DescriptorServer:
         finally:
             with trio.move_on_after(CLEANUP_SECONDS), suppress(BlockStoreError):
                 await self._locks.mount_lock.exit()
-                await delete_recorded_locks(
-                    self._state.tree._session, self._records.find_all(FileLocksRecord)
-                )
+                await delete_recorded_locks(self._state.tree.session, self._records.find_all(FileLocksRecord))
             self._records.delete()

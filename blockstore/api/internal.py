@@ -1,0 +1,56 @@
+"""The interface through which gateways, commands and jobs reach the engines behind the public classes.
+
+A public attribute can never be withdrawn, so the public classes keep their engine objects private. These
+functions unwrap them. Neither the functions nor their results are part of the released API.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+if TYPE_CHECKING:
+    from blockstore.api import blocking_bucket, blocking_device, blocking_tree
+    from blockstore.api.bridge import Bridge
+    from blockstore.api.file_tree import FileTree
+    from blockstore.api.store_methods.base import StoreBase, StoreResources
+    from blockstore.api.trees.context import TreeContext
+    from blockstore.codec.messages import VolumeView
+
+T = TypeVar("T")
+
+
+class BlockingHandle(Protocol):
+    """A blocking store or volume."""
+
+    _bridge: Bridge
+
+
+def resources_of(store: StoreBase) -> StoreResources:
+    """Return the cluster and volume sessions of an async store. Raise `InvalidRequest` if it is not open."""
+    return store._ready
+
+
+def context_of(tree: FileTree) -> TreeContext:
+    """Return the session, view and caches of an async file tree."""
+    return tree._context
+
+
+def bridge_of(handle: BlockingHandle) -> Bridge:
+    """Return the bridge that runs async operations for a blocking store or volume."""
+    return handle._bridge
+
+
+def view_of(volume: blocking_bucket.Bucket | blocking_device.BlockDevice) -> VolumeView:
+    """Return the description of a blocking bucket or device from the time when it was opened."""
+    return volume._view
+
+
+def run_on_store(handle: BlockingHandle, work: Callable[[StoreResources], Coroutine[Any, Any, T]]) -> T:
+    """Run `work` with the resources behind a blocking store or volume, and block until it returns."""
+    return handle._bridge.run(lambda store: work(store._ready))
+
+
+def run_on_tree(tree: blocking_tree.FileTree, work: Callable[[TreeContext], Coroutine[Any, Any, T]]) -> T:
+    """Run `work` with the context of a blocking file tree, and block until it returns."""
+    return tree._run(lambda async_tree: work(async_tree._context))
