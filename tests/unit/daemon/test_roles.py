@@ -17,6 +17,7 @@ import trio
 
 from blockstore.codec import messages
 from blockstore.codec.messages import VolumeCall, VolumeOp, WireMessage
+from blockstore.control.admission import ALLOWED
 from blockstore.errors import BlockStoreError, OpenedReadOnly, PermissionDenied, ProtocolViolation
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Buffer, Message, Payload, Peer
@@ -142,6 +143,21 @@ def test_every_message_has_expected_roles() -> None:
     decided = ALLOWED_ROLES.keys() | RESPONSES.split()
     assert decided == RPC_MESSAGES.keys() | OPS.keys()
     assert not ALLOWED_ROLES.keys() & RESPONSES.split()
+
+
+def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
+    topics = ("archive", "audit", "bucket_setting", "control", "expiry", "mirror", "site")
+    modules = {f"blockstore.codec.{topic}_messages" for topic in topics}
+    expected: dict[str, set[str]] = {
+        name: {*ALLOWED_ROLES[name]}
+        for name, kind in RPC_MESSAGES.items()
+        if kind.__module__ in modules and issubclass(kind, messages.Request)
+    }
+    for name in expected.keys() & {*EVERYBODY.split(), "ListKeyScopes"}:
+        expected[name].add("mirror")
+    for name in ("FetchView", "JoinNode", "ReplaceNodes"):
+        expected[name].add("join")
+    assert {kind.__name__: roles for kind, roles in ALLOWED.items()} == expected
 
 
 @pytest.mark.parametrize("role", ROLES)
