@@ -1,4 +1,4 @@
-"""Authentication of certificates and authorization of control plane requests.
+"""Authentication of the certificates of clients and nodes.
 
 A signature of the cluster's authority is not enough to admit a certificate. Its fingerprint must also be
 registered, in a node record or in a credential with a role (DESIGN invariant 12). This module performs no
@@ -11,65 +11,7 @@ from typing import Literal, cast
 
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import JOIN_PREFIX, NodeRecord
-from blockstore.codec.messages import (
-    CertificateAccess,
-    ChangeArchive,
-    ChangeDiskClass,
-    ChangeExpiry,
-    ChangeMachine,
-    ChangeMirror,
-    ChangeMirrorSettings,
-    ChangeNode,
-    ChangePeer,
-    ChangePolicy,
-    ChangeSite,
-    ChangeZone,
-    ConfirmNodeKey,
-    CreateAccessKey,
-    CreateCredential,
-    CreateExtendedKey,
-    CreateVolume,
-    DeleteVolume,
-    FetchAccessKey,
-    FetchAdmission,
-    FetchAuditTrail,
-    FetchBucketSettings,
-    FetchControlSnapshot,
-    FetchDeleteLogging,
-    FetchDurability,
-    FetchEvents,
-    FetchExpiry,
-    FetchMirrors,
-    FetchMirrorSettings,
-    FetchPeerAccess,
-    FetchSite,
-    FetchStatus,
-    FetchView,
-    FlattenVolume,
-    JoinNode,
-    ListArchives,
-    ListCredentials,
-    ListKeyScopes,
-    ListSchedules,
-    ListVolumes,
-    MuteFact,
-    NoteBackup,
-    RecordArchiveCheck,
-    RecordExpiryRun,
-    RecordMirrorReport,
-    RegisterNodeKey,
-    ReplaceNodes,
-    RevokeCredential,
-    RotateCredential,
-    SetArchiveAccess,
-    SetBackupSchedule,
-    SetBucketSetting,
-    SetDeleteLogging,
-    SetSchedule,
-    SetSiteRule,
-    Transact,
-    UnmuteFact,
-)
+from blockstore.codec.messages import CertificateAccess, FetchAdmission
 from blockstore.control.state.views import Views
 from blockstore.errors import PermissionDenied
 from blockstore.runtime.interfaces import Peer
@@ -77,78 +19,7 @@ from blockstore.runtime.roles import check_role
 
 Role = Literal["node", "admin", "write", "edit", "read", "join", "mirror"]
 
-_CLIENTS_AND_NODES = frozenset({"read", "edit", "write", "admin", "node", "mirror"})
-_CLIENTS = frozenset({"read", "edit", "write", "admin"})
-_EDITORS = frozenset({"edit", "write", "admin"})
-_WRITERS = frozenset({"write", "admin"})
-_ADMINS = frozenset({"admin"})
-_NODES = frozenset({"node"})
-_JOINERS = frozenset({"join"})
-
-ALLOWED: dict[type, frozenset[str]] = {
-    FetchView: _CLIENTS_AND_NODES | _JOINERS,
-    ListVolumes: _CLIENTS_AND_NODES,
-    ListSchedules: _CLIENTS_AND_NODES,
-    FetchStatus: _CLIENTS_AND_NODES,
-    FetchDurability: _CLIENTS_AND_NODES,
-    FetchEvents: _CLIENTS_AND_NODES,
-    FetchAccessKey: _CLIENTS,
-    FetchAdmission: _CLIENTS,
-    CreateVolume: _EDITORS,
-    DeleteVolume: _WRITERS,
-    ListArchives: _CLIENTS_AND_NODES,
-    RecordArchiveCheck: _WRITERS,
-    SetArchiveAccess: _ADMINS,
-    ChangeArchive: _WRITERS,
-    FlattenVolume: _EDITORS,
-    ChangePolicy: _WRITERS,
-    SetSchedule: _WRITERS,
-    JoinNode: _ADMINS | _JOINERS,
-    ReplaceNodes: _ADMINS | _JOINERS,  # `replacement.check_request` limits a join credential to its nodes
-    ChangeNode: _ADMINS,
-    ChangeZone: _ADMINS,
-    ChangeMachine: _ADMINS,
-    ChangeDiskClass: _ADMINS,
-    CreateCredential: _ADMINS,
-    CreateAccessKey: _ADMINS,
-    CreateExtendedKey: _ADMINS,
-    RevokeCredential: _ADMINS,
-    ListCredentials: _ADMINS,
-    RotateCredential: _ADMINS,
-    RegisterNodeKey: _ADMINS,
-    ConfirmNodeKey: _ADMINS,
-    FetchAuditTrail: _CLIENTS,
-    FetchDeleteLogging: _CLIENTS,
-    SetDeleteLogging: _ADMINS,
-    FetchBucketSettings: _CLIENTS_AND_NODES,
-    SetBucketSetting: _EDITORS,  # `bucket_settings.check_may_change` requires more for some settings
-    FetchExpiry: _CLIENTS_AND_NODES,
-    ChangeExpiry: _WRITERS | _NODES,
-    RecordExpiryRun: _WRITERS | _NODES,
-    FetchMirrors: _CLIENTS_AND_NODES,
-    FetchPeerAccess: _ADMINS | _NODES,
-    ChangePeer: _ADMINS,
-    ChangeMirror: _ADMINS,
-    RecordMirrorReport: _ADMINS | _NODES,
-    FetchSite: _CLIENTS_AND_NODES,
-    SetSiteRule: _ADMINS,
-    ChangeSite: _ADMINS | _NODES,
-    FetchMirrorSettings: _CLIENTS_AND_NODES,
-    ChangeMirrorSettings: _ADMINS | _NODES,
-    ListKeyScopes: _ADMINS | {"mirror"},
-    MuteFact: _ADMINS,
-    UnmuteFact: _ADMINS,
-    SetBackupSchedule: _ADMINS,
-    NoteBackup: _WRITERS | _NODES,
-    Transact: _NODES,
-    FetchControlSnapshot: _NODES,
-}
-"""The roles that may send each control plane message."""
-
-
-def check_allowed(peer: Peer, message: object) -> None:
-    """Check that the peer's role permits this type of request."""
-    check_role(peer, type(message).__name__, ALLOWED[type(message)])
+CLIENTS = frozenset({"read", "edit", "write", "admin"})
 
 
 def admit(views: Views, fingerprint: str, kind: str, name: str) -> Peer:
@@ -180,7 +51,7 @@ def decide_admission(views: Views, question: FetchAdmission) -> CertificateAcces
     """Decide whether a gateway may admit a certificate. Gateways admit clients only, never nodes."""
     try:
         peer = admit(views, question.fingerprint, "client", question.name)
-        check_role(peer, "using a gateway", _CLIENTS)
+        check_role(peer, "using a gateway", CLIENTS)
         return CertificateAccess(peer.role, "")
     except PermissionDenied as error:
         return CertificateAccess("", str(error))

@@ -5,7 +5,8 @@ yet, is parked until it can be served. A change is built from the local replica,
 rebuilt after each conflict until the caller's deadline. Because the replica may lag, a request is rejected
 (for example, because a name is taken) only after the replica has caught up.
 
-This module dispatches and parks calls. `handlers/` builds the reports and applies the changes.
+This module dispatches and parks calls. The table at its end registers each request with its roles and its
+handler. `handlers/` builds the reports and applies the changes.
 """
 
 from __future__ import annotations
@@ -13,80 +14,33 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
-from typing import Any, assert_never, cast
+from typing import Any, NamedTuple, TypeVar
 
 import trio
 from msgspec.structs import replace as replace_message
 
 from blockstore import config
-from blockstore.codec.files.control_record import Transaction
+from blockstore.codec import messages
 from blockstore.codec.messages import (
-    ChangeArchive,
-    ChangeDiskClass,
-    ChangeExpiry,
-    ChangeMachine,
-    ChangeMirror,
-    ChangeMirrorSettings,
-    ChangeNode,
-    ChangePeer,
-    ChangePolicy,
-    ChangeSite,
-    ChangeZone,
-    ConfirmNodeKey,
     ControlSnapshot,
-    CreateAccessKey,
-    CreateCredential,
-    CreateVolume,
     Credentials,
-    DeleteVolume,
-    FetchAccessKey,
-    FetchAdmission,
-    FetchAuditTrail,
-    FetchBucketSettings,
     FetchControlSnapshot,
-    FetchDeleteLogging,
     FetchDurability,
     FetchEvents,
-    FetchExpiry,
-    FetchMirrors,
-    FetchMirrorSettings,
-    FetchPeerAccess,
-    FetchSite,
     FetchStatus,
     FetchView,
-    FlattenVolume,
-    JoinNode,
-    ListArchives,
     ListCredentials,
-    ListKeyScopes,
     ListSchedules,
     ListVolumes,
-    MuteFact,
-    NoteBackup,
-    RecordArchiveCheck,
-    RecordExpiryRun,
-    RecordMirrorReport,
-    RegisterNodeKey,
-    ReplaceNodes,
-    RevokeCredential,
-    RotateCredential,
     Schedules,
-    SetArchiveAccess,
-    SetBackupSchedule,
-    SetBucketSetting,
-    SetDeleteLogging,
-    SetSchedule,
-    SetSiteRule,
     Status,
     Transact,
-    TransactResponse,
-    UnmuteFact,
     View,
     Volumes,
     WireMessage,
 )
 from blockstore.control import backups, credentials, snapshot_schedules
-from blockstore.control.admission import ALLOWED, check_allowed
+from blockstore.control.admission import CLIENTS
 from blockstore.control.credentials import JOIN
 from blockstore.control.handlers import (
     access,
@@ -101,6 +55,7 @@ from blockstore.control.handlers import (
     settings,
     sites,
     status,
+    submit,
     volumes,
 )
 from blockstore.control.handlers.context import CallContext, ClusterObserver, Response
@@ -124,7 +79,8 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.runtime.handler_errors import fail_call
-from blockstore.runtime.interfaces import Clock, IncomingCall, Network
+from blockstore.runtime.interfaces import Clock, IncomingCall, Network, Peer
+from blockstore.runtime.roles import check_role
 
 log = logging.getLogger("blockstore.control")
 
@@ -154,55 +110,7 @@ SAFETY_WAIT_SECONDS_MAX = 1.0
 SAFETY_RECHECK_SECONDS_PER_VOLUME = 20e-6
 """Pause before waiting calls assess redundancy again. An assessment takes about a twentieth of it."""
 
-ControlRequest = (
-    FetchView
-    | ListVolumes
-    | ListSchedules
-    | FetchStatus
-    | FetchDurability
-    | FetchEvents
-    | CreateVolume
-    | DeleteVolume
-    | FlattenVolume
-    | ListArchives
-    | ChangeArchive
-    | RecordArchiveCheck
-    | SetArchiveAccess
-    | ChangePolicy
-    | SetSchedule
-    | SetBackupSchedule
-    | NoteBackup
-    | JoinNode
-    | ChangeNode
-    | ChangeZone
-    | ChangeMachine
-    | ChangeDiskClass
-    | CreateCredential
-    | CreateAccessKey
-    | FetchAccessKey
-    | FetchAdmission
-    | RevokeCredential
-    | ListCredentials
-    | ConfirmNodeKey
-    | FetchAuditTrail
-    | FetchDeleteLogging
-    | RegisterNodeKey
-    | RotateCredential
-    | SetDeleteLogging
-    | FetchBucketSettings
-    | SetBucketSetting
-    | FetchExpiry
-    | ChangeExpiry
-    | RecordExpiryRun
-    | mirrors.MirrorRequest
-    | sites.SiteQuery
-    | sites.SiteChange
-    | MuteFact
-    | UnmuteFact
-    | Transact
-    | FetchControlSnapshot
-)
-
+M = TypeVar("M")
 
 _Serve = Callable[[], Coroutine[Any, Any, Response | None]]
 """A request handler. It returns None if the response is sent separately."""
@@ -228,8 +136,7 @@ class ControlDispatcher:
         surroundings: ClusterObserver,
     ) -> None:
         self._replica, self._clock, self._events, self._surroundings = replica, clock, events, surroundings
-        self._network = network
-        self._context = CallContext(replica, clock, surroundings)
+        self._context = CallContext(replica, network, clock, surroundings)
         self._leader_query = LeaderQuery(replica, network, clock, surroundings.live_nodes)
         self._startup = StartupDiagnosis(replica, clock, surroundings)
         self._cached_health = NEVER, Health((), "", 0)
@@ -249,7 +156,8 @@ class ControlDispatcher:
 
     def handle(self, call: IncomingCall) -> bool:
         """Accept the call and return True if it is a control plane request. The response may follow later."""
-        if type(call.message) not in ALLOWED:
+        route = ROUTES.get(type(call.message))
+        if route is None:
             return False
         try:
             check_allowed(call.peer, call.message)
@@ -257,7 +165,7 @@ class ControlDispatcher:
                 raise self._startup.build_error(self._nursery)
             if call.peer.role == JOIN:  # the connection may have outlived the credential
                 credentials.check_join_credential(self._replica.views, call.peer, self._clock.wall())
-            self._dispatch(call, cast(ControlRequest, call.message))
+            route.handle(self, call, call.message)
         except BlockStoreError as error:
             call.fail(error)
         return True
@@ -275,112 +183,20 @@ class ControlDispatcher:
                 waiting.append(parked)
         self._parked = waiting
 
-    def _dispatch(self, call: IncomingCall, message: ControlRequest) -> None:
-        """Route a control plane request to the handler for its type."""
-        context = self._context
-        match message:
-            case FetchView():
-                self._fetch_view(call, message)
-            case FetchEvents():
-                self._fetch_events(call, message)
-            case ListVolumes():
-                found = volume_views(self._replica.views, message.kind)
-                call.respond(Volumes(tuple(view for view in found if not is_staging_name(view.name))))
-            case FetchStatus() | FetchDurability():
-                self._respond_with_leader_view(call, message)
-            case ListCredentials():
-                listed = credentials.credential_views(self._replica.views, self._clock.wall())
-                call.respond(Credentials(listed))
-            case ListSchedules():
-                views = self._replica.views
-                call.respond(
-                    Schedules(snapshot_schedules.schedule_views(views), backups.backup_schedule_views(views))
-                )
-            case FetchControlSnapshot():
-                self._fetch_snapshot(call, message)
-            case Transact():
-                self._start(call, lambda: self._transact(call, message))
-            case CreateVolume():
-                self._start(call, lambda: volumes.create_volume(context, call, message))
-            case DeleteVolume():
-                self._start(call, lambda: volumes.delete_volume(context, call, message))
-            case ListArchives():
-                self._start(call, lambda: archives.list_archives(context, call))
-            case RecordArchiveCheck():
-                self._start(call, lambda: archives.record_check(context, call, message))
-            case SetArchiveAccess():
-                self._start(call, lambda: archives.set_access(context, call, message))
-            case ChangeArchive():
-                self._start(call, lambda: archives.change(context, call, message))
-            case FlattenVolume():
-                self._start(call, lambda: volumes.flatten_volume(context, call, message))
-            case ChangePolicy():
-                self._start(call, lambda: volumes.change_policy(context, call, message))
-            case SetSchedule():
-                self._start(call, lambda: schedules.set_schedule(context, call, message))
-            case SetBackupSchedule():
-                self._start(call, lambda: schedules.set_backup_schedule(context, call, message))
-            case NoteBackup():
-                self._start(call, lambda: schedules.note_backup(context, call, message))
-            case ReplaceNodes():
-                network = self._network
-                self._start(call, lambda: replacement_driver.replace_nodes(context, network, call, message))
-            case JoinNode():
-                self._start(call, lambda: nodes.join_node(context, call, message))
-            case ChangeNode():
-                self._start(call, lambda: nodes.change_node(context, call, message))
-            case ChangeDiskClass():
-                self._start(call, lambda: nodes.change_disk_class(context, call, message))
-            case ChangeMachine():
-                self._start(call, lambda: nodes.change_machine(context, call, message))
-            case ChangeZone():
-                self._start(call, lambda: nodes.change_zone(context, call, message))
-            case CreateCredential():
-                self._start(call, lambda: access.create_credential(context, call, message))
-            case CreateAccessKey():
-                self._start(call, lambda: access.create_access_key(context, call, message))
-            case FetchAccessKey():
-                self._start(call, lambda: access.fetch_access_key(context, call, message))
-            case FetchAdmission():
-                self._start(call, lambda: access.fetch_admission(context, call, message))
-            case RevokeCredential():
-                self._start(call, lambda: access.revoke_credential(context, call, message))
-            case RotateCredential():
-                self._start(call, lambda: rotation.rotate_credential(context, call, message))
-            case RegisterNodeKey():
-                self._start(call, lambda: rotation.register_node_key(context, call, message))
-            case ConfirmNodeKey():
-                self._start(call, lambda: rotation.confirm_node_key(context, call, message))
-            case FetchAuditTrail():
-                self._start(call, lambda: audit.fetch_trail(context, call, message))
-            case SetDeleteLogging():
-                self._start(call, lambda: audit.set_delete_logging(context, call, message))
-            case FetchDeleteLogging():
-                self._start(call, lambda: audit.fetch_delete_logging(context, call))
-            case FetchBucketSettings():
-                self._start(call, lambda: settings.fetch_settings(context, call, message))
-            case SetBucketSetting():
-                self._start(call, lambda: settings.set_setting(context, call, message))
-            case FetchExpiry():
-                self._start(call, lambda: expiry.fetch_states(context, call, message))
-            case ChangeExpiry():
-                self._start(call, lambda: expiry.change_record(context, call, message))
-            case RecordExpiryRun():
-                self._start(call, lambda: expiry.record_run(context, call, message))
-            case FetchMirrors() | FetchPeerAccess() | ChangePeer() | ChangeMirror() | RecordMirrorReport():
-                self._start(call, lambda: mirrors.serve(context, call, message))
-            case FetchSite() | FetchMirrorSettings() | ListKeyScopes():
-                self._start(call, lambda: sites.fetch(context, call, message))
-            case SetSiteRule() | ChangeSite() | ChangeMirrorSettings():
-                self._start(call, lambda: sites.change(context, call, message))
-            case MuteFact():
-                self._start(call, lambda: status.mute(context, call, message))
-            case UnmuteFact():
-                self._start(call, lambda: status.unmute(context, call, message))
-            case _:
-                assert_never(message)
-
     # --- served from the local replica
+
+    def _list_volumes(self, call: IncomingCall, message: ListVolumes) -> None:
+        views = volume_views(self._replica.views, message.kind)
+        call.respond(Volumes(tuple(view for view in views if not is_staging_name(view.name))))
+
+    def _list_credentials(self, call: IncomingCall, message: ListCredentials) -> None:
+        call.respond(Credentials(credentials.credential_views(self._replica.views, self._clock.wall())))
+
+    def _list_schedules(self, call: IncomingCall, message: ListSchedules) -> None:
+        views = self._replica.views
+        call.respond(
+            Schedules(snapshot_schedules.schedule_views(views), backups.backup_schedule_views(views))
+        )
 
     def _fetch_view(self, call: IncomingCall, message: FetchView) -> None:
         """Respond with the cluster view, waiting a limited time for the requested revision."""
@@ -570,7 +386,109 @@ class ControlDispatcher:
         finally:
             self._n_in_flight -= 1
 
-    async def _transact(self, call: IncomingCall, message: Transact) -> Response:
-        """Commit a forwarded transaction on this node and return the response with its revision."""
-        transaction = Transaction(message.request, message.compares, message.puts, message.deletes)
-        return TransactResponse(await self._replica.commit_here(transaction, call.deadline)), ()
+
+# --- the table of requests
+
+
+class ControlRoute(NamedTuple):
+    """A type of request, the roles that may send it, and its handler."""
+
+    message: type
+    roles: frozenset[str]
+    handle: Callable[[ControlDispatcher, IncomingCall, Any], None]
+
+
+def _inline(
+    message: type[M], roles: frozenset[str], handler: Callable[[ControlDispatcher, IncomingCall, M], None]
+) -> ControlRoute:
+    """Route a request to a method that runs on arrival and arranges the response itself."""
+    return ControlRoute(message, roles, handler)
+
+
+def _in_task(
+    message: type[M],
+    roles: frozenset[str],
+    handler: Callable[[CallContext, IncomingCall, M], Coroutine[Any, Any, Response]],
+) -> ControlRoute:
+    """Route a request to a function that runs in a background task and returns the response."""
+
+    def start(dispatcher: ControlDispatcher, call: IncomingCall, request: M) -> None:
+        dispatcher._start(call, lambda: handler(dispatcher._context, call, request))
+
+    return ControlRoute(message, roles, start)
+
+
+CLIENTS_AND_NODES = frozenset({"read", "edit", "write", "admin", "node", "mirror"})
+EDITORS = frozenset({"edit", "write", "admin"})
+WRITERS = frozenset({"write", "admin"})
+ADMINS = frozenset({"admin"})
+NODES = frozenset({"node"})
+JOINERS = frozenset({"join"})
+
+_TABLE = (
+    _inline(messages.FetchView, CLIENTS_AND_NODES | JOINERS, ControlDispatcher._fetch_view),
+    _inline(messages.ListVolumes, CLIENTS_AND_NODES, ControlDispatcher._list_volumes),
+    _inline(messages.ListSchedules, CLIENTS_AND_NODES, ControlDispatcher._list_schedules),
+    _inline(messages.FetchStatus, CLIENTS_AND_NODES, ControlDispatcher._respond_with_leader_view),
+    _inline(messages.FetchDurability, CLIENTS_AND_NODES, ControlDispatcher._respond_with_leader_view),
+    _inline(messages.FetchEvents, CLIENTS_AND_NODES, ControlDispatcher._fetch_events),
+    _in_task(messages.FetchAccessKey, CLIENTS, access.fetch_access_key),
+    _in_task(messages.FetchAdmission, CLIENTS, access.fetch_admission),
+    _in_task(messages.CreateVolume, EDITORS, volumes.create_volume),
+    _in_task(messages.DeleteVolume, WRITERS, volumes.delete_volume),
+    _in_task(messages.ListArchives, CLIENTS_AND_NODES, archives.list_archives),
+    _in_task(messages.RecordArchiveCheck, WRITERS, archives.record_check),
+    _in_task(messages.SetArchiveAccess, ADMINS, archives.set_access),
+    _in_task(messages.ChangeArchive, WRITERS, archives.change),
+    _in_task(messages.FlattenVolume, EDITORS, volumes.flatten_volume),
+    _in_task(messages.ChangePolicy, WRITERS, volumes.change_policy),
+    _in_task(messages.SetSchedule, WRITERS, schedules.set_schedule),
+    _in_task(messages.JoinNode, ADMINS | JOINERS, nodes.join_node),
+    # `replacement.check_request` limits a join credential to its nodes.
+    _in_task(messages.ReplaceNodes, ADMINS | JOINERS, replacement_driver.replace_nodes),
+    _in_task(messages.ChangeNode, ADMINS, nodes.change_node),
+    _in_task(messages.ChangeZone, ADMINS, nodes.change_zone),
+    _in_task(messages.ChangeMachine, ADMINS, nodes.change_machine),
+    _in_task(messages.ChangeDiskClass, ADMINS, nodes.change_disk_class),
+    _in_task(messages.CreateCredential, ADMINS, access.create_credential),
+    _in_task(messages.CreateAccessKey, ADMINS, access.create_access_key),
+    _in_task(messages.CreateExtendedKey, ADMINS, access.create_access_key),
+    _in_task(messages.RevokeCredential, ADMINS, access.revoke_credential),
+    _inline(messages.ListCredentials, ADMINS, ControlDispatcher._list_credentials),
+    _in_task(messages.RotateCredential, ADMINS, rotation.rotate_credential),
+    _in_task(messages.RegisterNodeKey, ADMINS, rotation.register_node_key),
+    _in_task(messages.ConfirmNodeKey, ADMINS, rotation.confirm_node_key),
+    _in_task(messages.FetchAuditTrail, CLIENTS, audit.fetch_trail),
+    _in_task(messages.FetchDeleteLogging, CLIENTS, audit.fetch_delete_logging),
+    _in_task(messages.SetDeleteLogging, ADMINS, audit.set_delete_logging),
+    _in_task(messages.FetchBucketSettings, CLIENTS_AND_NODES, settings.fetch_settings),
+    # `bucket_settings.check_may_change` requires more for some settings.
+    _in_task(messages.SetBucketSetting, EDITORS, settings.set_setting),
+    _in_task(messages.FetchExpiry, CLIENTS_AND_NODES, expiry.fetch_states),
+    _in_task(messages.ChangeExpiry, WRITERS | NODES, expiry.change_record),
+    _in_task(messages.RecordExpiryRun, WRITERS | NODES, expiry.record_run),
+    _in_task(messages.FetchMirrors, CLIENTS_AND_NODES, mirrors.serve),
+    _in_task(messages.FetchPeerAccess, ADMINS | NODES, mirrors.serve),
+    _in_task(messages.ChangePeer, ADMINS, mirrors.serve),
+    _in_task(messages.ChangeMirror, ADMINS, mirrors.serve),
+    _in_task(messages.RecordMirrorReport, ADMINS | NODES, mirrors.serve),
+    _in_task(messages.FetchSite, CLIENTS_AND_NODES, sites.fetch),
+    _in_task(messages.SetSiteRule, ADMINS, sites.change),
+    _in_task(messages.ChangeSite, ADMINS | NODES, sites.change),
+    _in_task(messages.FetchMirrorSettings, CLIENTS_AND_NODES, sites.fetch),
+    _in_task(messages.ChangeMirrorSettings, ADMINS | NODES, sites.change),
+    _in_task(messages.ListKeyScopes, ADMINS | {"mirror"}, sites.fetch),
+    _in_task(messages.MuteFact, ADMINS, status.mute),
+    _in_task(messages.UnmuteFact, ADMINS, status.unmute),
+    _in_task(messages.SetBackupSchedule, ADMINS, schedules.set_backup_schedule),
+    _in_task(messages.NoteBackup, WRITERS | NODES, schedules.note_backup),
+    _in_task(messages.Transact, NODES, submit.transact),
+    _inline(messages.FetchControlSnapshot, NODES, ControlDispatcher._fetch_snapshot),
+)
+ROUTES = {route.message: route for route in _TABLE}
+"""The route of each control plane request, by its exact type. A subclass needs its own row."""
+
+
+def check_allowed(peer: Peer, message: object) -> None:
+    """Check that the peer's role permits this type of request."""
+    check_role(peer, type(message).__name__, ROUTES[type(message)].roles)

@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from blockstore.codec.messages import Archives, ChangeArchive, Ok, RecordArchiveCheck, SetArchiveAccess
+from blockstore.codec.messages import (
+    Archives,
+    ChangeArchive,
+    ListArchives,
+    Ok,
+    RecordArchiveCheck,
+    SetArchiveAccess,
+)
 from blockstore.control import archive_watch
 from blockstore.control.archives import change_archive
 from blockstore.control.handlers.context import CallContext, Response
@@ -18,7 +25,7 @@ _AUDITED = {
 }
 
 
-async def list_archives(context: CallContext, call: IncomingCall) -> Response:
+async def list_archives(context: CallContext, call: IncomingCall, message: ListArchives) -> Response:
     """Respond with all archives."""
     await context.replica.catch_up(call.deadline)
     return Archives(context.replica.views.archives()), ()

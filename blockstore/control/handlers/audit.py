@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from blockstore.codec.messages import DeleteLogging, FetchAuditTrail, SetDeleteLogging
+from blockstore.codec.messages import DeleteLogging, FetchAuditTrail, FetchDeleteLogging, SetDeleteLogging
 from blockstore.control import delete_logging
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
@@ -36,7 +36,9 @@ async def set_delete_logging(context: CallContext, call: IncomingCall, message: 
     return context.view(message.name), ()
 
 
-async def fetch_delete_logging(context: CallContext, call: IncomingCall) -> Response:
+async def fetch_delete_logging(
+    context: CallContext, call: IncomingCall, message: FetchDeleteLogging
+) -> Response:
     """Respond with the volumes whose deletions are logged."""
     await context.replica.catch_up(call.deadline)
     return DeleteLogging(context.replica.views.delete_logging()), ()

@@ -22,7 +22,7 @@ from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.views import node_view, volume_view
 from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions
-from blockstore.runtime.interfaces import Buffer, Clock
+from blockstore.runtime.interfaces import Buffer, Clock, Network
 
 Response = tuple[WireMessage, tuple[Buffer, ...]]
 """A response message and its payload."""
@@ -81,9 +81,10 @@ class ClusterObserver(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """This node's replica of the control plane state, its clock and its observations of other nodes."""
+    """This node's replica of the control plane state, its network and clock, and its observations of peers."""
 
     replica: Replica
+    network: Network
     clock: Clock
     surroundings: ClusterObserver
 

@@ -15,12 +15,10 @@ from blockstore.control.handlers.nodes import describe_accepted_loss, join_node,
 from blockstore.control.health.disk_loss import DiskLoss, assess_loss, single_out_nodes
 from blockstore.errors import BlockStoreError, InvalidRequest, NotLeader, Unavailable
 from blockstore.ids import NodeId
-from blockstore.runtime.interfaces import IncomingCall, Network
+from blockstore.runtime.interfaces import IncomingCall
 
 
-async def replace_nodes(
-    context: CallContext, network: Network, call: IncomingCall, message: ReplaceNodes
-) -> Response:
+async def replace_nodes(context: CallContext, call: IncomingCall, message: ReplaceNodes) -> Response:
     """Remove dead nodes and add a new one atomically. Only the leader hears enough to decide."""
     replica, views = context.replica, context.replica.views
     await replica.catch_up(call.deadline)
@@ -30,11 +28,11 @@ async def replace_nodes(
     replacement.check_request(views, call.peer, message, old)
     _check_dead(context, old, ())
     nodes = tuple(record.node for record in old)
-    responding = await _ask(context, network, nodes, Ping())
+    responding = await _ask(context, nodes, Ping())
     _check_dead(context, old, responding)
     disks_revision = views.state.folder_modified("disk/")
     started = tuple(record.node for record in old if record.incarnation)  # The others hold no data.
-    responses = await _ask(context, network, views.owner_counts(), FetchNodeDependents(started))
+    responses = await _ask(context, views.owner_counts(), FetchNodeDependents(started))
     answers = {node: answer for node, answer in responses.items() if isinstance(answer, DiskDependents)}
 
     def approve() -> dict[NodeId, AuditRecord]:
@@ -73,9 +71,7 @@ def _check_dead(context: CallContext, old: Iterable[NodeRecord], responding: Ite
         replacement.check_dead(record, is_running=record.node in running, silent_seconds=seconds)
 
 
-async def _ask(
-    context: CallContext, network: Network, nodes: Iterable[NodeId], message: WireMessage
-) -> dict[NodeId, object]:
+async def _ask(context: CallContext, nodes: Iterable[NodeId], message: WireMessage) -> dict[NodeId, object]:
     """Send a request to the nodes concurrently, and return the responses that arrive."""
     responses: dict[NodeId, object] = {}
     deadline = context.clock.now() + config.ATTEMPT_SECONDS
@@ -84,7 +80,7 @@ async def _ask(
         if (address := context.replica.address_of(node)) is None:
             return
         try:
-            response = await network.channel(address).call(message, (), deadline)
+            response = await context.network.channel(address).call(message, (), deadline)
         except BlockStoreError:
             return
         response.payload.release()

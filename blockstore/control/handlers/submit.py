@@ -7,8 +7,9 @@ from collections.abc import Callable
 import trio
 
 from blockstore.codec.files.control_record import AuditRecord, Transaction
+from blockstore.codec.messages import Transact, TransactResponse
 from blockstore.config import EVENT_TEXT_CHARS_MAX
-from blockstore.control.handlers.context import CallContext
+from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.state.audit_trail import credential_of, known_access_key, with_events
 from blockstore.errors import (
     BlockStoreError,
@@ -87,3 +88,9 @@ async def submit_change(
     raise DeadlineExceeded(
         "The request timed out because it kept conflicting with other control plane changes."
     )
+
+
+async def transact(context: CallContext, call: IncomingCall, message: Transact) -> Response:
+    """Commit a forwarded transaction on this node and return the response with its revision."""
+    transaction = Transaction(message.request, message.compares, message.puts, message.deletes)
+    return TransactResponse(await context.replica.commit_here(transaction, call.deadline)), ()

@@ -10,7 +10,8 @@ from blockstore.codec.messages import (
     Transact,
 )
 from blockstore.control import credentials
-from blockstore.control.admission import Role, admit, check_allowed, listed_fingerprints
+from blockstore.control.admission import Role, admit, listed_fingerprints
+from blockstore.control.dispatcher import check_allowed
 from blockstore.errors import PermissionDenied
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer

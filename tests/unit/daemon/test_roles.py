@@ -17,7 +17,7 @@ import trio
 
 from blockstore.codec import messages
 from blockstore.codec.messages import VolumeCall, VolumeOp, WireMessage
-from blockstore.control.admission import ALLOWED
+from blockstore.control.dispatcher import ROUTES
 from blockstore.errors import BlockStoreError, OpenedReadOnly, PermissionDenied, ProtocolViolation
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Buffer, Message, Payload, Peer
@@ -157,7 +157,7 @@ def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
         expected[name].add("mirror")
     for name in ("FetchView", "JoinNode", "ReplaceNodes"):
         expected[name].add("join")
-    assert {kind.__name__: roles for kind, roles in ALLOWED.items()} == expected
+    assert {kind.__name__: route.roles for kind, route in ROUTES.items()} == expected
 
 
 @pytest.mark.parametrize("role", ROLES)
