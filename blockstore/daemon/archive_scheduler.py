@@ -7,7 +7,6 @@ block the node. Checks only read, so they may overlap after a change of leader.
 from __future__ import annotations
 
 import logging
-import sys
 
 import msgspec
 import trio
@@ -18,6 +17,7 @@ from blockstore.codec.messages import ArchiveCheck, ArchiveView, RecordArchiveCh
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.archive_watch import find_access, find_due, record_check
 from blockstore.control.service import ControlPlane
+from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Clock
@@ -72,21 +72,15 @@ class ArchiveScheduler:
             "archives": archives, "secret": access.secret, "environment": dict(access.environment),
             "is_local": self._is_embedded or bool(access.node),
         }  # fmt: skip
-        command = [sys.executable, "-m", "blockstore.backup.archive.check_job"]
         detail = "The check timed out."
         with trio.move_on_after(JOB_SECONDS_MAX):
             try:
-                result = await trio.run_process(
-                    command,
-                    stdin=msgspec.json.encode(job),
-                    capture_stdout=True,
-                    capture_stderr=True,
-                    check=False,
+                code, reason, output = await run_job(
+                    "blockstore.backup.archive.check_job", msgspec.json.encode(job), capture_stdout=True
                 )
-                if not result.returncode:
-                    return msgspec.json.decode(result.stdout, type=list[ArchiveCheck])
-                lines = result.stderr.decode(errors="replace").strip().splitlines()
-                detail = lines[-1] if lines else f"The check exited with code {result.returncode}."
+                if not code:
+                    return msgspec.json.decode(output, type=list[ArchiveCheck])
+                detail = reason or f"The check exited with code {code}."
             except (*MALFORMED, OSError) as error:
                 detail = f"The check could not be run: {error}"
         return [

@@ -10,10 +10,6 @@ from __future__ import annotations
 
 import json
 import logging
-import subprocess
-import sys
-from collections.abc import Callable
-from functools import partial
 
 import trio
 
@@ -24,6 +20,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.control.key_options import prefixes_of
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import backup_run_key
+from blockstore.daemon.job_process import run_job
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.interfaces import Clock
 from blockstore.schedules.clock_skew import is_in_future
@@ -88,19 +85,9 @@ class BackupScheduler:
                 for item in self._control.views.credentials() if not item.revoked and item.role != "join"
             ],
         }  # fmt: skip
-        command = [sys.executable, "-m", "blockstore.backup.job"]
-        start: Callable[[], object] = partial(
-            trio.run_process, command, stdin=json.dumps(job).encode(), capture_stderr=True, check=False
-        )
         try:
-            result = await start()  # type: ignore[misc]
-            assert isinstance(result, subprocess.CompletedProcess)
-            stderr_lines = result.stderr.decode(errors="replace").strip().splitlines()
-            error = (
-                ""
-                if not result.returncode
-                else (stderr_lines or [f"the backup process exited with code {result.returncode}"])[-1]
-            )
+            code, reason, _ = await run_job("blockstore.backup.job", json.dumps(job).encode())
+            error = (reason or f"the backup process exited with code {code}") if code else ""
             level = logging.WARNING if error else logging.INFO
             log.log(level, "backup_ended repository=%s error=%r", record.place, error)
             await self._record_result(

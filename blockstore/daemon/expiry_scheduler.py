@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import json
 import logging
-import sys
 from collections.abc import Sequence
 
 import trio
@@ -21,6 +20,7 @@ from blockstore.control import expiry_records
 from blockstore.control.health.expiry_checks import overdue_seconds
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import expiry_key
+from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
@@ -93,15 +93,11 @@ class ExpiryScheduler:
         """Run the job's process, and return why it failed or "". It stores the errors of passes itself."""
         buckets = [(state.bucket, state.volume) for state in due]
         job = json.dumps({"store": self._store, "bundle": self._bundle, "buckets": buckets})
-        command = [sys.executable, "-m", "blockstore.api.expiry_job"]
         try:
-            result = await trio.run_process(command, stdin=job.encode(), capture_stderr=True, check=False)
+            code, reason, _ = await run_job("blockstore.api.expiry_job", job.encode())
         except OSError as error:
             return f"The expiry process could not be started: {error}"
-        if not result.returncode:
-            return ""
-        lines = result.stderr.decode(errors="replace").strip().splitlines()
-        return lines[-1] if lines else f"The expiry process exited with code {result.returncode}."
+        return (reason or f"The expiry process exited with code {code}.") if code else ""
 
     async def _record_crash(self, state: ExpiryState, error: str) -> None:
         """Store the failure for the bucket at which the job ended, so that the next job starts after it."""

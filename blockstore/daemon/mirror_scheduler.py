@@ -11,7 +11,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import sys
 
 import trio
 from msgspec.structs import replace
@@ -21,6 +20,7 @@ from blockstore.codec.messages import MirrorReport, RecordMirrorReport
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control import mirror_records
 from blockstore.control.service import ControlPlane
+from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Clock
@@ -94,13 +94,11 @@ class MirrorScheduler:
     async def _run_job(self, peer: str) -> str:
         """Run the copier's process, and return why it ended. It stores the errors of cycles itself."""
         job = json.dumps({"store": self._store, "bundle": self._bundle, "peer": peer, "parent": os.getpid()})
-        command = [sys.executable, "-m", "blockstore.api.mirror_job"]
         try:
-            result = await trio.run_process(command, stdin=job.encode(), capture_stderr=True, check=False)
+            code, reason, _ = await run_job("blockstore.api.mirror_job", job.encode())
         except OSError as error:
             return f"The copier could not be started: {error}"
-        lines = result.stderr.decode(errors="replace").strip().splitlines()
-        return lines[-1] if lines else f"The copier exited with code {result.returncode}."
+        return reason or f"The copier exited with code {code}."
 
     async def _record_crash(self, peer: str, error: str) -> None:
         """Store the error for each mirror of the peer that does not show it yet."""
