@@ -85,6 +85,13 @@ def test_asyncio_and_trio_export_same_classes():
         assert getattr(blockstore.asyncio, name) is getattr(aio, name)
 
 
+@pytest.mark.parametrize("module", [aio, blockstore.asyncio], ids=["aio", "asyncio"])
+def test_export_list_is_complete(module):
+    names = {name for name in vars(module) if not name.startswith("_")} - {"annotations"}
+    assert sorted(names) == sorted(module.__all__)
+    assert module.open.__module__ == module.connect.__module__ == module.__name__
+
+
 class CallRecorder:
     """A fake async object that records its calls."""
 
