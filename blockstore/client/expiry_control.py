@@ -41,11 +41,6 @@ async def fetch_expiry_state(session: OwnerSession, timeout: TimeLimit) -> Expir
     return states[0] if states else None
 
 
-async def fetch_expiry_states(cluster: ClusterSession, timeout: TimeLimit) -> tuple[ExpiryState, ...]:
-    """Fetch the current expiry state of every bucket that has a record."""
-    return await _fetch_states(cluster, VolumeId(0), timeout)
-
-
 async def register(session: OwnerSession, timeout: TimeLimit) -> None:
     """Make sure that the daily job visits the bucket. This neither confirms nor suspends any rules."""
     await _change(session, "register", timeout)

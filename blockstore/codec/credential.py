@@ -203,15 +203,6 @@ def fingerprint_of_pem(certificate: str) -> str:
     return fingerprint_of(x509.load_pem_x509_certificate(certificate.encode()).public_bytes(Encoding.DER))
 
 
-def is_signed_by(der: bytes, ca_certificate: str) -> bool:
-    """Return True if the CA signed the certificate. Use this for certificates that TLS has not verified."""
-    try:
-        certificate = x509.load_der_x509_certificate(der)
-    except _PARSE_ERRORS:
-        return False
-    return _is_issued_by(certificate, x509.load_pem_x509_certificate(ca_certificate.encode()))
-
-
 def read_bundle(path: str) -> Bundle:
     """Read a bundle file.
 

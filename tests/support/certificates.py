@@ -11,6 +11,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from blockstore.codec.credential import _PARSE_ERRORS, _is_issued_by
+
 
 class ThrowawayAuthority:
     def __init__(self, directory: Path, name: str = "test authority") -> None:
@@ -78,3 +80,12 @@ def _certificate(
         .add_extension(x509.BasicConstraints(ca=is_authority, path_length=None), critical=True)
         .sign(issuer_key, hashes.SHA256())
     )
+
+
+def is_signed_by(der: bytes, ca_certificate: str) -> bool:
+    """Return True if the CA signed the certificate."""
+    try:
+        certificate = x509.load_der_x509_certificate(der)
+    except _PARSE_ERRORS:
+        return False
+    return _is_issued_by(certificate, x509.load_pem_x509_certificate(ca_certificate.encode()))

@@ -112,11 +112,6 @@ def _nonce(offset: int) -> bytes:
     return offset.to_bytes(12, "little")
 
 
-def frame_bytes(prefix: Buffer) -> int:
-    """Return the total length of a frame, given its first bytes."""
-    return LENGTH_BYTES + int(_LENGTH.unpack_from(prefix)[0])
-
-
 def seed_of(header: Buffer, kind: Kind, where: str) -> bytes:
     """Return the seed from a file header. Raises Corrupt, or UnknownFormat for a newer version."""
     if len(header) < HEADER_BYTES or bytes(header[: len(MAGIC)]) != MAGIC:

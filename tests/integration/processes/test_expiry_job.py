@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.client.expiry_control import fetch_expiry_states
+from blockstore.client.expiry_control import _fetch_states
 from blockstore.codec.messages import ExpiryRun, ExpiryState
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.ids import VolumeId
 from blockstore_cli.dev import wait_until_settled
 from tests.support.waiting import wait_for, wait_until
 
@@ -61,7 +62,7 @@ class ShiftedClocks:
 
 
 def fetch_states(store: blockstore.Store) -> tuple[ExpiryState, ...]:
-    return store.bridge.run(lambda opened: fetch_expiry_states(opened.cluster_session(), 30))
+    return store.bridge.run(lambda opened: _fetch_states(opened.cluster_session(), VolumeId(0), 30))
 
 
 def list_names(bucket: blockstore.Bucket) -> list[str]:

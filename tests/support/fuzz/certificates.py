@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from blockstore.codec import credential
 from blockstore.errors import InvalidRequest
+from tests.support.certificates import is_signed_by
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.mutator import TEXT
 
@@ -53,7 +54,7 @@ _BUNDLE = _bundle()
 
 def _certificate() -> FuzzTarget:
     def decode(data: bytes) -> object:
-        is_ours = credential.is_signed_by(data, _BUNDLE.ca_certificate)
+        is_ours = is_signed_by(data, _BUNDLE.ca_certificate)
         return is_ours, credential.identity_of(data)
 
     return FuzzTarget(decode, [_BUNDLE.der])

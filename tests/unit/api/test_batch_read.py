@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from blockstore.api.objects.checksums import checksum_in_etag, checksum_of
+from blockstore.api.objects.checksums import checksum_in_etag
 from blockstore.client import batch_read, session
 from blockstore.client.batch_read import (
     LOOKUP_KEY_BYTES_MAX,
@@ -14,6 +14,7 @@ from blockstore.client.batch_read import (
     batch_reads,
 )
 from blockstore.codec import messages as m
+from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound
 from blockstore.ids import KiB, MiB
 from tests.unit.api.fake_store import some_bytes
@@ -109,9 +110,9 @@ async def test_file_checksum_matches_etag(bucket, tmp_path, monkeypatch, size):
     path.write_bytes(some_bytes(size))
     info = await bucket.put("x", path)
     with path.open("rb") as file:
-        assert checksum_of(file) == checksum_in_etag(info.etag)
+        assert f"{crc32c(file.read()):08x}" == checksum_in_etag(info.etag)
     path.write_bytes(some_bytes(size) + b"x")
     with path.open("rb") as file:
-        assert checksum_of(file) != checksum_in_etag(info.etag)
+        assert f"{crc32c(file.read()):08x}" != checksum_in_etag(info.etag)
         file.seek(-1, 2)
-        assert checksum_of(file) == checksum_in_etag((await bucket.put("y", b"x")).etag)
+        assert f"{crc32c(file.read()):08x}" == checksum_in_etag((await bucket.put("y", b"x")).etag)

@@ -25,13 +25,13 @@ from blockstore.codec.credential import (
     Bundle,
     create_authority,
     identity_of,
-    is_signed_by,
     issue,
     parse_bundle,
     read_bundle,
     write_bundle,
 )
 from blockstore.errors import InvalidRequest, PermissionDenied
+from tests.support.certificates import is_signed_by
 
 AUTHORITY = create_authority("photos")
 ADMIN = issue(AUTHORITY, "client", "admin", with_authority=True)
