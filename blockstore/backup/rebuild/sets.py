@@ -106,3 +106,10 @@ def remove_from_sets(repository: Repository, dropped: Collection[str]) -> None:
         new = replace(old, versions=tuple(path for path, _ in entries), names=names, deleted=deleted)
         if new != old:
             repository.put_set(new)
+
+
+def list_damaged_newer_versions(repository: Repository, selected: VersionFile, until: float) -> list[str]:
+    """Return the unreadable version files that may be newer than `selected` and were taken by `until`."""
+    damaged: dict[str, str] = {}
+    list(repository.versions(selected.version.name, damaged))
+    return [path for path in damaged if 0 < taken_of(path) <= until and may_be_newer(path, selected)]

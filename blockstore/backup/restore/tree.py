@@ -8,11 +8,13 @@ from blockstore.api.trees.inode_numbers.allocation import claim_range
 from blockstore.api.trees.namespace import make_root
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.repository import Repository
-from blockstore.backup.restore.plan import RestorePlan
+from blockstore.backup.restore.plan import OnStep, RestorePlan
+from blockstore.backup.restore.writer import apply_restore
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.session import VolumeSession
 from blockstore.codec.files.backup_file import VersionRecord
 from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import BlockStoreError
 from blockstore.models.tree import TREE_KEY, TREE_NUMBERS, highest_range
 
 
@@ -21,6 +23,18 @@ def plan_tree_restore(repository: Repository, version: VersionRecord, volume: Ba
     return RestorePlan(
         repository, version, volume, lambda: list_tree_items(repository, version, volume), delete=True
     )
+
+
+def apply_tree_restore(
+    plan: RestorePlan,
+    repository: Repository,
+    version: VersionRecord,
+    volume: BackupVolume,
+    on_progress: OnStep,
+) -> list[tuple[bytes, BlockStoreError]]:
+    """Apply the plan, and return the keys with unreadable backups, which are skipped."""
+    reserve_inode_numbers(repository, version, volume)
+    return apply_restore(plan.find_steps(), volume, repository, on_progress)[1]
 
 
 def list_tree_items(

@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import math
 import shlex
-from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import click
-from msgspec.structs import replace
 
-from blockstore.api.admin.stored_policy import list_fallback_policies
 from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
+from blockstore.backup.rebuild.run import VolumeRebuilder, record_successor, restore_snapshot_schedules
+from blockstore.backup.rebuild.settings import restore_settings
 from blockstore.backup.repository import Repository
+from blockstore.backup.restore.bucket import ObjectSelection
+from blockstore.backup.restore.target import fetch_volume_views
 from blockstore.backup.volume import BackupVolume
-from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, UnknownFormat
-from blockstore_cli.address import ObjectAddress
+from blockstore.errors import Corrupt, InvalidRequest
 from blockstore_cli.backup.archive import attach_and_report
 from blockstore_cli.backup.rebuild_credentials import report_credentials
-from blockstore_cli.backup.rebuild_settings import restore_settings
 from blockstore_cli.backup.restore import cluster_option, repository_argument, restore_to_bucket
 from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_tree import restore_tree
@@ -78,23 +77,19 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             if view.name in plan.volumes:
                 with suppress(Corrupt):  # The volume's restore reports that, and the others continue.
                     check_claim(view.name, fetch_status(BackupVolume(store.bridge, view)), force)
-    missing, outdated = list(plan.unrestorable), []
-    restored: dict[str, VersionFile] = {}
-    for name, candidates in plan.volumes.items():
-        version = _restore_first_readable(files, name, candidates, yes, force)
-        if version is None:
-            missing.append(name)
-            continue
-        restored[name] = version
-        if version is not candidates[0] or name in plan.outdated:
-            outdated.append(name)
+    rebuilder = VolumeRebuilder(
+        settings().open,
+        lambda version, is_retry: _restore_volume(files, version, yes or is_retry, force),
+        print_notice,
+        format_timestamp,
+    )
+    restored, missing, outdated = rebuilder.run(plan)
     created = {name: versions[0] for name, versions in plan.volumes.items() if name not in existing_volumes}
     with settings().open() as store:
-        scheduled = _restore_snapshot_schedules(store, plan)
-        restored_settings = restore_settings(
-            store, created | restored
-        )  # A partly restored bucket gets them too.
-        _record_successor(store, files, plan)
+        scheduled = restore_snapshot_schedules(store, plan)
+        # A partly restored bucket gets its settings too.
+        restored_settings = restore_settings(store, created | restored, print_notice)
+        record_successor(store, files, plan, print_notice)
         _, has_all_archives = attach_and_report(store, files)
         other_archives, archive_lines = _describe_other_archives(store, plan)
     for backup in full.backups:
@@ -156,7 +151,7 @@ def _describe_other_archives(store: Store, plan: RebuildPlan) -> tuple[list[dict
             "blockstore archive attach REPOSITORY"
         )
     known = {archive.backup_name for archive in store.archives()}
-    volumes = {view.name for view in (*store.buckets(), *store.file_trees(), *store.block_devices())}
+    volumes = {view.name for view in fetch_volume_views(store)}
     reports: list[dict[str, object]] = []
     lines = []
     for archive in plan.full_backup.archives or ():
@@ -201,82 +196,17 @@ def _print_plan(plan: RebuildPlan, repository: str) -> None:
         )
 
 
-def _restore_first_readable(
-    files: Repository, name: str, candidates: Sequence[VersionFile], yes: bool, force: bool
-) -> VersionFile | None:
-    """Return the version that was restored, or None if the volume is missing or incomplete."""
-    is_new = not _volume_exists(name)
-    for index, candidate in enumerate(candidates):
-        taken = format_timestamp(candidate.version.taken)
-        try:
-            _restore_with_policy_fallback(
-                files, candidate, yes or (is_new and index > 0), force
-            )  # Overwrite the last failed attempt.
-        except click.exceptions.Exit:  # The damaged values have already been reported.
-            return None
-        except (Corrupt, NotFound, UnknownFormat) as error:
-            print_notice(f"{name} as of {taken} cannot be restored: {error}")
-        else:
-            print_notice(f"Restored {name} as of {taken}.")
-            return candidate
-    print_notice(f"{name} cannot be restored because none of its versions can be read.")
-    return None
-
-
-def _restore_snapshot_schedules(store: Store, plan: RebuildPlan) -> list[str]:
-    """Recreate the snapshot schedules of the volumes that exist, and return those volumes' names."""
-    volume_names = {entry.name for entry in (*store.buckets(), *store.file_trees(), *store.block_devices())}
-    scheduled = [entry for entry in plan.full_backup.snapshots if entry.of in volume_names]
-    for entry in scheduled:
-        store.set_schedule(entry.of, entry.keep, at=entry.at, zone=entry.zone)
-    return [entry.of for entry in scheduled]
-
-
-def _record_successor(store: Store, files: Repository, plan: RebuildPlan) -> None:
-    """Record this store as the successor of the lost one, so that both share one backup history."""
-    for view in (*store.buckets(), *store.file_trees(), *store.block_devices())[:1]:
-        try:
-            files.put_successor(BackupVolume(store.bridge, view).cluster, plan.successor)
-        except BlockStoreError as error:  # Restoring from a read-only repository must still succeed.
-            print_notice(
-                "Could not record in the repository that this store replaces the lost one. Its backups "
-                f"will be listed and pruned separately from those of the lost store: {error}"
-            )
-
-
-def _restore_with_policy_fallback(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
-    """Restore a version, falling back to another storage policy if the store rejects the original."""
-    version = selected.version
-    fallback_policies = list_fallback_policies(version.policy)
-    while True:
-        try:
-            _restore_volume(files, selected, yes, force)
-            return
-        except InvalidRequest as error:
-            if not fallback_policies or _volume_exists(version.name):
-                raise
-            policy = fallback_policies.pop(0)
-            print_notice(
-                f"Restoring {version.name} with {policy or 'the default policy'} instead of its original "
-                f"policy. {error}"
-            )
-            selected = VersionFile(selected.path, replace(version, policy=policy))
-
-
-def _volume_exists(name: str) -> bool:
-    """Return True if the store has a bucket, file tree or block device with this name."""
-    with settings().open() as store:
-        views = (*store.buckets(), *store.file_trees(), *store.block_devices())
-        return name in [view.name for view in views]
-
-
-def _restore_volume(files: Repository, selected: VersionFile, yes: bool, force: bool) -> None:
-    """Restore a backup version of any kind into the volume of the same name."""
+def _restore_volume(files: Repository, selected: VersionFile, yes: bool, force: bool) -> bool:
+    """Restore a backup version of any kind into the volume of the same name. Return True if it is intact."""
     name = selected.version.name
-    selected = VersionFile(selected.path, replace(selected.version, volume_settings={}))  # They come last.
-    if selected.version.kind == "bucket":
-        restore_to_bucket(files, selected, ObjectAddress(name), None, f"{name}:", False, yes)
-    elif selected.version.kind == "tree":
-        restore_tree(files, selected, "", f"{name}:", False, yes)
-    else:
-        restore_device(files, selected, f"{name}:", False, yes, force)
+    try:
+        if selected.version.kind == "bucket":
+            selection = ObjectSelection(files, selected.version, "")
+            restore_to_bucket(selection, selected, name, f"{name}:", False, yes)
+        elif selected.version.kind == "tree":
+            restore_tree(files, selected, "", f"{name}:", False, yes)
+        else:
+            restore_device(files, selected, f"{name}:", False, yes, force)
+    except click.exceptions.Exit:  # The damaged values have already been reported.
+        return False
+    return True

@@ -3,33 +3,25 @@
 from __future__ import annotations
 
 import math
-import os
-import stat
 import sys
 import time
-from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
 from blockstore.api.sync.bucket_prefix import as_folder
-from blockstore.api.sync.file_comparison import parse_mtime
-from blockstore.api.sync.local_target import TargetDirectory, is_folder_marker, unsafe_path_reason
 from blockstore.api.sync.protected import check_target
-from blockstore.backup.compare import find_differing
 from blockstore.backup.histories import VersionFile, select_version
-from blockstore.backup.listing import ListingItem
-from blockstore.backup.objects import BackedUpObject, find_object, list_backed_up_objects
-from blockstore.backup.pack_reader import ValuePart, read_values
-from blockstore.backup.rebuild.sets import may_be_newer
-from blockstore.backup.repository import Repository, taken_of
-from blockstore.backup.restore.plan import RestoreCounts, RestorePlan
+from blockstore.backup.rebuild.sets import list_damaged_newer_versions
+from blockstore.backup.repository import Repository
+from blockstore.backup.restore.bucket import ObjectSelection, stream_object
+from blockstore.backup.restore.directory import DirectoryRestore
+from blockstore.backup.restore.plan import RestoreCounts
+from blockstore.backup.restore.settings import explain_quota_error, restore_quota, restore_rules
+from blockstore.backup.restore.target import create_volume, fetch_volume
 from blockstore.backup.restore.writer import apply_restore
-from blockstore.backup.volume import BackupVolume
-from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
+from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import (
     ObjectAddress,
@@ -40,7 +32,6 @@ from blockstore_cli.address import (
     resolve_destination,
 )
 from blockstore_cli.backup.restore_device import restore_device
-from blockstore_cli.backup.restore_settings import explain_quota_error, restore_quota, restore_rules
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.files.history import format_undo_command
@@ -143,9 +134,7 @@ def _find_damaged_newer_versions(repository: Repository, selected: VersionFile, 
     if at and at in (selected.name, selected.version.snapshot):
         return []
     until = parse_times(at)[-1].timestamp() if at else math.inf
-    damaged: dict[str, str] = {}
-    list(repository.versions(selected.version.name, damaged))
-    return [path for path in damaged if 0 < taken_of(path) <= until and may_be_newer(path, selected)]
+    return list_damaged_newer_versions(repository, selected, until)
 
 
 def _restore_version(
@@ -176,30 +165,19 @@ def _restore_version(
             )
         restore_device(files, selected, target, dry_run, yes, force)
         return
-    single_object = find_object(files, selected.version, address.name) if address.name else None
-    if (
-        single_object is not None
-        and target != "-"
-        and is_folder_marker(single_object.name, single_object.size)
-    ):
-        single_object = None  # The name refers to the folder, not to its marker object.
-    prefix = address.name if single_object is not None else as_folder(address.name)
-    if (
-        single_object is None
-        and next(list_backed_up_objects(files, selected.version, prefix), None) is None
-        and prefix
-    ):
+    selection = ObjectSelection(files, selected.version, address.name, accept_marker=target == "-")
+    if next(selection.list_objects(), None) is None and selection.prefix:
         raise NotFound(
             f"{address} in the backup of {format_timestamp(selected.version.taken)}", "object", address.name
         )
     if target == "-":
-        if single_object is None:
+        if selection.single_object is None:
             raise InvalidRequest("Only a single object can be restored to standard output. Use BUCKET:NAME.")
-        _restore_to_stdout(files, single_object)
+        stream_object(files, selection.single_object, sys.stdout.buffer)
     elif is_object_address(target):
-        restore_to_bucket(files, selected, address, single_object, target, dry_run, yes)
+        restore_to_bucket(selection, selected, address.bucket, target, dry_run, yes)
     else:
-        _restore_to_directory(files, selected, prefix, single_object, Path(target), dry_run)
+        _restore_to_directory(selection, Path(target), dry_run)
 
 
 def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -> VersionFile:
@@ -224,166 +202,25 @@ def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -
         raise
 
 
-# --- Restoring to standard output
-
-
-def _restore_to_stdout(repository: Repository, item: BackedUpObject) -> None:
-    """Stream the content of one backed-up object to standard output."""
-    with ThreadPoolExecutor(2) as pool:
-        for part in read_values([item.item], repository, pool):
-            if part.error is not None:
-                raise part.error
-            sys.stdout.buffer.write(part.data)
-
-
 # --- Restoring to a directory
 
 
-def _restore_to_directory(
-    repository: Repository,
-    selected: VersionFile,
-    prefix: str,
-    single_object: BackedUpObject | None,
-    target: Path,
-    dry_run: bool,
-) -> None:
-    """Restore objects as files under `target`.
-
-    Each file appears atomically. Objects whose names are not valid paths are reported and skipped.
-    """
-    version, problems = selected.version, list[tuple[str, str]]()
-    strip_prefix = (
-        prefix.rpartition("/")[0] + "/"
-        if single_object is not None and "/" in prefix
-        else ""
-        if single_object
-        else prefix
-    )
-    items = (
-        [single_object] if single_object is not None else list_backed_up_objects(repository, version, prefix)
-    )
-    total = (
-        (1, single_object.size) if single_object else (0, 0) if prefix else (version.n_keys, version.n_bytes)
-    )
-    progress = ProgressLine("restored", *total)
-
-    def files(tree: TargetDirectory | None) -> Iterator[BackedUpObject]:
-        for item in items:
-            if is_folder_marker(item.name, item.size):
-                continue
-            parts = tuple(item.name[len(strip_prefix) :].split("/"))
-            if reason := unsafe_path_reason(parts):
-                problems.append((item.name, reason))
-            elif tree is None:
-                print_result(
-                    {"name": item.name, "size": item.size},
-                    f"{escape_name(item.name)}  {format_size(item.size)}",
-                )
-                progress.advance(1, item.size)
-            else:
-                yield item
-
-    def path_of(item: BackedUpObject) -> Path:
-        return target.joinpath(*item.name[len(strip_prefix) :].split("/"))
-
+def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: bool) -> None:
+    """Restore objects as files under `target`, and report those that were skipped."""
+    progress = ProgressLine("restored", *selection.totals())
+    job = DirectoryRestore(selection, target, progress.advance)
     if dry_run:
-        for _ in files(None):
-            pass
-    else:
-        with TargetDirectory(target) as tree:
-            differing = find_differing(
-                files(tree),
-                lambda item: item.item if _has_size_and_mtime(path_of(item), item) else None,
-                lambda ranges: [_read_range(path_of(item), start, end) for item, start, end in ranges],
-                repository,
-                lambda item: progress.advance(1, item.size),
+        for item in job.list_files():
+            print_result(
+                {"name": item.name, "size": item.size}, f"{escape_name(item.name)}  {format_size(item.size)}"
             )
-            _write_files(repository, differing, tree, strip_prefix, problems, progress)
+            progress.advance(1, item.size)
+    else:
+        job.run()
     progress.end()
-    _report_and_exit(problems, f"{'Would restore' if dry_run else 'Restored'} {progress.summary()}", progress)
-
-
-def _has_size_and_mtime(path: Path, item: BackedUpObject) -> bool:
-    """Return True if the file has the object's size and modification time.
-
-    A damaged file keeps both, so the caller must still compare the contents.
-    """
-    with suppress(OSError):
-        stat_result = path.lstat()
-        return stat.S_ISREG(stat_result.st_mode) and (stat_result.st_size, stat_result.st_mtime_ns) == (
-            item.size,
-            _mtime_ns(item),
-        )
-    return False
-
-
-def _read_range(path: Path, start: int, end: int) -> bytes | None:
-    """Read a byte range of a file without following a symlink, or return None on an OS error."""
-    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
-        file.seek(start)
-        return file.read(end - start)
-    return None
-
-
-def _mtime_ns(item: BackedUpObject) -> int:
-    """Return the mtime from the object's metadata, or else the time the object was modified."""
-    recorded_ns = parse_mtime(item.metadata)
-    return int(item.modified * 1e9) if recorded_ns is None else recorded_ns
-
-
-def _write_files(
-    repository: Repository,
-    items: Iterator[BackedUpObject],
-    tree: TargetDirectory,
-    strip_prefix: str,
-    problems: list[tuple[str, str]],
-    progress: ProgressLine,
-) -> None:
-    """Restore objects as local files, adding invalid or corrupt ones to `problems`."""
-    waiting: list[BackedUpObject] = []
-
-    def queue_items() -> Iterator[object]:
-        for item in items:
-            waiting.append(item)
-            yield item.item
-
-    with ThreadPoolExecutor(3) as pool:
-        parts = read_values(queue_items(), repository, pool)  # type: ignore[arg-type]
-        for part in parts:
-            item = waiting.pop(0)
-            try:
-                _write_file(item, part, parts, tree, strip_prefix, progress)
-            except (InvalidRequest, Corrupt) as error:
-                problems.append((item.name, str(error)))
-
-
-def _write_file(
-    item: BackedUpObject,
-    part: ValuePart,
-    parts: Iterator[ValuePart],
-    tree: TargetDirectory,
-    strip_prefix: str,
-    progress: ProgressLine,
-) -> None:
-    """Write one object to a file, consuming all of its parts even if the write fails."""
-    failure: BlockStoreError | None = part.error
-    try:
-        with tree.create(tuple(item.name[len(strip_prefix) :].split("/"))) as file:
-            while True:
-                if part.error is not None:
-                    raise part.error
-                file.write(part.data)
-                progress.advance(int(part.is_last), len(part.data))
-                if part.is_last:
-                    break
-                part = next(parts)
-            file.finish(_mtime_ns(item))
-    except BlockStoreError as error:
-        failure = error
-    while failure is not None and not part.is_last:
-        part = next(parts)
-    if failure is not None:
-        raise failure
+    _report_and_exit(
+        job.problems, f"{'Would restore' if dry_run else 'Restored'} {progress.summary()}", progress
+    )
 
 
 def _report_and_exit(problems: Sequence[tuple[str, str]], summary: str, progress: ProgressLine) -> None:
@@ -404,10 +241,9 @@ def _report_and_exit(problems: Sequence[tuple[str, str]], summary: str, progress
 
 
 def restore_to_bucket(
-    repository: Repository,
+    selection: ObjectSelection,
     selected: VersionFile,
-    address: ObjectAddress,
-    single_object: BackedUpObject | None,
+    source_bucket: str,
     target: str,
     dry_run: bool,
     yes: bool,
@@ -417,44 +253,26 @@ def restore_to_bucket(
     Restoring a folder to its original location also deletes objects that are not in the backup. The bucket is
     saved in a snapshot before any object is changed or deleted.
     """
+    single_object = selection.single_object
     if single_object is not None:
-        target_address = resolve_destination(target, object_basename(single_object.name))
-        source, prefix = single_object.name, target_address.name
+        address = resolve_destination(target, object_basename(single_object.name))
+        bucket, prefix = address.bucket, address.name
     else:
-        target_address = parse_writable_address(target)
-        source, prefix = as_folder(address.name), as_folder(target_address.name)
-    is_same = single_object is None and (target_address.bucket, prefix) == (address.bucket, source)
+        address = parse_writable_address(target)
+        bucket, prefix = address.bucket, as_folder(address.name)
     with settings().open() as store:
-        views = {view.name: view for view in store.buckets()}
-        is_new = target_address.bucket not in views
-        if is_new:
+        volume = fetch_volume(store, bucket, selected.version)
+        is_new, is_whole = volume is None, not selection.prefix and not prefix
+        if volume is None:
             if dry_run:
                 print_result(
-                    {"creates": target_address.bucket},
-                    f"Would create bucket {target_address.bucket} and restore the backup into it.",
+                    {"creates": bucket}, f"Would create bucket {bucket} and restore the backup into it."
                 )
                 return
-            store.create_bucket(
-                target_address.bucket, policy=pin_stored_domain(selected.version.policy, len(store.nodes()))
-            )
-            views = {view.name: view for view in store.buckets()}
-        volume = BackupVolume(store.bridge, views[target_address.bucket])
-        is_whole = single_object is None and not source and not prefix
-        if is_new and is_whole:
-            restore_rules(volume, selected)
-
-        def list_items() -> Iterator[ListingItem]:
-            items = (
-                [single_object]
-                if single_object is not None
-                else list_backed_up_objects(repository, selected.version, source)
-            )
-            return (item.item for item in items)
-
-        plan = RestorePlan(
-            repository, selected.version, volume, list_items, source.encode(), prefix.encode(),
-            is_one=single_object is not None, delete=is_same,
-        )  # fmt: skip
+            volume = create_volume(store, bucket, selected.version)
+            if is_whole:
+                restore_rules(volume, selected, print_notice)
+        plan = selection.plan_restore(volume, prefix, is_same_bucket=bucket == source_bucket)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)
         compared.end()
@@ -464,10 +282,10 @@ def restore_to_bucket(
             f"{planned.changed:,} and remove {planned.removed:,}."
         )
         if planned.added or planned.changed:
-            warn_of_expiry(store.bucket(target_address.bucket), prefix, is_prefix=single_object is None)
+            warn_of_expiry(store.bucket(bucket), prefix, is_prefix=single_object is None)
         if dry_run or not planned:
             if is_whole:
-                restore_quota(volume, selected, is_new=is_new)  # A dry run creates no bucket.
+                restore_quota(volume, selected, print_notice, is_new=is_new)  # A dry run creates no bucket.
             print_result(
                 _restore_report(planned, ""),
                 f"{preview} Nothing was changed."
@@ -475,19 +293,18 @@ def restore_to_bucket(
                 else f"The target already matches the backup of {backup_time}.",
             )
             return
+        safety_snapshot = ""
         if planned.changed or planned.removed:
             confirm(f"{preview} Continue", yes)
-        safety_snapshot = (
-            volume.take_safety_snapshot(time.time()) if planned.changed or planned.removed else ""
-        )
+            safety_snapshot = volume.take_safety_snapshot(time.time())
         progress = ProgressLine(
             "restored", planned.added + planned.changed + planned.removed, planned.n_bytes
         )
         with explain_quota_error(volume, safety_snapshot):
-            result, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
+            result, damaged = apply_restore(plan.find_steps(), volume, selection.repository, progress.advance)
         progress.end()
         if is_whole:
-            restore_quota(volume, selected, is_new=is_new)
+            restore_quota(volume, selected, print_notice, is_new=is_new)
     for key, error in damaged:
         print_notice(f"not restored: {escape_name(key.decode(errors='backslashreplace'))}: {error}")
     text = (
@@ -497,7 +314,7 @@ def restore_to_bucket(
     if safety_snapshot:
         options = [] if single_object is not None else ["-r"]
         undo = format_undo_command(
-            ["restore", *options, str(ObjectAddress(target_address.bucket, prefix)), "--at", safety_snapshot]
+            ["restore", *options, str(ObjectAddress(bucket, prefix)), "--at", safety_snapshot]
         )
         text += (
             f"\nThe previous state is saved in snapshot @{safety_snapshot}. To undo the restore, run:\n  "

@@ -9,20 +9,18 @@ from concurrent.futures import ThreadPoolExecutor
 
 import click
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
 from blockstore.api.sync.download import copy_file_out, copy_out
 from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.repository import Repository
-from blockstore.backup.restore.tree import plan_tree_restore, reserve_inode_numbers
-from blockstore.backup.restore.writer import apply_restore
+from blockstore.backup.restore.settings import explain_quota_error, restore_quota
+from blockstore.backup.restore.target import create_volume, fetch_volume
+from blockstore.backup.restore.tree import apply_tree_restore, plan_tree_restore
 from blockstore.backup.trees import open_backup_tree
-from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, of_path
 from blockstore.formatting import escape_name, format_size
 from blockstore_cli.address import is_object_address, parse_writable_address
-from blockstore_cli.backup.restore_settings import explain_quota_error, restore_quota
 from blockstore_cli.files.skipped import describe_skipped, report_skipped
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
@@ -108,19 +106,15 @@ def _restore_to_store(
 ) -> None:
     """Restore the entire tree into the store, saving an existing tree in a snapshot first."""
     with settings().open() as store:
-        views = {view.name: view for view in store.file_trees()}
-        exists = name in views
-        if not exists:
+        volume = fetch_volume(store, name, selected.version)
+        exists = volume is not None
+        if volume is None:
             if dry_run:
                 print_result(
                     {"creates": name}, f"Would create file tree {name} and restore the backup into it."
                 )
                 return
-            store.create_file_tree(
-                name, policy=pin_stored_domain(selected.version.policy, len(store.nodes()))
-            )
-            views = {view.name: view for view in store.file_trees()}
-        volume = BackupVolume(store.bridge, views[name])
+            volume = create_volume(store, name, selected.version)
         plan = plan_tree_restore(repository, selected.version, volume)
         compared = ProgressLine("compared", 0, 0)
         planned = plan.count(compared.advance)
@@ -130,7 +124,7 @@ def _restore_to_store(
             planned.added + planned.changed + planned.removed,
         )
         if dry_run or not planned:
-            restore_quota(volume, selected, is_new=not exists)  # A dry run creates no tree.
+            restore_quota(volume, selected, print_notice, is_new=not exists)  # A dry run creates no tree.
             print_result(
                 {"changes": n_steps},
                 f"{n_steps:,} records differ from the backup of {backup_time}. Nothing was changed.",
@@ -146,10 +140,9 @@ def _restore_to_store(
             safety_snapshot = volume.take_safety_snapshot(time.time())
         progress = ProgressLine("restored", n_steps, planned.n_bytes)
         with explain_quota_error(volume, safety_snapshot):
-            reserve_inode_numbers(repository, selected.version, volume)
-            _, damaged = apply_restore(plan.find_steps(), volume, repository, progress.advance)
+            damaged = apply_tree_restore(plan, repository, selected.version, volume, progress.advance)
         progress.end()
-        restore_quota(volume, selected, is_new=not exists)
+        restore_quota(volume, selected, print_notice, is_new=not exists)
     version = selected.version
     paths = fetch_key_names(repository, version.kind, version.listings, [key for key, _ in damaged])
     for key, error in damaged:

@@ -6,7 +6,7 @@ import click
 
 import blockstore
 from blockstore.api.devices.claims import DeviceClaim, device_in_use
-from blockstore.api.devices.guards import ClaimStatus, fence_claim, fetch_claim_status, take_over_guarded
+from blockstore.api.devices.guards import ClaimStatus, fetch_claim_status, take_over_guarded
 from blockstore.api.internal import bridge_of, resources_of
 from blockstore.backup.volume import BackupVolume
 from blockstore.config import OPERATION_SECONDS
@@ -36,11 +36,6 @@ def check_claim(name: str, status: ClaimStatus, force: bool) -> str:
     if not force:
         raise device_in_use(name, DeviceClaim(status.host, status.server, status.since))
     return f"The NBD client on host {escape_name(status.host)} will lose its disk. "
-
-
-def fence_gateway(volume: BackupVolume, force: bool) -> None:
-    """Refuse a device that is in use or, with `force`, fence its gateway."""
-    volume.run(lambda session: fence_claim(session, OPERATION_SECONDS, force=force))
 
 
 def open_unclaimed(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from blockstore.backup.histories import VersionFile
@@ -15,11 +15,13 @@ from blockstore.backup.volume_settings import (
     restore_volume_setting,
 )
 from blockstore.errors import BlockStoreError, QuotaExceeded
-from blockstore_cli.output import print_notice
+
+Notify = Callable[[str], None]
+"""Receives a notice for the operator."""
 
 
 def restore_volume_settings(
-    volume: BackupVolume, selected: VersionFile, only: str | None = None
+    volume: BackupVolume, selected: VersionFile, notify: Notify, only: str | None = None
 ) -> dict[str, BlockStoreError]:
     """Give a volume the settings of a backup version, or `only` one. Return the errors by setting."""
     name, errors = volume.view.name, dict[str, BlockStoreError]()
@@ -29,31 +31,31 @@ def restore_volume_settings(
         try:
             restore_volume_setting(volume, setting, value)
         except BlockStoreError as error:
-            print_notice(f"The {setting} setting of {name} was not restored: {error}")
+            notify(f"The {setting} setting of {name} was not restored: {error}")
             errors[setting] = error
             continue
         if is_restored_disabled(setting):
-            print_notice(
+            notify(
                 f"The expiry rules of {name} were restored but are disabled, so that they cannot delete "
                 f"restored objects. Review them with `blockstore bucket rules {name}`, then add --confirm."
             )
     return errors
 
 
-def restore_rules(volume: BackupVolume, selected: VersionFile) -> None:
+def restore_rules(volume: BackupVolume, selected: VersionFile, notify: Notify) -> None:
     """Give a new bucket its disabled rules. They precede the data, so an interruption cannot lose them."""
-    restore_volume_settings(volume, selected, RULES)
+    restore_volume_settings(volume, selected, notify, RULES)
 
 
-def restore_quota(volume: BackupVolume, selected: VersionFile, *, is_new: bool) -> None:
+def restore_quota(volume: BackupVolume, selected: VersionFile, notify: Notify, *, is_new: bool) -> None:
     """Give a new volume its quota, after its data, which may exceed it. An existing volume keeps its own.
 
     A resumed restore finds an existing volume, so a quota that is missing there is reported.
     """
     if is_new:
-        restore_volume_settings(volume, selected, QUOTA)
+        restore_volume_settings(volume, selected, notify, QUOTA)
     elif QUOTA in selected.version.volume_settings and fetch_quota(volume) is None:
-        print_notice(
+        notify(
             f"The backup has a quota, but {volume.view.name} already existed and has none. To set one, run "
             f"`{_format_quota_command(volume, 'bytes')}`."
         )

@@ -6,13 +6,12 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from blockstore.api.blocking import Store
 from blockstore.backup.histories import VersionFile
+from blockstore.backup.restore.settings import Notify, restore_volume_settings
+from blockstore.backup.restore.target import RestoreTarget
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import is_restored_disabled
 from blockstore.errors import BlockStoreError
-from blockstore_cli.backup.restore_settings import restore_volume_settings
-from blockstore_cli.output import print_notice
 
 
 @dataclass(slots=True)
@@ -25,7 +24,9 @@ class RestoredSettings:
     exit_code: int = 0  # that of the last failure
 
 
-def restore_settings(store: Store, versions: Mapping[str, VersionFile]) -> RestoredSettings:
+def restore_settings(
+    store: RestoreTarget, versions: Mapping[str, VersionFile], notify: Notify
+) -> RestoredSettings:
     """Restore the settings of the volumes that exist. Those that can publish or delete data are disabled."""
     result = RestoredSettings()
     for view in store.buckets():
@@ -34,17 +35,17 @@ def restore_settings(store: Store, versions: Mapping[str, VersionFile]) -> Resto
             try:
                 is_disabled = BackupVolume(store.bridge, view).restore_setting(setting)
             except BlockStoreError as error:
-                print_notice(f"The {setting.name} setting of {view.name} was not restored: {error}")
+                notify(f"The {setting.name} setting of {view.name} was not restored: {error}")
                 result.failed.setdefault(view.name, []).append(setting.name)
                 result.exit_code = error.exit_code
                 continue
             if is_disabled:
-                print_notice(_describe_disabled(view.name, setting.name, setting.value))
+                notify(_describe_disabled(view.name, setting.name, setting.value))
                 result.disabled.setdefault(view.name, []).append(setting.name)
     for view in (*store.buckets(), *store.file_trees()):
         if view.name not in versions or not (version := versions[view.name].version).volume_settings:
             continue
-        errors = restore_volume_settings(BackupVolume(store.bridge, view), versions[view.name])
+        errors = restore_volume_settings(BackupVolume(store.bridge, view), versions[view.name], notify)
         for name, refusal in errors.items():
             result.failed.setdefault(view.name, []).append(name)
             result.exit_code = refusal.exit_code

@@ -1,0 +1,130 @@
+"""Restoring the objects of a bucket as files in a local directory."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+
+from blockstore.api.sync.file_comparison import parse_mtime
+from blockstore.api.sync.local_target import TargetDirectory, is_folder_marker, unsafe_path_reason
+from blockstore.backup.compare import find_differing
+from blockstore.backup.listing import ListingItem
+from blockstore.backup.objects import BackedUpObject
+from blockstore.backup.pack_reader import ValuePart, read_values
+from blockstore.backup.restore.bucket import ObjectSelection
+from blockstore.backup.restore.plan import OnStep
+from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
+
+
+class DirectoryRestore:
+    """Restores objects as files under `target`. Each file appears atomically.
+
+    Objects that are corrupt or whose names are not valid paths are skipped, and listed in `problems`.
+    """
+
+    def __init__(self, selection: ObjectSelection, target: Path, on_progress: OnStep) -> None:
+        self._selection, self._target, self._on_progress = selection, target, on_progress
+        self._folder_length = selection.prefix.rfind("/") + 1
+        self.problems: list[tuple[str, str]] = []  # the name and the reason
+
+    def list_files(self) -> Iterator[BackedUpObject]:
+        """Yield the objects that can become files."""
+        for item in self._selection.list_objects():
+            if is_folder_marker(item.name, item.size):
+                continue
+            if reason := unsafe_path_reason(self._components_of(item)):
+                self.problems.append((item.name, reason))
+            else:
+                yield item
+
+    def run(self) -> None:
+        """Write the files that are missing or differ from the backup."""
+
+        def path_of(item: BackedUpObject) -> Path:
+            return self._target.joinpath(*self._components_of(item))
+
+        with TargetDirectory(self._target) as directory:
+            differing = find_differing(
+                self.list_files(),
+                lambda item: item.item if _has_size_and_mtime(path_of(item), item) else None,
+                lambda ranges: [_read_range(path_of(item), start, end) for item, start, end in ranges],
+                self._selection.repository,
+                lambda item: self._on_progress(1, item.size),
+            )
+            self._write_files(differing, directory)
+
+    def _components_of(self, item: BackedUpObject) -> tuple[str, ...]:
+        return tuple(item.name[self._folder_length :].split("/"))
+
+    def _write_files(self, items: Iterator[BackedUpObject], directory: TargetDirectory) -> None:
+        """Restore objects as local files, adding invalid or corrupt ones to `problems`."""
+        waiting: list[BackedUpObject] = []
+
+        def queue_items() -> Iterator[ListingItem]:
+            for item in items:
+                waiting.append(item)
+                yield item.item
+
+        with ThreadPoolExecutor(3) as pool:
+            parts = read_values(queue_items(), self._selection.repository, pool)
+            for part in parts:
+                item = waiting.pop(0)
+                try:
+                    self._write_file(item, part, parts, directory)
+                except (InvalidRequest, Corrupt) as error:
+                    self.problems.append((item.name, str(error)))
+
+    def _write_file(
+        self, item: BackedUpObject, part: ValuePart, parts: Iterator[ValuePart], directory: TargetDirectory
+    ) -> None:
+        """Write one object to a file, consuming all of its parts even if the write fails."""
+        failure: BlockStoreError | None = part.error
+        try:
+            with directory.create(self._components_of(item)) as file:
+                while True:
+                    if part.error is not None:
+                        raise part.error
+                    file.write(part.data)
+                    self._on_progress(int(part.is_last), len(part.data))
+                    if part.is_last:
+                        break
+                    part = next(parts)
+                file.finish(_mtime_ns(item))
+        except BlockStoreError as error:
+            failure = error
+        while failure is not None and not part.is_last:
+            part = next(parts)
+        if failure is not None:
+            raise failure
+
+
+def _has_size_and_mtime(path: Path, item: BackedUpObject) -> bool:
+    """Return True if the file has the object's size and modification time.
+
+    A damaged file keeps both, so the caller must still compare the contents.
+    """
+    with suppress(OSError):
+        stat_result = path.lstat()
+        return stat.S_ISREG(stat_result.st_mode) and (stat_result.st_size, stat_result.st_mtime_ns) == (
+            item.size,
+            _mtime_ns(item),
+        )
+    return False
+
+
+def _read_range(path: Path, start: int, end: int) -> bytes | None:
+    """Read a byte range of a file without following a symlink, or return None on an OS error."""
+    with suppress(OSError), open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW), "rb") as file:
+        file.seek(start)
+        return file.read(end - start)
+    return None
+
+
+def _mtime_ns(item: BackedUpObject) -> int:
+    """Return the mtime from the object's metadata, or else the time the object was modified."""
+    recorded_ns = parse_mtime(item.metadata)
+    return int(item.modified * 1e9) if recorded_ns is None else recorded_ns

@@ -1,0 +1,57 @@
+"""Finding and creating the volumes that a restore writes to."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.api.blocking_device import BlockDevice
+from blockstore.backup.store_backup import BackupSource
+from blockstore.backup.volume import BackupVolume
+from blockstore.codec.files.backup_file import VersionRecord
+from blockstore.codec.messages import VolumeView
+
+
+class RestoreTarget(BackupSource, Protocol):
+    """The methods of the blocking `Store` that a restore uses."""
+
+    def nodes(self) -> Sequence[object]: ...
+    def create_bucket(self, name: str, *, policy: str) -> object: ...
+    def create_file_tree(self, name: str, *, policy: str) -> object: ...
+    def create_block_device(self, name: str, size: int, *, policy: str) -> BlockDevice: ...
+    def set_schedule(self, name: str, keep: str, *, at: str, zone: str) -> object: ...
+
+
+def fetch_volume_views(store: RestoreTarget) -> tuple[VolumeView, ...]:
+    """Fetch the views of all buckets, file trees and block devices."""
+    return (*store.buckets(), *store.file_trees(), *store.block_devices())
+
+
+def _fetch_by_name(store: RestoreTarget, kind: str) -> dict[str, VolumeView]:
+    """Fetch the views of the volumes of one kind, by name."""
+    list_views = {"bucket": store.buckets, "tree": store.file_trees}.get(kind, store.block_devices)
+    return {view.name: view for view in list_views()}
+
+
+def fetch_volume(store: RestoreTarget, name: str, version: VersionRecord) -> BackupVolume | None:
+    """Fetch the volume with this name and the version's kind, or None."""
+    view = _fetch_by_name(store, version.kind).get(name)
+    return None if view is None else BackupVolume(store.bridge, view)
+
+
+def create_volume(store: RestoreTarget, name: str, version: VersionRecord) -> BackupVolume:
+    """Create an empty bucket or file tree with the version's kind and storage policy."""
+    create = store.create_bucket if version.kind == "bucket" else store.create_file_tree
+    create(name, policy=pin_stored_domain(version.policy, len(store.nodes())))
+    return BackupVolume(store.bridge, _fetch_by_name(store, version.kind)[name])
+
+
+def create_device(
+    store: RestoreTarget, name: str, version: VersionRecord, n_bytes: int
+) -> tuple[BackupVolume, BlockDevice]:
+    """Create an empty block device with the version's storage policy, and open it for writing."""
+    device = store.create_block_device(
+        name, n_bytes, policy=pin_stored_domain(version.policy, len(store.nodes()))
+    )
+    return BackupVolume(store.bridge, _fetch_by_name(store, version.kind)[name]), device
