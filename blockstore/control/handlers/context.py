@@ -81,7 +81,7 @@ class ClusterObserver(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CallContext:
-    """This node's replica of the control plane state, its network, its clock and its observations of peers."""
+    """This node's replica of the control plane state, its network and clock, and its view of its peers."""
 
     replica: Replica
     network: Network
