@@ -11,7 +11,7 @@ from contextlib import contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from typing import Protocol
 
-from blockstore.api.bridge import Bridge
+from blockstore.api.internal import BlockingHandle, bridge_of
 from blockstore.api.shared_bridge import SharedBridge
 from blockstore.api.volumes.volume_backup import VolumeBackup
 from blockstore.backup.histories import (
@@ -56,11 +56,9 @@ NICENESS = 10
 """A higher value would starve the backup on a machine that is always busy."""
 
 
-class BackupSource(Protocol):
+class BackupSource(BlockingHandle, Protocol):
     """The methods of the blocking `Store` that a backup uses."""
 
-    @property
-    def bridge(self) -> Bridge: ...
     def buckets(self) -> list[VolumeView]: ...
     def block_devices(self) -> list[VolumeView]: ...
     def file_trees(self) -> list[VolumeView]: ...
@@ -68,7 +66,7 @@ class BackupSource(Protocol):
     def credentials(self) -> list[CredentialView]: ...
     def schedules(self) -> list[ScheduleView]: ...
     def backup_schedules(self) -> list[BackupScheduleView]: ...
-    def note_backup(self, volume: VolumeId, repository: str, taken: float) -> None: ...
+    def _note_backup(self, volume: VolumeId, repository: str, taken: float) -> None: ...
 
 
 def lower_priority() -> None:
@@ -84,7 +82,8 @@ def reserve_cpu_for_clients(store: BackupSource) -> Iterator[None]:
     store itself, because the store then usually has no other clients.
     """
     processors = os.sched_getaffinity(0)
-    is_alone = isinstance(store.bridge, SharedBridge) and store.bridge.has_node
+    bridge = bridge_of(store)
+    is_alone = isinstance(bridge, SharedBridge) and bridge.has_node
     if is_alone or len(processors) == 1:
         yield
         return
@@ -150,7 +149,7 @@ def _report_damage(
     for history in fetch_affected(repository, packs):
         name, location = history.name, repository.files
         error = Corrupt(f"The newest backup of {name!r}", "it refers to a pack file that failed its checksum")
-        if name in views and BackupVolume(store.bridge, views[name]).cluster in history.clusters:
+        if name in views and BackupVolume(bridge_of(store), views[name]).cluster in history.clusters:
             error.next_step = (
                 f"Run `blockstore backup run {location} {name}` to back up the damaged data again."
             )
@@ -191,8 +190,8 @@ def _run_pass(
             if name not in views:
                 raise NotFound(f"volume {name!r}", "volume", name)
         if selected:
-            check_may_back_up(store.bridge, views[selected[0]])
-        volumes = {name: BackupVolume(store.bridge, views[name]) for name in selected}
+            check_may_back_up(bridge_of(store), views[selected[0]])
+        volumes = {name: BackupVolume(bridge_of(store), views[name]) for name in selected}
         failed: dict[str, BlockStoreError] = {}
         snapshot_names = set[str]()
         for name, volume in volumes.items() if len(volumes) > 1 else ():
@@ -224,7 +223,7 @@ def _run_pass(
                 follows += [
                     entry for entry in version.follows if entry.taken == math.inf and entry not in follows
                 ]
-                store.note_backup(views[name].volume, str(repository.files), version.taken)
+                store._note_backup(views[name].volume, str(repository.files), version.taken)
             except BlockStoreError as error:  # only the status is stale; the version exists
                 log.info("backup_status_update_failed volume=%s why=%s", name, error)
             yield name, result
@@ -356,7 +355,7 @@ def _snapshot_all(
     if len(volumes) < 2:
         return {}
     try:
-        snapshots = snapshot_volumes(store.bridge, [volume.view for volume in volumes.values()], name)
+        snapshots = snapshot_volumes(bridge_of(store), [volume.view for volume in volumes.values()], name)
     except BlockStoreError as error:
         log.warning("consistent_snapshot_failed why=%s", error)
         return {}
@@ -371,7 +370,7 @@ def select_own_versions(found: Iterable[VersionFile], store: BackupSource) -> li
     views = (*store.buckets(), *store.block_devices(), *store.file_trees())
     if not views:
         return []
-    cluster = BackupVolume(store.bridge, views[0]).cluster
+    cluster = BackupVolume(bridge_of(store), views[0]).cluster
     all_histories = group_histories(found)
     is_alone = all(history.clusters[0] in ("", cluster) for history in all_histories)
     return [

@@ -9,6 +9,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from typing import Any, TypeVar
 
 from blockstore.api.bridge import Bridge
+from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.batch_read import RemoteRead
 from blockstore.client.bucket_settings import fetch_bucket_settings, set_bucket_setting
@@ -55,7 +56,7 @@ class BackupVolume:
 
         def patient(store: Store) -> Coroutine[Any, Any, T]:
             """Open the session, allow its local reads to block, and return the coroutine of `work`."""
-            session = store.session(view.name, view.kind, view.volume)
+            session = resources_of(store).find_session(view)
             if session.cluster.near is not None:
                 session.cluster.near.allow_blocking()
             return work(session)
@@ -228,7 +229,7 @@ def check_may_back_up(bridge: Bridge, view: VolumeView) -> None:
     """Raise PermissionDenied for the role `edit`, which would leave a snapshot behind on every run."""
 
     async def fetch_role(store: Store) -> str:
-        cluster = store.session(view.name, view.kind, view.volume).cluster
+        cluster = resources_of(store).find_session(view).cluster
         deadline = cluster.caller.now() + OPERATION_SECONDS
         return (await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)).role
 
@@ -243,7 +244,7 @@ def snapshot_volumes(bridge: Bridge, views: Sequence[VolumeView], name: str) -> 
     """Take a consistent snapshot called `name` across all the volumes."""
     return bridge.run(
         lambda store: take_group_snapshot(
-            [store.session(view.name, view.kind, view.volume) for view in views], name, OPERATION_SECONDS
+            [resources_of(store).find_session(view) for view in views], name, OPERATION_SECONDS
         )
     )
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from blockstore.api.devices.guards import check_unclaimed
+from blockstore.api.internal import bridge_of
 from blockstore.backup.archive.location import check_location
 from blockstore.backup.archive.names import ID_BYTES, make_backup_name, select_named
 from blockstore.backup.archive.records import (
@@ -95,7 +96,7 @@ def open_source(store: ArchiveSource, name: str) -> BackupVolume:
     view = fetch_volume_view(store, name)
     if view is None:
         raise NotFound(f"volume {name!r}", "volume", name)
-    volume = BackupVolume(store.bridge, view)
+    volume = BackupVolume(bridge_of(store), view)
     volume.run(_check_unused)
     _fetch_named_snapshots(volume)
     return volume
@@ -149,7 +150,7 @@ def create_archive(
         backup_name = make_backup_name(view.name, secrets.token_bytes(ID_BYTES))
         location = locate(repository), repository.ident
         archive = ArchiveView(view.name, view.kind, "archiving", *location, backup_name, view.volume)
-        archive = change_record(store.bridge, "begin", archive)
+        archive = change_record(bridge_of(store), "begin", archive)
     if (archive.state, archive.volume) != ("archiving", view.volume):
         error = PreconditionFailed(f"An earlier archive of {view.name!r} is still listed ({archive.state}).")
         error.next_step = "Check it with `blockstore archive list`."
@@ -165,7 +166,7 @@ def create_archive(
             else f"Run the command again to resume, or cancel with {cancel}."
         )
         raise
-    return change_record(store.bridge, "commit", completed)
+    return change_record(bridge_of(store), "commit", completed)
 
 
 def _store_and_verify(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+from blockstore.api.internal import bridge_of
 from blockstore.backup.archive.records import ArchiveSource, locate
 from blockstore.backup.repository import Repository
 from blockstore.codec.messages import VolumeView
@@ -17,7 +18,7 @@ def check_location(store: ArchiveSource, view: VolumeView, repository: Repositor
     if "://" in location:
         return
     path = os.path.realpath(location)
-    for directory in map(os.path.realpath, getattr(store.bridge, "directories", ())):
+    for directory in map(os.path.realpath, getattr(bridge_of(store), "directories", ())):
         if os.path.commonpath((path, directory)) == directory:
             raise _refusal(f"The repository {location} is inside the store's directory {directory}.")
     if view.kind == "tree" and mounted_tree_name(path) == view.name:

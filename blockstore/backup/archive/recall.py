@@ -13,6 +13,7 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
+from blockstore.api.internal import bridge_of, resources_of
 from blockstore.api.store import Store
 from blockstore.backup.archive.records import (
     ArchiveSource,
@@ -43,6 +44,7 @@ from blockstore.errors import (
     PermissionDenied,
     data_of,
 )
+from blockstore.ids import BY_NAME
 
 
 def recall_archive(
@@ -61,7 +63,7 @@ def recall_archive(
             f"Cannot recall {archive.name!r} because `blockstore archive {command}` has not finished."
         )
     manifest = _read_manifest(archive, repository)
-    if QUOTA in manifest.volume_settings and store.bridge.run(_fetch_client_role) in ("write", "edit"):
+    if QUOTA in manifest.volume_settings and bridge_of(store).run(_fetch_client_role) in ("write", "edit"):
         raise PermissionDenied(f"{archive.name!r} has a quota, so recalling it requires the role admin.")
     schedule = manifest.schedule
     settings = RecallSettings(
@@ -70,17 +72,17 @@ def recall_archive(
     )  # fmt: skip
     relocated = replace(archive, repository=locate(repository))
     try:
-        started = change_record(store.bridge, "recall", relocated, settings)
+        started = change_record(bridge_of(store), "recall", relocated, settings)
     except AlreadyExists as error:
         error.next_step = "Recall the archive under another name with --as NAME (in Python, `to=`)."
         raise
     try:
-        volume = BackupVolume(store.bridge, _fetch_staging_view(store, started))
+        volume = BackupVolume(bridge_of(store), _fetch_staging_view(store, started))
         _restore(volume, repository, manifest, on_stage("recalled"))
     except BlockStoreError as error:
         error.next_step = "The archive is unchanged. Remove the cause, and run the recall again."
         raise
-    change_record(store.bridge, "open", started, settings)
+    change_record(bridge_of(store), "open", started, settings)
     return manifest
 
 
@@ -98,14 +100,18 @@ def _read_manifest(archive: ArchiveView, repository: Repository) -> ArchiveManif
 
 
 async def _fetch_client_role(store: Store) -> str:
-    cluster = store.cluster_session()
+    cluster = resources_of(store).cluster
     deadline = cluster.caller.now() + OPERATION_SECONDS
     return (await cluster.retry(lambda: cluster.fetch_view("", deadline), deadline)).role
 
 
 def _fetch_staging_view(source: ArchiveSource, archive: ArchiveView) -> VolumeView:
     name = staging_name(archive.volume)
-    return source.bridge.run(lambda store: store.session(name, archive.kind).fetch_view(OPERATION_SECONDS))
+    return bridge_of(source).run(
+        lambda store: (
+            resources_of(store).volumes.of(name, archive.kind, BY_NAME).fetch_view(OPERATION_SECONDS)
+        )
+    )
 
 
 def _restore(

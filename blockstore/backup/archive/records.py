@@ -9,6 +9,7 @@ from functools import partial
 from typing import Protocol
 
 from blockstore.api.bridge import Bridge
+from blockstore.api.internal import bridge_of, resources_of
 from blockstore.backup.repository import Repository
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.store_backup import BackupSource
@@ -97,7 +98,7 @@ def change_record(
     """Apply an action of `control/archives.py`, and return the new record, or the last one if removed."""
     updated = bridge.run(
         lambda store: archive_control.change_archive(
-            store.cluster_session(), action, archive, OPERATION_SECONDS, recall
+            resources_of(store).cluster, action, archive, OPERATION_SECONDS, recall
         )
     )
     if updated is None and action != "remove":
@@ -108,13 +109,17 @@ def change_record(
 def store_check(bridge: Bridge, check: ArchiveCheck, *, relocates: bool = False) -> None:
     """Store the result of a manual check."""
     build = partial(RecordArchiveCheck, check, relocates=relocates)
-    bridge.run(lambda store: archive_control.change_checks(store.cluster_session(), build, OPERATION_SECONDS))
+    bridge.run(
+        lambda store: archive_control.change_checks(resources_of(store).cluster, build, OPERATION_SECONDS)
+    )
 
 
 def store_access(bridge: Bridge, location: str, node: int, secret: str, variables: Mapping[str, str]) -> None:
     """Store the secrets for a repository's scheduled checks, or remove them if `secret` is empty."""
     build = partial(SetArchiveAccess, location, NodeId(node), secret, tuple(variables.items()))
-    bridge.run(lambda store: archive_control.change_checks(store.cluster_session(), build, OPERATION_SECONDS))
+    bridge.run(
+        lambda store: archive_control.change_checks(resources_of(store).cluster, build, OPERATION_SECONDS)
+    )
 
 
 def _missing(name: str) -> NotFound:
@@ -157,7 +162,7 @@ def attach_archives(
             continue
         known.add(archive.backup_name)
         try:
-            attached.append(change_record(store.bridge, "attach", archive))
+            attached.append(change_record(bridge_of(store), "attach", archive))
         except AlreadyExists:
             problems[path] = f"{archive.backup_name} was skipped because another archive has its name."
     return attached
@@ -171,14 +176,14 @@ def forget_archive(store: ArchiveSource, archive: ArchiveView, repository: Repos
     """
     if repository is not None:
         check_repository(archive, repository)
-    archive = change_record(store.bridge, "forget", archive)  # From here on, it cannot be committed.
+    archive = change_record(bridge_of(store), "forget", archive)  # From here on, it cannot be committed.
     view = fetch_volume_view(store, archive.name)
     if view is not None and view.volume == archive.volume:
-        release_volume(BackupVolume(store.bridge, view), archive)
+        release_volume(BackupVolume(bridge_of(store), view), archive)
     if repository is not None:
         repository.delete_archive(archive.backup_name)
     with suppress(NotFound):  # A concurrent command has removed it.
-        change_record(store.bridge, "remove", archive)
+        change_record(bridge_of(store), "remove", archive)
 
 
 def release_volume(volume: BackupVolume, archive: ArchiveView) -> None:

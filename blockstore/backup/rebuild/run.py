@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from blockstore.api.admin.stored_policy import list_fallback_policies
+from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan
 from blockstore.backup.repository import Repository
@@ -96,7 +97,7 @@ def record_successor(store: RestoreTarget, files: Repository, plan: RebuildPlan,
     """Record this store as the successor of the lost one, so that both share one backup history."""
     for view in fetch_volume_views(store)[:1]:
         try:
-            files.put_successor(BackupVolume(store.bridge, view).cluster, plan.successor)
+            files.put_successor(BackupVolume(bridge_of(store), view).cluster, plan.successor)
         except BlockStoreError as error:  # Restoring from a read-only repository must still succeed.
             notify(
                 "Could not record in the repository that this store replaces the lost one. Its backups "

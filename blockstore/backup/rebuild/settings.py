@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.restore.settings import Notify, restore_volume_settings
 from blockstore.backup.restore.target import RestoreTarget
@@ -33,7 +34,7 @@ def restore_settings(
         settings = versions[view.name].version.settings if view.name in versions else ()
         for setting in settings:
             try:
-                is_disabled = BackupVolume(store.bridge, view).restore_setting(setting)
+                is_disabled = BackupVolume(bridge_of(store), view).restore_setting(setting)
             except BlockStoreError as error:
                 notify(f"The {setting.name} setting of {view.name} was not restored: {error}")
                 result.failed.setdefault(view.name, []).append(setting.name)
@@ -45,7 +46,7 @@ def restore_settings(
     for view in (*store.buckets(), *store.file_trees()):
         if view.name not in versions or not (version := versions[view.name].version).volume_settings:
             continue
-        errors = restore_volume_settings(BackupVolume(store.bridge, view), versions[view.name], notify)
+        errors = restore_volume_settings(BackupVolume(bridge_of(store), view), versions[view.name], notify)
         for name, refusal in errors.items():
             result.failed.setdefault(view.name, []).append(name)
             result.exit_code = refusal.exit_code

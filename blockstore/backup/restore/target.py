@@ -7,6 +7,7 @@ from typing import Protocol
 
 from blockstore.api.admin.stored_policy import pin_stored_domain
 from blockstore.api.blocking_device import BlockDevice
+from blockstore.api.internal import bridge_of
 from blockstore.backup.store_backup import BackupSource
 from blockstore.backup.volume import BackupVolume
 from blockstore.codec.files.backup_file import VersionRecord
@@ -37,14 +38,14 @@ def _fetch_by_name(store: RestoreTarget, kind: str) -> dict[str, VolumeView]:
 def fetch_volume(store: RestoreTarget, name: str, version: VersionRecord) -> BackupVolume | None:
     """Fetch the volume with this name and the version's kind, or None."""
     view = _fetch_by_name(store, version.kind).get(name)
-    return None if view is None else BackupVolume(store.bridge, view)
+    return None if view is None else BackupVolume(bridge_of(store), view)
 
 
 def create_volume(store: RestoreTarget, name: str, version: VersionRecord) -> BackupVolume:
     """Create an empty bucket or file tree with the version's kind and storage policy."""
     create = store.create_bucket if version.kind == "bucket" else store.create_file_tree
     create(name, policy=pin_stored_domain(version.policy, len(store.nodes())))
-    return BackupVolume(store.bridge, _fetch_by_name(store, version.kind)[name])
+    return BackupVolume(bridge_of(store), _fetch_by_name(store, version.kind)[name])
 
 
 def create_device(
@@ -54,4 +55,4 @@ def create_device(
     device = store.create_block_device(
         name, n_bytes, policy=pin_stored_domain(version.policy, len(store.nodes()))
     )
-    return BackupVolume(store.bridge, _fetch_by_name(store, version.kind)[name]), device
+    return BackupVolume(bridge_of(store), _fetch_by_name(store, version.kind)[name]), device

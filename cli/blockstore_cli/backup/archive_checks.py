@@ -12,6 +12,7 @@ import click
 from msgspec.structs import replace
 
 from blockstore import ArchiveView
+from blockstore.api.internal import bridge_of
 from blockstore.backup.archive import records
 from blockstore.backup.archive.check import ArchiveChecker, build_check
 from blockstore.backup.repository import Repository
@@ -71,7 +72,7 @@ def check(names: tuple[str, ...], read_data: bool, repository: str | None, key_f
                 result = build_check(archive, "missing" if is_gone else "unchecked", str(error))
                 exit_code = exit_code or error.exit_code
             if result.outcome != "unchecked":
-                records.store_check(store.bridge, result, relocates=bool(repository))
+                records.store_check(bridge_of(store), result, relocates=bool(repository))
             if result.outcome in ("missing", "damaged"):
                 exit_code = Corrupt.exit_code
             reports.append({"name": result.name, "outcome": result.outcome, "detail": result.detail})
@@ -94,7 +95,7 @@ def record_verification(files: Repository, damaged: Mapping[str, str], read_data
         with settings().open() as store:
             for archive in filter(_is_complete, store.archives()):
                 if (archive.repository, archive.repository_id) == (records.locate(files), files.ident):
-                    records.store_check(store.bridge, checker.check(archive))
+                    records.store_check(bridge_of(store), checker.check(archive))
     except BlockStoreError as error:
         print_notice(f"The check of this repository's archives was not recorded in a store: {error}")
 
@@ -131,7 +132,7 @@ def watch(repository: str, node: int, key_file: Path | None) -> None:
         slot, secret = f"{WATCH_KEY_PREFIX}{secrets.token_hex(4)}", secrets.token_urlsafe(32)
         files.add_key_slot(slot, secret)
         try:
-            records.store_access(store.bridge, location, node, secret, variables)
+            records.store_access(bridge_of(store), location, node, secret, variables)
         except (
             InvalidRequest,
             NotFound,
@@ -151,7 +152,7 @@ def unwatch(repository: str) -> None:
     """Remove the key and credentials that `archive watch` stored."""
     location = _normalize(repository)
     with settings().open() as store:
-        records.store_access(store.bridge, location, 0, "", {})
+        records.store_access(bridge_of(store), location, 0, "", {})
     print_result({"repository": location}, f"Removed the stored key for {location}.")
     print_notice(
         f"To revoke it, remove the key named {WATCH_KEY_PREFIX}… with `blockstore backup key remove`."

@@ -7,6 +7,7 @@ from random import Random
 
 import click
 
+from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import EARLY, group_histories, matches_cluster, newest_of
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.mirror import copy_repository
@@ -482,7 +483,7 @@ def drill_versions(repository: str, names: tuple[str, ...], n_values: int, key_f
         for name in names or sorted({entry.version.name for entry in files.versions("", {})} & views.keys()):
             if name not in views:
                 raise NotFound(f"volume {name!r}", "volume", name)
-            volume = BackupVolume(store.bridge, views[name])
+            volume = BackupVolume(bridge_of(store), views[name])
             newest = newest_of(files.versions(name, {}), name, volume.cluster)
             progress = ProgressLine(f"{name}: compared", n_values, 0)
             result = drill(volume, files, newest, n_values, Random(), progress.advance)

@@ -10,6 +10,7 @@ from pathlib import Path
 import click
 
 from blockstore.api.blocking import Store
+from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.rebuild.run import VolumeRebuilder, record_successor, restore_snapshot_schedules
@@ -76,7 +77,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         for view in store.block_devices():  # Refuse before the first volume is overwritten.
             if view.name in plan.volumes:
                 with suppress(Corrupt):  # The volume's restore reports that, and the others continue.
-                    check_claim(view.name, fetch_status(BackupVolume(store.bridge, view)), force)
+                    check_claim(view.name, fetch_status(BackupVolume(bridge_of(store), view)), force)
     rebuilder = VolumeRebuilder(
         settings().open,
         lambda version, is_retry: _restore_volume(files, version, yes or is_retry, force),
