@@ -93,7 +93,7 @@ if TYPE_CHECKING:
 
 _install_finder()
 
-_PLACES = {
+_EXPORT_MODULES = {
     "aio": "blockstore.aio",
     # Not in `__all__`, because `import *` would shadow the standard library's module.
     "asyncio": "blockstore.asyncio",
@@ -270,7 +270,7 @@ if not TYPE_CHECKING:  # A type checker that sees a module's __getattr__ accepts
 
     def __getattr__(name: str) -> object:
         """Import names on first use, because importing everything delays every command by 0.1 s."""
-        module_name = _PLACES.get(name)
+        module_name = _EXPORT_MODULES.get(name)
         if module_name is None:
             raise AttributeError(f"module 'blockstore' has no attribute {name!r}")
         module = importlib.import_module(module_name)

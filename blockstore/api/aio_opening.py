@@ -106,30 +106,32 @@ StoreTarget = ClusterLocation | SharedDirectory
 StoreOpener = Callable[[StoreTarget, TimeLimit], AbstractAsyncContextManager[StoreResources]]
 
 
-def open_with_trio(place: StoreTarget, timeout: TimeLimit) -> AbstractAsyncContextManager[StoreResources]:
+def open_with_trio(location: StoreTarget, timeout: TimeLimit) -> AbstractAsyncContextManager[StoreResources]:
     """Return a context manager that opens the store under trio."""
     if is_under_asyncio():
         raise InvalidRequest(
             "blockstore.aio requires trio, but this program is running under asyncio. Use "
             "blockstore.asyncio, which has the same API."
         )
-    if isinstance(place, ClusterLocation):
-        return open_connected(place, timeout)
+    if isinstance(location, ClusterLocation):
+        return open_connected(location, timeout)
     from blockstore.api.shared_opening import open_shared  # Imports trio, which cluster clients may not need.
 
-    return open_shared(place, timeout)
+    return open_shared(location, timeout)
 
 
 class DeferredOpen(AbstractAsyncContextManager[StoreResources]):
     """A store location that is opened only when the context manager is entered."""
 
-    def __init__(self, place: StoreTarget, timeout: TimeLimit, opener: StoreOpener = open_with_trio) -> None:
-        self.place, self.timeout = place, timeout
+    def __init__(
+        self, location: StoreTarget, timeout: TimeLimit, opener: StoreOpener = open_with_trio
+    ) -> None:
+        self.location, self.timeout = location, timeout
         self._opener = opener
         self._entered: AbstractAsyncContextManager[StoreResources] | None = None
 
     async def __aenter__(self) -> StoreResources:
-        self._entered = self._opener(self.place, self.timeout)
+        self._entered = self._opener(self.location, self.timeout)
         return await self._entered.__aenter__()
 
     async def __aexit__(

@@ -67,8 +67,8 @@ class DatasetBuilder:
             # Each worker uses one thread. Every thread is a separate client and would have to discover the
             # files of local nodes again.
             begin = partial(Samples, names, start=0, prefetch=self.prefetch, read=selection.read, n_threads=1)
-            place = rank_from_arguments(self.rank, self.world_size)
-            dataset = SampleStream(identity, len(names), begin, self.equal, place)
+            rank_and_size = rank_from_arguments(self.rank, self.world_size)
+            dataset = SampleStream(identity, len(names), begin, self.equal, rank_and_size)
             dataset.names = names
         dataset._source, dataset.class_to_idx = selection, selection.class_to_idx
         return dataset

@@ -85,11 +85,11 @@ def _is_configured(environment: Mapping[str, str]) -> bool:
         return True
 
 
-def _has_nodes(place: EmbeddedLocation | ClusterLocation) -> bool:
+def _has_nodes(location: EmbeddedLocation | ClusterLocation) -> bool:
     """Return True if the location suggests that a daemon runs on this machine."""
-    if isinstance(place, ClusterLocation):
-        return any(seed.host in LOOPBACK for seed in place.seeds)
-    node_file = _read_node(place.paths[0])
+    if isinstance(location, ClusterLocation):
+        return any(seed.host in LOOPBACK for seed in location.seeds)
+    node_file = _read_node(location.paths[0])
     return isinstance(node_file, NodeFile) and node_file.security != "embedded"
 
 
@@ -117,20 +117,20 @@ def _read_sysctl(name: str) -> int:
 # --- Clusters
 
 
-def _examine_cluster(place: ClusterLocation) -> Iterator[DiagnosticFinding]:
+def _examine_cluster(location: ClusterLocation) -> Iterator[DiagnosticFinding]:
     """Connect to a cluster and yield findings on its credentials, status and nodes."""
-    if place.credentials is not None:
+    if location.credentials is not None:
         try:
-            load_identity(place)
+            load_identity(location)
         except BlockStoreError as error:
             yield finding_from_error("credentials", error)
             return
         yield DiagnosticFinding(
-            "credentials", "ok", f"{place.credentials} is readable, and only its owner has access."
+            "credentials", "ok", f"{location.credentials} is readable, and only its owner has access."
         )
-    seeds = "tcp://" + ",".join(host_port(seed.host, seed.port) for seed in place.seeds)
+    seeds = "tcp://" + ",".join(host_port(seed.host, seed.port) for seed in location.seeds)
     try:
-        with blocking.connect(seeds, credentials=place.credentials, timeout=STORE_SECONDS) as store:
+        with blocking.connect(seeds, credentials=location.credentials, timeout=STORE_SECONDS) as store:
             status = store.status(timeout=STORE_SECONDS)
             yield from check_status(status)
             vitals = store.vitals(timeout=STORE_SECONDS)
@@ -141,7 +141,7 @@ def _examine_cluster(place: ClusterLocation) -> Iterator[DiagnosticFinding]:
             yield from check_shared_file_systems(list_file_systems(vitals))
             yield from check_encryption(list_encryption(vitals))
             yield check_level(status.level or 0, vitals)
-            if place.credentials is not None:
+            if location.credentials is not None:
                 with suppress(PermissionDenied):  # Only administrators may list credentials.
                     listed = store.credentials(timeout=STORE_SECONDS)
                     valid = [item for item in listed if not item.revoked and not item.is_access_key]
@@ -153,10 +153,10 @@ def _examine_cluster(place: ClusterLocation) -> Iterator[DiagnosticFinding]:
 # --- Local directories
 
 
-def _examine_directories(place: EmbeddedLocation) -> Iterator[DiagnosticFinding]:
+def _examine_directories(location: EmbeddedLocation) -> Iterator[DiagnosticFinding]:
     """Yield findings on a local store or node directory, its disks and any embedded data."""
     try:
-        paths = find_directories(place.paths, create=False)
+        paths = find_directories(location.paths, create=False)
     except BlockStoreError as error:
         yield finding_from_error("store", error)
         return

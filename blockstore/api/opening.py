@@ -99,14 +99,14 @@ class ClientIdentity:
         return TrustStore(self.ssl_context).add
 
 
-def load_identity(place: ClusterLocation) -> ClientIdentity:
+def load_identity(location: ClusterLocation) -> ClientIdentity:
     """Load the client's identity. An unusable credential raises `InvalidRequest` or `PermissionDenied`."""
-    if place.credentials is None:
-        return ClientIdentity(None, Hello(READER if place.is_read_only else "client", RELEASE), None)
+    if location.credentials is None:
+        return ClientIdentity(None, Hello(READER if location.is_read_only else "client", RELEASE), None)
     from blockstore.client import credentials  # Slow to import, and needed only for TLS.
 
-    context, check_server = credentials.load(place.credentials)
-    protect_credentials(place.credentials)
+    context, check_server = credentials.load(location.credentials)
+    protect_credentials(location.credentials)
     return ClientIdentity(context, None, check_server)
 
 
@@ -115,12 +115,12 @@ def new_rng() -> random.Random:
     return random.Random(random.SystemRandom().getrandbits(128))
 
 
-def max_backoff_seconds(place: ClusterLocation) -> float:
+def max_backoff_seconds(location: ClusterLocation) -> float:
     """Return the maximum delay between two attempts of an operation."""
-    return LOCAL_BACKOFF_SECONDS_MAX if place.neighbour else BACKOFF_SECONDS_MAX
+    return LOCAL_BACKOFF_SECONDS_MAX if location.neighbour else BACKOFF_SECONDS_MAX
 
 
-async def wait_for_cluster(cluster: ClusterSession, place: ClusterLocation, timeout: TimeLimit) -> None:
+async def wait_for_cluster(cluster: ClusterSession, location: ClusterLocation, timeout: TimeLimit) -> None:
     """Wait until a node responds, and translate connection failures into errors with advice."""
     try:
         deadline = cluster.caller.now() + seconds(timeout, CONNECT_SECONDS)
@@ -128,39 +128,41 @@ async def wait_for_cluster(cluster: ClusterSession, place: ClusterLocation, time
     except Unavailable as error:
         cause = error.__cause__
         if type(cause) is Unavailable:  # A node responded with this error.
-            unavailable = Unavailable(f"The cluster at {place} is unavailable: {cause}")
+            unavailable = Unavailable(f"The cluster at {location} is unavailable: {cause}")
             unavailable.next_step = (
                 "Try again once the control plane has a leader. The logs of the nodes have the details."
             )
             raise unavailable from error
         hint = " Check the address and that a node is running there."
-        if not place.credentials:
+        if not location.credentials:
             hint += " If the cluster uses TLS, you also need to pass a credential."
-        unreachable = Unavailable(f"Cannot connect to {place}. {error}{hint}")
-        may_be_tls = not place.credentials and not place.neighbour
+        unreachable = Unavailable(f"Cannot connect to {location}. {error}{hint}")
+        may_be_tls = not location.credentials and not location.neighbour
         if may_be_tls and code_of(error) is ErrorCode.PEER_CLOSED:  # TLS nodes up to release 0.2.0 do this.
             unreachable.next_step = CREDENTIALS_HINT
         raise unreachable from error
     except PermissionDenied as error:
-        if place.credentials or code_of(error) is not ErrorCode.CREDENTIALS_REQUIRED:
+        if location.credentials or code_of(error) is not ErrorCode.CREDENTIALS_REQUIRED:
             raise
-        needs_credential = Unavailable(f"The cluster at {place} requires a credential, but none was given.")
+        needs_credential = Unavailable(
+            f"The cluster at {location} requires a credential, but none was given."
+        )
         needs_credential.next_step = CREDENTIALS_HINT
         raise needs_credential from error
     except ProtocolViolation as error:
-        if place.credentials and code_of(error) is ErrorCode.PEER_WITHOUT_TLS:
+        if location.credentials and code_of(error) is ErrorCode.PEER_WITHOUT_TLS:
             no_tls = ProtocolViolation(
-                f"The cluster at {place} does not use TLS, but a credential was given."
+                f"The cluster at {location} does not use TLS, but a credential was given."
             )
             no_tls.next_step = "Omit --credentials and unset BLOCKSTORE_CREDENTIALS."
             raise no_tls from error
         if code_of(error) is ErrorCode.UNDECODABLE_MESSAGE:
-            raise ProtocolViolation(f"Cannot connect to {place}: {describe(error)}") from error
+            raise ProtocolViolation(f"Cannot connect to {location}: {describe(error)}") from error
         raise
 
 
 @asynccontextmanager
-async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
+async def open_connected(location: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
     """Connect to a cluster with trio and yield the store's resources."""
     import trio
 
@@ -170,7 +172,7 @@ async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGen
     from blockstore.runtime.net.rpc_client import RealNetwork
     from blockstore.runtime.trio_caller import TrioCaller
 
-    identity = await trio.to_thread.run_sync(load_identity, place)
+    identity = await trio.to_thread.run_sync(load_identity, location)
     clock = RealClock()
     async with RealNetwork(
         clock,
@@ -179,19 +181,19 @@ async def open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGen
         host_id=host_id(),
         hello=identity.hello,
         check_server=identity.check_server,
-        neighbour=place.neighbour,
+        neighbour=location.neighbour,
     ) as network:
         caller, local_files = TrioCaller(network, clock), RealLocalFiles(host_id())
         trust = identity.trust_callback()
-        cluster = ClusterSession(caller, place.seeds, new_rng(), host_id(), local_files, trust=trust)
-        await wait_for_cluster(cluster, place, timeout)
-        yield StoreResources(cluster, trio.to_thread.run_sync, place.credentials)
+        cluster = ClusterSession(caller, location.seeds, new_rng(), host_id(), local_files, trust=trust)
+        await wait_for_cluster(cluster, location, timeout)
+        yield StoreResources(cluster, trio.to_thread.run_sync, location.credentials)
 
 
 @asynccontextmanager
-async def reconnect(place: ClusterLocation) -> AsyncGenerator[ClusterSession]:
+async def reconnect(location: ClusterLocation) -> AsyncGenerator[ClusterSession]:
     """Open another session with a store under trio. See `ClusterSession.reconnect`."""
-    async with open_connected(place, OPERATION_SECONDS) as opened:
+    async with open_connected(location, OPERATION_SECONDS) as opened:
         yield opened.cluster
 
 
@@ -203,7 +205,7 @@ def import_daemon() -> None:
 
 @asynccontextmanager
 async def open_embedded(
-    place: EmbeddedLocation, lock: DirectoryLock | None, *, read_only: bool = False
+    location: EmbeddedLocation, lock: DirectoryLock | None, *, read_only: bool = False
 ) -> AsyncGenerator[StoreResources]:
     """Open a store by running a node in this process. See `run_embedded`."""
     import trio
@@ -211,17 +213,17 @@ async def open_embedded(
     import_daemon()
     from blockstore.daemon.embedded import run_embedded
 
-    paths = [os.fspath(path) for path in place.paths]
+    paths = [os.fspath(path) for path in location.paths]
     hosts: list[VolumeHost] = []
     async with run_embedded(
         paths,
         lock,
         read_only=read_only,
-        accept_empty_disks=place.accept_empty_disks,
-        memory_bytes=place.memory_bytes,
+        accept_empty_disks=location.accept_empty_disks,
+        memory_bytes=location.memory_bytes,
         on_host=hosts.append,
     ) as (caller, address):
         cluster = ClusterSession(caller, (address,), new_rng(), max_backoff=IN_PROCESS_BACKOFF_SECONDS_MAX)
-        socket = NodeDirectory(place.paths[0]).embedded_socket_path()
+        socket = NodeDirectory(location.paths[0]).embedded_socket_path()
         cluster.reconnect = partial(reconnect, ClusterLocation((address,), None, socket, read_only))
         yield StoreResources(cluster, trio.to_thread.run_sync, None, host=hosts[0])

@@ -267,9 +267,9 @@ class _SharedStore:
     async def serve(self) -> None:
         """Take the directory's lock and start the embedded node in a thread of this process."""
         check_real_threads()
-        place = self._directory.location
-        opening = partial(open_embedded, place, self._directory.take_lock())
-        self._bridge = EmbeddedBridge(opening, place.paths[0])
+        location = self._directory.location
+        opening = partial(open_embedded, location, self._directory.take_lock())
+        self._bridge = EmbeddedBridge(opening, location.paths[0])
 
     async def wait_for_disconnect(self, timeout_seconds: float | None) -> bool:
         """Block until the server disconnects, and return False if the timeout expires first."""
@@ -287,12 +287,12 @@ def _unpickled_bridges() -> dict[tuple[object, ...], SharedBridge]:
     return {}
 
 
-def _receive(place: EmbeddedLocation, is_read_only: bool, cluster: str, timeout: float) -> SharedBridge:
+def _receive(location: EmbeddedLocation, is_read_only: bool, cluster: str, timeout: float) -> SharedBridge:
     """Unpickle a bridge, reusing one per store, because workers receive a bucket with every task."""
-    key, bridges = (place, is_read_only, cluster), _unpickled_bridges()
+    key, bridges = (location, is_read_only, cluster), _unpickled_bridges()
     bridge = bridges.get(key)
     if bridge is None or bridge.is_closed:
-        directory = SharedDirectory(place, read_only=is_read_only, cluster=cluster)
+        directory = SharedDirectory(location, read_only=is_read_only, cluster=cluster)
         bridge = bridges[key] = SharedBridge(directory, timeout)
     return bridge
 

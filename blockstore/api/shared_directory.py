@@ -73,13 +73,13 @@ class LivenessConnection:
 class SharedDirectory:
     """The directory of an embedded store, as seen by one of the processes that share it."""
 
-    def __init__(self, place: EmbeddedLocation, *, read_only: bool, cluster: str = "") -> None:
+    def __init__(self, location: EmbeddedLocation, *, read_only: bool, cluster: str = "") -> None:
         """Refer to the store with the ID `cluster`.
 
         An empty ID accepts any store, or one yet to be created.
         """
         self.cluster = cluster
-        self.location = replace(place, paths=tuple(path.absolute() for path in place.paths))
+        self.location = replace(location, paths=tuple(path.absolute() for path in location.paths))
         self.is_read_only = read_only
         self._node = NodeDirectory(self.location.paths[0])
         self._socket = self._node.embedded_socket_path()

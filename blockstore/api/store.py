@@ -40,11 +40,11 @@ class Store(
 
     def __init__(self, opening: AbstractAsyncContextManager[StoreResources], place: object = "") -> None:
         """Create an unopened store. `place` is the location shown by `repr`."""
-        self._opening, self._place = opening, place
+        self._opening, self._location = opening, place
         self._opened = None
 
     def __repr__(self) -> str:
-        return f"<Store {self._place}>"
+        return f"<Store {self._location}>"
 
     if not TYPE_CHECKING:
 

@@ -106,8 +106,10 @@ class DedupPiece:
 
     __slots__ = ("fingerprint", "location", "mark")
 
-    def __init__(self, fingerprint: bytes, place: PackLocation | None = None, mark: float = math.inf) -> None:
-        self.fingerprint, self.location, self.mark = fingerprint, place, mark
+    def __init__(
+        self, fingerprint: bytes, location: PackLocation | None = None, mark: float = math.inf
+    ) -> None:
+        self.fingerprint, self.location, self.mark = fingerprint, location, mark
 
 
 class _PackChecker:
@@ -118,14 +120,14 @@ class _PackChecker:
         self._intact_frames: dict[PackRef, set[int]] = {}  # by offset
         self._verdicts: dict[PackRef, bool] = {}  # on whole packs
 
-    def is_intact(self, pack: PackRef, place: PieceLocation) -> bool:
+    def is_intact(self, pack: PackRef, location: PieceLocation) -> bool:
         """Return True if the pack's frame passes verification, and record corrupt packs."""
         if pack in self._verdicts:
             return self._verdicts[pack]
-        if place.offset in self._intact_frames.get(pack, ()):
+        if location.offset in self._intact_frames.get(pack, ()):
             return True
         try:
-            self._check(pack, place)
+            self._check(pack, location)
         except Unavailable:
             raise
         except BlockStoreError as error:
@@ -136,14 +138,14 @@ class _PackChecker:
             return False
         return True
 
-    def _check(self, pack: PackRef, place: PieceLocation) -> None:
+    def _check(self, pack: PackRef, location: PieceLocation) -> None:
         """Authenticate one frame, or hash the whole pack after `FRAME_CHECKS_MAX` frame checks."""
         files, path = self._repository.files, path_of("pack", pack.digest)
         frames = self._intact_frames.setdefault(pack, set())
         if len(frames) < FRAME_CHECKS_MAX:
-            frame = files.read(path, place.offset, place.stored)
-            self._repository.seal_of(pack).open(place.offset, frame, path)
-            frames.add(place.offset)
+            frame = files.read(path, location.offset, location.stored)
+            self._repository.seal_of(pack).open(location.offset, frame, path)
+            frames.add(location.offset)
         elif hashlib.sha256(files.read(path)).digest() == pack.digest:
             self._verdicts[pack] = True
         else:
@@ -194,8 +196,8 @@ class DedupIndex:
         fingerprint = self._repository.fingerprint(data)
         if (copy := self._pending.get(fingerprint)) is not None:
             return copy, True
-        if (place := self._find(fingerprint, len(data))) is not None:
-            return DedupPiece(fingerprint, place, self._read_at), True
+        if (location := self._find(fingerprint, len(data))) is not None:
+            return DedupPiece(fingerprint, location, self._read_at), True
         copy = self._pending[fingerprint] = DedupPiece(fingerprint)
         return copy, False
 
@@ -244,28 +246,28 @@ class DedupIndex:
 
     # --- Recording stored data
 
-    def put(self, copy: DedupPiece, place: PackLocation) -> None:
+    def put(self, copy: DedupPiece, location: PackLocation) -> None:
         """Record the location at which this run stored a piece."""
-        assert isinstance(place.pack, OpenPack)
-        copy.location = place
+        assert isinstance(location.pack, OpenPack)
+        copy.location = location
         del self._pending[copy.fingerprint]
-        if not self._packs or self._packs[-1] is not place.pack:
-            self._packs.append(place.pack)
+        if not self._packs or self._packs[-1] is not location.pack:
+            self._packs.append(location.pack)
         number = len(self._packs) - 1
         self._recent[copy.fingerprint] = encode_location(
-            PieceLocation(number, place.offset, place.stored, place.start)
+            PieceLocation(number, location.offset, location.stored, location.start)
         )
         if len(self._recent) == RECENT_MAX:
             self._sort()
 
     def take(self, copy: DedupPiece) -> PackLocation:
         """Return the location of a stored piece, and record that this run depends on it."""
-        place = copy.location
-        assert place is not None, "what comes first is stored first"
-        if isinstance(place.pack, PackRef):
-            self.reused_packs.add(place.pack.digest)
+        location = copy.location
+        assert location is not None, "what comes first is stored first"
+        if isinstance(location.pack, PackRef):
+            self.reused_packs.add(location.pack.digest)
             self.mark = min(self.mark, copy.mark)
-        return place
+        return location
 
     def _sort(self) -> None:
         """Move the recent fingerprints into a sorted table among the unsaved tables."""

@@ -63,7 +63,7 @@ class ListingItem(NamedTuple):
     meta: bytes
     size: int
     crc: int
-    places: tuple[PackLocation, ...]
+    locations: tuple[PackLocation, ...]
 
     @property
     def is_deleted(self) -> bool:
@@ -73,7 +73,7 @@ class ListingItem(NamedTuple):
     @property
     def is_unread(self) -> bool:
         """Whether the store failed to read the value during the backup."""
-        return any(isinstance(place.pack, PackRef) and place.pack.is_unread for place in self.places)
+        return any(isinstance(part.pack, PackRef) and part.pack.is_unread for part in self.locations)
 
 
 class ListingWriter:
@@ -92,19 +92,19 @@ class ListingWriter:
     def add(self, kept: ListingItem) -> None:
         """Append an item to the listing, and end the current block if it is full."""
         packs = self._packs
-        places = tuple(
+        ranges = tuple(
             PackRange(
-                packs.setdefault(place.pack, len(packs)),
-                place.offset,
-                place.stored,
-                place.start,
-                place.length,
+                packs.setdefault(part.pack, len(packs)),
+                part.offset,
+                part.stored,
+                part.start,
+                part.length,
             )
-            for place in kept.places
+            for part in kept.locations
         )
-        self._items.append(ListingEntry(kept.key, kept.meta, kept.size, kept.crc, places))
+        self._items.append(ListingEntry(kept.key, kept.meta, kept.size, kept.crc, ranges))
         self.n_items += 1
-        self._unsealed += len(kept.key) + len(kept.meta) + 20 + 20 * len(places)
+        self._unsealed += len(kept.key) + len(kept.meta) + 20 + 20 * len(ranges)
         if self._unsealed >= BLOCK_BYTES:
             self._end_block()
 
@@ -180,15 +180,15 @@ class ListingReader:
     def _resolve_item(self, item: ListingEntry, packs: Sequence[PackRef]) -> ListingItem:
         """Convert a stored entry to a `ListingItem`, replacing pack indexes with references."""
         try:
-            places = tuple(
-                PackLocation(packs[place.pack], place.offset, place.stored, place.start, place.length)
-                for place in item.places
+            locations = tuple(
+                PackLocation(packs[part.pack], part.offset, part.stored, part.start, part.length)
+                for part in item.places
             )
         except IndexError:
             raise Corrupt(
                 self._label, f"{item.key!r} refers to a pack file that is not in the listing"
             ) from None
-        return ListingItem(item.key, item.meta, item.size, item.crc, places)
+        return ListingItem(item.key, item.meta, item.size, item.crc, locations)
 
 
 def merge_listings(

@@ -96,7 +96,7 @@ class BackupValues:
             return await self._prove(entries)
         sequences = {location.entry.key: location.entry.sequence for location in locations if location}
         return [
-            _ProvenValue(item, [0, *accumulate(place.length for place in item.places)])
+            _ProvenValue(item, [0, *accumulate(part.length for part in item.locations)])
             if item is not None
             and sequences.get(entry.key) == entry.sequence
             and (at or identifies_write(self._version.kind, entry))
@@ -124,7 +124,7 @@ class BackupValues:
         for (_, start, end), value in zip(ranges, proven, strict=True):
             if value is not None:
                 first, last = bisect_right(value.offsets, start) - 1, bisect_left(value.offsets, end)
-                reads.append((value.item, value.offsets[first], value.item.places[first:last]))
+                reads.append((value.item, value.offsets[first], value.item.locations[first:last]))
         with ThreadPoolExecutor(2, "mirror-values") as pool:
             parts = iter(read_locations(reads, self._repository, pool))
         results: list[bytes | None] = []

@@ -104,14 +104,14 @@ def _batches(items: Iterable[ListingItem]) -> Iterator[list[_ValueRequest]]:
             yield batch
             batch, n_bytes = [], 0
         if item.size <= BATCH_BYTES:
-            batch.append(_ValueRequest(item, 0, item.places))
+            batch.append(_ValueRequest(item, 0, item.locations))
             n_bytes += item.size
             continue
         first = start = n_part = 0
-        for index, place in enumerate(item.places):
-            n_part += place.length
-            if n_part >= BATCH_BYTES or index + 1 == len(item.places):
-                yield [_ValueRequest(item, start, item.places[first : index + 1])]
+        for index, location in enumerate(item.locations):
+            n_part += location.length
+            if n_part >= BATCH_BYTES or index + 1 == len(item.locations):
+                yield [_ValueRequest(item, start, item.locations[first : index + 1])]
                 first, start, n_part = index + 1, start + n_part, 0
     if batch:
         yield batch
@@ -126,9 +126,9 @@ def _open(
     """Start reading the frames of a batch, reusing those that the previous batch `opened`."""
     lengths: dict[Frame, int] = {}
     for entry in batch:
-        for place in entry.locations:
-            assert isinstance(place.pack, PackRef)
-            lengths[place.pack, place.offset] = place.stored
+        for location in entry.locations:
+            assert isinstance(location.pack, PackRef)
+            lengths[location.pack, location.offset] = location.stored
     frames = {frame: opened[frame] for frame in lengths if frame in opened}
     span: list[tuple[int, int]] = []
     pack: PackRef | None = None
@@ -176,26 +176,26 @@ def _read_span(
 
 def _read(request: _ValueRequest, opened: Frames) -> ValuePart:
     """Assemble a value part from decrypted frames, returning any error inside the part."""
-    item, start, places = request
+    item, start, locations = request
     pieces: list[bytes] = []
     try:
-        for place in places:
-            assert isinstance(place.pack, PackRef), "what is read was stored"
-            if place.pack.is_unread:
+        for location in locations:
+            assert isinstance(location.pack, PackRef), "what is read was stored"
+            if location.pack.is_unread:
                 raise NotBackedUp(
                     data_of(item.key),
                     describe_oversized(item) or "The store could not read it when the backup ran.",
                 )
-            job, index = opened[place.pack, place.offset]
+            job, index = opened[location.pack, location.offset]
             body = job.result()[index]
             if isinstance(body, BlockStoreError):
                 raise body
-            is_all = place.start == 0 and place.length == len(body)
-            pieces.append(body if is_all else body[place.start : place.start + place.length])
+            is_all = location.start == 0 and location.length == len(body)
+            pieces.append(body if is_all else body[location.start : location.start + location.length])
         data = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         # The parts of a large value are authenticated with their frames. The caller that joins them verifies
         # the checksum of the entire value.
-        if len(places) == len(item.places) and (len(data) != item.size or crc32c(data) != item.crc):
+        if len(locations) == len(item.locations) and (len(data) != item.size or crc32c(data) != item.crc):
             raise Corrupt(f"{data_of(item.key)} in the backup", "checksum mismatch")
     except BlockStoreError as error:
         return ValuePart(item, start, b"", error)
@@ -241,7 +241,7 @@ def _assemble_spans(parts: Iterable[ValuePart], holes: list[UnreadableRange]) ->
     """Assemble spans by overlaying each span's base value with the blocks that follow it."""
     current, content = -1, bytearray()
     for part in parts:
-        span, number = _place(part.item)
+        span, number = _span_and_block(part.item)
         if span != current:
             if content:
                 yield current * block.SPAN_BYTES, bytes(content)
@@ -255,6 +255,6 @@ def _assemble_spans(parts: Iterable[ValuePart], holes: list[UnreadableRange]) ->
         yield current * block.SPAN_BYTES, bytes(content)
 
 
-def _place(item: ListingItem) -> tuple[int, int]:
+def _span_and_block(item: ListingItem) -> tuple[int, int]:
     """Return the position in the block device that the item's key encodes."""
     return block.split_key(item.key)

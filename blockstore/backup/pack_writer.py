@@ -61,12 +61,12 @@ class PackWriter:
     def append(self, body: bytes) -> tuple[OpenPack, int, int]:
         """Append a compressed body as a frame, and return the frame's pack, offset and length."""
         offset, frame = self._size, self._seal.seal(self._size, body)
-        place = self._open, offset, len(frame)
+        location = self._open, offset, len(frame)
         self._parts.append(frame)
         self._size += len(frame)
         if self._size >= PACK_BYTES:
             self._store()
-        return place
+        return location
 
     def _store(self) -> None:
         """Store the current pack in the background and start a new one, limiting packs in flight."""
@@ -180,16 +180,16 @@ def _append(
         for item, start, length, copy in entry.pieces:
             if start < 0:
                 assert copy is not None
-                place = copies.take(copy)
+                location = copies.take(copy)
             else:
                 assert frame is not None
-                place = PackLocation(*frame, start, length)
+                location = PackLocation(*frame, start, length)
                 if copy is not None:
-                    copies.put(copy, place)
-            parts.locations.append(place)
+                    copies.put(copy, location)
+            parts.locations.append(location)
             parts.length += length
             if parts.length == item.size:
-                yield item._replace(places=tuple(parts.locations))
+                yield item._replace(locations=tuple(parts.locations))
                 parts.locations.clear()
                 parts.length = 0
 

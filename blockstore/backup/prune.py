@@ -302,11 +302,11 @@ def _retire_sparse_packs(repository: Repository, versions: Sequence[VersionFile]
         packs = packs_of.setdefault(file.version.name, set())
         packs.update(pack for listing in listings for pack in listing.directory.packs)  # even shadowed ones
         for item in repository.items(file.version):
-            for place in item.places:
-                assert isinstance(place.pack, PackRef)
-                if (place.pack, place.offset) not in seen:  # any use keeps the entire frame alive
-                    seen.add((place.pack, place.offset))
-                    alive[place.pack] = alive.get(place.pack, 0) + place.stored
+            for location in item.locations:
+                assert isinstance(location.pack, PackRef)
+                if (location.pack, location.offset) not in seen:  # any use keeps the entire frame alive
+                    seen.add((location.pack, location.offset))
+                    alive[location.pack] = alive.get(location.pack, 0) + location.stored
     for name, packs in packs_of.items():
         data_packs = (pack for pack in packs if not pack.is_unread)
         if sparse := [pack.digest for pack in data_packs if alive.get(pack, 0) < SPARSE_SHARE * pack.size]:

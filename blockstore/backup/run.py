@@ -310,7 +310,8 @@ class _VersionWriter:
 
         def must_move(item: ListingItem) -> bool:
             return any(
-                isinstance(place.pack, PackRef) and place.pack.digest in to_move for place in item.places
+                isinstance(location.pack, PackRef) and location.pack.digest in to_move
+                for location in item.locations
             )
 
         change = next(changes, None)
@@ -370,5 +371,5 @@ def _change(change: KeyChange, listings: Sequence[ListingReader]) -> BackupChang
     if change.same_value:
         previous = next(merge_listings(listings, key, key + b"\0"), None)
         if previous is not None and (previous.size, previous.crc) == (item.size, item.crc):
-            return BackupChange(item._replace(places=previous.places), False, former_size)
+            return BackupChange(item._replace(locations=previous.locations), False, former_size)
     return BackupChange(item, True, former_size)

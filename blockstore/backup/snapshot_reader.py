@@ -191,7 +191,7 @@ class SnapshotValueReader:
     def _without_value(self, item: ListingItem, error: BlockStoreError) -> ValuePiece:
         """Record a value as unread, and refer to its earlier backup or else to a placeholder."""
         self._result.unread[item.key] = str(error)
-        if item.places and not item.is_unread:
+        if item.locations and not item.is_unread:
             return ValuePiece(item)  # the earlier backup may be the last copy
         return self._placeholder(item)
 
@@ -199,7 +199,7 @@ class SnapshotValueReader:
         """Return the item with the placeholder location instead of data."""
         if self.unread is None:
             self.unread = _store_unread(self._repository)
-        return ValuePiece(item._replace(places=(self.unread,)))
+        return ValuePiece(item._replace(locations=(self.unread,)))
 
 
 def _store_unread(repository: Repository) -> PackLocation:

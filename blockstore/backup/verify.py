@@ -198,9 +198,9 @@ def _needs(repository: Repository, version: VersionRecord, packs: Set[str]) -> b
         damaged: set[PackRef] = {pack for pack in listed if path_of("pack", pack.digest) in packs}
         # A listing also names the packs of values that were overwritten since.
         return bool(damaged) and any(
-            isinstance(place.pack, PackRef) and place.pack in damaged
+            isinstance(location.pack, PackRef) and location.pack in damaged
             for item in repository.items(version)
-            for place in item.places
+            for location in item.locations
         )
     except (Corrupt, NotFound, UnknownFormat):  # `verify` reports unreadable listings
         return False
@@ -236,8 +236,8 @@ def verify_values(
 def _touches(item: ListingItem, files: Set[str]) -> bool:
     """Return True if any part of the item's value is stored in one of the given pack files."""
     return any(
-        isinstance(place.pack, PackRef) and path_of("pack", place.pack.digest) in files
-        for place in item.places
+        isinstance(location.pack, PackRef) and path_of("pack", location.pack.digest) in files
+        for location in item.locations
     )
 
 

@@ -272,7 +272,7 @@ class ClusterSession:
         """
         if not address.node:
             matches = (
-                candidate for candidate in self._addresses.values() if candidate.place == address.place
+                candidate for candidate in self._addresses.values() if candidate.endpoint == address.endpoint
             )
             address = next(matches, replace(address, cluster=self._cluster))
         self._preferred = address
@@ -441,7 +441,7 @@ class ClusterSession:
         if not isinstance(error, WrongNode) or not address.fingerprint or address in self._outdated:
             return []
         self._outdated.add(address)
-        return [seed for seed in self.seeds if seed.place == address.place]
+        return [seed for seed in self.seeds if seed.endpoint == address.endpoint]
 
     def _leader_in(self, error: BlockStoreError) -> Address | None:
         """Return the address of the leader that a `NotLeader` error names, otherwise None."""
@@ -457,8 +457,10 @@ class ClusterSession:
         for node in self._view.nodes if self._view else ():
             (live if node.live else silent).append(self._addresses[node.node])
         self.rng.shuffle(live)
-        places = {address.place for address in self._addresses.values() if address not in self._outdated}
-        seeds = [seed for seed in self.seeds if seed.place not in places]
+        endpoints = {
+            address.endpoint for address in self._addresses.values() if address not in self._outdated
+        }
+        seeds = [seed for seed in self.seeds if seed.endpoint not in endpoints]
         ordered = dict.fromkeys([self._preferred, *live, *silent, *seeds])
         if avoid in ordered:
             del ordered[avoid]

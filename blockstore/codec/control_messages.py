@@ -213,7 +213,7 @@ class PeerHistory(WireStruct, frozen=True):
     disks: tuple[DiskId, ...] = ()  # The peer's disks, according to the control plane.
 
     @property
-    def place(self) -> tuple[str, int]:
+    def endpoint(self) -> tuple[str, int]:
         """The host and port as a pair."""
         return self.host, self.port
 

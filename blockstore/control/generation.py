@@ -109,9 +109,9 @@ def detect_restore(
         if response.is_leader and response.term >= own.term
     }
     elsewhere = {
-        response.place
+        response.endpoint
         for response in responses.values()
-        if response.is_live and response.place != own.address
+        if response.is_live and response.endpoint != own.address
     }
     if elsewhere:
         if seconds < SILENT_SECONDS:

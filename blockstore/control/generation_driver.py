@@ -104,7 +104,7 @@ class GenerationTracker:
         self._replica, self._network, self._clock, self._live = replica, network, clock, live
         self._parts = parts
         self._responses: dict[NodeId, PeerHistory] = {}
-        self._place: tuple[str, int] | None = None
+        self._endpoint: tuple[str, int] | None = None
         self._heard = trio.Event()
         self._leader_changed = trio.Event()
         self.may_report_chunk_ends = parts is None
@@ -118,22 +118,22 @@ class GenerationTracker:
         """The address of the daemon that replaced this one."""
         replica.raft.is_mute = parts is not None
 
-    async def begin(self, place: tuple[str, int]) -> None:
-        """Wait until this node, whose advertised address is `place`, may participate in the cluster.
+    async def begin(self, endpoint: tuple[str, int]) -> None:
+        """Wait until this node, whose advertised address is `endpoint`, may participate in the cluster.
 
         Raises:
             RunsElsewhere: Another daemon runs as this node.
             InvalidRequest: The node is marked as restored, but no peer can have newer state.
         """
         parts, raft = self._parts, self._replica.raft
-        self._place = place
+        self._endpoint = endpoint
         if parts is None:
             return
         if raft.is_alone and parts.is_copy:
             await self.advance()  # clears the mark, so that only one start is refused
             raise only_voter_error(self._replica.me)
         if not raft.is_alone:
-            verdict = await self._query_peers(place)
+            verdict = await self._query_peers(endpoint)
             remembered = max((response.age for response in self._responses.values()), default=0)
             all_stale = isinstance(verdict, RestoredCopy) and verdict.is_all_stale
             await parts.mark_disks_stale(ALL_GENERATIONS if all_stale else max(parts.generation, remembered))
@@ -142,7 +142,7 @@ class GenerationTracker:
                 self._log_restore(verdict.reason)
                 await raft.enter_doubt()
                 if verdict.original is not None:
-                    await self._supersede(verdict.original, place)
+                    await self._supersede(verdict.original, endpoint)
         await self.advance()
         raft.is_mute, self.may_report_chunk_ends = False, True
 
@@ -172,14 +172,14 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
 
     # --- querying peers
 
-    async def _query_peers(self, place: tuple[str, int]) -> RestoredCopy | bool:
+    async def _query_peers(self, endpoint: tuple[str, int]) -> RestoredCopy | bool:
         """Poll the peers for a verdict: a RestoredCopy if this node was restored, otherwise True."""
         replica, parts, raft = self._replica, self._parts, self._replica.raft
         assert parts is not None
         age, index = parts.generation, raft.last_index
         if raft.is_doubtful:  # a lost or damaged log is not evidence of a restore
             age, index = age or parts.disk_generation, ALL_GENERATIONS
-        own = StartupState(replica.me, age, place, parts.has_moved, raft.term, index)
+        own = StartupState(replica.me, age, endpoint, parts.has_moved, raft.term, index)
         began, queried, leader = self._clock.now(), set[NodeId](), replica.leader
         async with trio.open_nursery() as nursery:
             while True:
@@ -282,12 +282,12 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
                 for node in sorted(voters):
                     nursery.start_soon(probe, node)
         record = self._replica.last_known_views.node(self._replica.me)
-        has_moved = record is not None and self._place not in (None, (record.host, record.port))
+        has_moved = record is not None and self._endpoint not in (None, (record.host, record.port))
         return VoterProbe(is_doubtful, displaced, self._replica.me if has_moved else None)
 
     # --- two daemons that run as the same node
 
-    async def _supersede(self, original: tuple[str, int], place: tuple[str, int]) -> None:
+    async def _supersede(self, original: tuple[str, int], endpoint: tuple[str, int]) -> None:
         """Notify the daemon that previously ran as this node that it has been replaced.
 
         If the message is lost, that daemon finds out from the control plane state or from `check_latest`.
@@ -299,7 +299,7 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
             *original, cluster=replica.last_known_views.cluster_id(), node=replica.me, fingerprint=fingerprint
         )
         log.warning("node_superseded_original node=%d from=%s", replica.me, host_port(*original))
-        await self._fetch_history(address, host_port(*place))
+        await self._fetch_history(address, host_port(*endpoint))
 
     async def check_latest(self, incarnation: int) -> None:
         """Raise RunsElsewhere if a peer knows a later incarnation of this node.
@@ -311,7 +311,7 @@ f"them. Nodes {voters} elect the control plane leader. If a majority of them wer
             address = None if record.node == replica.me else replica.address_of(record.node)
             response = None if address is None else await self._fetch_history(address)
             if response is not None and response.incarnation > incarnation:
-                raise RunsElsewhere(replica.me, host_port(*response.place))
+                raise RunsElsewhere(replica.me, host_port(*response.endpoint))
 
     # --- responding to peers
 

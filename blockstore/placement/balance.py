@@ -33,18 +33,18 @@ _DOMAINS: tuple[Domain, ...] = ("node", "machine", "zone")
 class DiskLoad:
     """The usage of a disk that takes part in rebalancing."""
 
-    place: TopologyDisk
+    disk_info: TopologyDisk
     used: int
     is_full: bool = False
     """A full disk gives fragments away, but receives none."""
 
     @property
     def utilization(self) -> float:
-        return self.used / self.place.capacity
+        return self.used / self.disk_info.capacity
 
     def excess(self, utilization: float) -> float:
         """Return the bytes by which the disk is above `utilization`. They are negative if it is below."""
-        return self.used - utilization * self.place.capacity
+        return self.used - utilization * self.disk_info.capacity
 
 
 def pool_file_systems(
@@ -54,9 +54,9 @@ def pool_file_systems(
     used, capacity = Counter[str](), Counter[str]()
     for disk, load in loads.items():
         used[file_systems[disk]] += load.used
-        capacity[file_systems[disk]] += load.place.capacity
+        capacity[file_systems[disk]] += load.disk_info.capacity
     return {
-        disk: replace(load, used=used[name] * load.place.capacity // capacity[name])
+        disk: replace(load, used=used[name] * load.disk_info.capacity // capacity[name])
         if (name := file_systems[disk])
         else load
         for disk, load in loads.items()
@@ -65,7 +65,7 @@ def pool_file_systems(
 
 def mean_utilization(loads: Collection[DiskLoad]) -> float:
     """Return the utilization that the disks would have if they were equally full."""
-    return sum(load.used for load in loads) / sum(load.place.capacity for load in loads)
+    return sum(load.used for load in loads) / sum(load.disk_info.capacity for load in loads)
 
 
 def is_uneven(loads: Iterable[DiskLoad]) -> bool:
@@ -79,9 +79,9 @@ def evens_out(source: DiskLoad, target: DiskLoad, n_bytes: int) -> bool:
 
     The margin allows for a fragment that occupies more than its length, and for outdated usage.
     """
-    if target.is_full or target.place.capacity - target.used - n_bytes < config.DISK_RESERVE_BYTES_MIN:
+    if target.is_full or target.disk_info.capacity - target.used - n_bytes < config.DISK_RESERVE_BYTES_MIN:
         return False
-    step = n_bytes / source.place.capacity + n_bytes / target.place.capacity
+    step = n_bytes / source.disk_info.capacity + n_bytes / target.disk_info.capacity
     return source.utilization - target.utilization > (step + SPREAD_MAX) / 2
 
 

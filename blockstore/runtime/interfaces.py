@@ -73,9 +73,11 @@ class Address:
         return hash((self.host, self.port))
 
     @property
-    def place(self) -> tuple[str, int]:
+    def endpoint(self) -> tuple[str, int]:
         """The host and port, without the node's identity."""
         return self.host, self.port
+
+    place = endpoint  # The released name.
 
     @property
     def meant(self) -> str:

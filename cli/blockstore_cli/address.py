@@ -60,12 +60,12 @@ def is_object_address(text: str) -> bool:
 
 def parse_writable_address(text: str, *, name_needed: bool = False) -> ObjectAddress:
     """Parse an address that will be written to. Raise InvalidRequest if it names a snapshot."""
-    place = parse_object_address(text, name_needed=name_needed)
-    if place.snapshot:
+    address = parse_object_address(text, name_needed=name_needed)
+    if address.snapshot:
         raise InvalidRequest(
-            f"Cannot write to {text!r} because snapshots are read-only. Omit @{place.snapshot}."
+            f"Cannot write to {text!r} because snapshots are read-only. Omit @{address.snapshot}."
         )
-    return place
+    return address
 
 
 def resolve_destination(text: str, basename: str, *, exact: bool = False) -> ObjectAddress:
@@ -74,12 +74,12 @@ def resolve_destination(text: str, basename: str, *, exact: bool = False) -> Obj
     If `text` is a bucket or ends in a slash, `basename` is appended to it. With `exact`, `text` is always the
     full object name. For standard input, `basename` is empty.
     """
-    place = parse_writable_address(text, name_needed=exact)
-    if exact or (place.name and not place.name.endswith("/")):
-        return place
+    address = parse_writable_address(text, name_needed=exact)
+    if exact or (address.name and not address.name.endswith("/")):
+        return address
     if not basename:
         raise InvalidRequest(f"{text!r} is a bucket or folder. Append a name for the object.")
-    return ObjectAddress(place.bucket, place.name + basename)
+    return ObjectAddress(address.bucket, address.name + basename)
 
 
 def object_basename(name: str) -> str:

@@ -38,7 +38,7 @@ def derive_asyncio_variant(trio_function: Callable[P, Store]) -> Callable[P, Sto
         store = trio_function(*args, **kwargs)
         opening = store._opening
         assert isinstance(opening, DeferredOpen)
-        return Store(DeferredOpen(opening.place, opening.timeout, open_with_asyncio), store._place)
+        return Store(DeferredOpen(opening.location, opening.timeout, open_with_asyncio), store._location)
 
     update_wrapper(to_store, trio_function)
     to_store.__module__ = "blockstore.asyncio"
@@ -49,35 +49,37 @@ connect = derive_asyncio_variant(aio_opening.connect)
 open = derive_asyncio_variant(aio_opening.open)
 
 
-def open_with_asyncio(place: StoreTarget, timeout: TimeLimit) -> AbstractAsyncContextManager[StoreResources]:
+def open_with_asyncio(
+    location: StoreTarget, timeout: TimeLimit
+) -> AbstractAsyncContextManager[StoreResources]:
     """Return a context manager that connects to a cluster or opens an embedded store."""
     if not is_under_asyncio():
         raise InvalidRequest(
             "blockstore.asyncio requires a running asyncio event loop. With trio, use blockstore.aio, "
             "which has the same API."
         )
-    if isinstance(place, ClusterLocation):
-        return _open_connected(place, timeout)
+    if isinstance(location, ClusterLocation):
+        return _open_connected(location, timeout)
     from blockstore.api.asyncio_support.node_thread import open_in_thread  # Cluster clients do not need it.
 
-    return open_in_thread(place, timeout)
+    return open_in_thread(location, timeout)
 
 
 @asynccontextmanager
-async def _open_connected(place: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
+async def _open_connected(location: ClusterLocation, timeout: TimeLimit) -> AsyncGenerator[StoreResources]:
     """Connect to a cluster with asyncio and yield the store's resources."""
-    identity = await run_in_thread(partial(load_identity, place))
+    identity = await run_in_thread(partial(load_identity, location))
     connections = AsyncioConnections(
         DialSettings(FrameWire(), identity.ssl_context, host_id(), identity.hello, identity.check_server)
     )
     try:
         caller = AsyncioCaller(connections.post, time.monotonic)
         cluster = ClusterSession(
-            caller, place.seeds, new_rng(), host_id(), RealLocalFiles(host_id()), max_backoff_seconds(place),
-            trust=identity.trust_callback(),
+            caller, location.seeds, new_rng(), host_id(), RealLocalFiles(host_id()),
+            max_backoff_seconds(location), trust=identity.trust_callback(),
         )  # fmt: skip
-        cluster.reconnect = partial(reconnect, place)
-        await wait_for_cluster(cluster, place, timeout)
-        yield StoreResources(cluster, run_in_thread, place.credentials)
+        cluster.reconnect = partial(reconnect, location)
+        await wait_for_cluster(cluster, location, timeout)
+        yield StoreResources(cluster, run_in_thread, location.credentials)
     finally:
         connections.close()

@@ -119,7 +119,7 @@ class SampleStream(_SampleAttributes, IterableDataset):  # type: ignore[misc]  #
         one worker's `Part` at the read `start`.
         """
         self._identity, self._n, self._begin, self._equal = identity, n, begin, equal
-        self._place = place  # The rank and world size, if passed explicitly.
+        self._place = place  # The rank and world size, if passed explicitly. Pickles hold this name.
         self._inherited: RankAndWorldSize | None = (
             None  # The values detected by the process that pickled this.
         )
@@ -347,10 +347,10 @@ class SampleStream(_SampleAttributes, IterableDataset):  # type: ignore[misc]  #
             return self.epoch
         return max(self.epoch, epoch + n_earlier_iterations)
 
-    def _part(self, place: RankAndWorldSize | None = None) -> Part:
+    def _part(self, rank_and_size: RankAndWorldSize | None = None) -> Part:
         """Return the share of the epoch that belongs to this process or worker."""
         progress, seed = self._now, int(self._identity["seed"])
-        rank, world_size = place or self._place or self._detect_rank() or (0, 1)
+        rank, world_size = rank_and_size or self._place or self._detect_rank() or (0, 1)
         info = get_worker_info()
         worker, workers = (0, 1) if info is None else (info.id, info.num_workers)
         batch = progress.batch or 1

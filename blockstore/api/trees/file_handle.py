@@ -122,7 +122,7 @@ class TreeFile(HidesNames):
 
     async def _write_run(self, run: tuple[int, bytes], timeout: TimeLimit) -> bool:
         """Try once to write an (offset, data) pair, and return whether it was committed."""
-        location = await self._place(timeout)
+        location = await self._locate(timeout)
         with self._writing() as cache:
             return await write_runs(self._session, location, [run], time.time_ns(), timeout, cache)
 
@@ -146,7 +146,7 @@ class TreeFile(HidesNames):
 
     async def _append(self, data: bytes, ends: list[int], timeout: TimeLimit) -> bool:
         """Try once to append `data`; on success, add the new end to `ends` and return True."""
-        location = await self._place(timeout)
+        location = await self._locate(timeout)
         with self._writing() as cache:
             end = await append(self._session, location, data, time.time_ns(), timeout, cache)
         if end is not None:
@@ -165,7 +165,7 @@ class TreeFile(HidesNames):
         finally:
             self._known.append(cache)
 
-    async def _place(self, timeout: TimeLimit) -> OpenFileLocation:
+    async def _locate(self, timeout: TimeLimit) -> OpenFileLocation:
         """Return the file's location and the guards that a write to it needs."""
         may_have_blocks = await supports_blocks(self._tree, timeout)
         return OpenFileLocation(self.home, self.ino, self.path, self._tree.names.guards(), may_have_blocks)
@@ -179,7 +179,7 @@ class TreeFile(HidesNames):
 
     async def _try_truncate(self, size: int, timeout: TimeLimit) -> bool:
         """Try once to set the file's size, and return whether it was committed."""
-        return await truncate_file(self._session, await self._place(timeout), size, time.time_ns(), timeout)
+        return await truncate_file(self._session, await self._locate(timeout), size, time.time_ns(), timeout)
 
     async def _retry(self, attempt: Callable[[], Awaitable[bool]], timeout: TimeLimit) -> None:
         """Repeat `attempt` with backoff until it succeeds, checking held locks after each failure."""

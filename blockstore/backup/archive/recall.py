@@ -146,4 +146,4 @@ def _list_steps(
         if new is not None and new != old:
             yield RestoreStep(new.key, new, old is not None)
         elif new is None and old is not None:
-            yield RestoreStep(old.key, old._replace(meta=b"", size=DELETED, crc=0, places=()), True)
+            yield RestoreStep(old.key, old._replace(meta=b"", size=DELETED, crc=0, locations=()), True)

@@ -36,9 +36,9 @@ class FingerprintTable(msgspec.Struct, frozen=True, array_like=True):
     records: bytes  # Sorted by fingerprint.
 
 
-def encode_location(place: PieceLocation) -> bytes:
+def encode_location(location: PieceLocation) -> bytes:
     """Encode the part of a record that follows the fingerprint."""
-    return _LOCATION.pack(*place)
+    return _LOCATION.pack(*location)
 
 
 def find_locations(records: bytes, fingerprint: bytes) -> Iterator[PieceLocation]:

@@ -42,7 +42,7 @@ def check_lost_writes(views: Views) -> Iterator[Fact]:
     for volume in views.volumes():
         disputed = [seal for seal in volume.unconfirmed if seal.lost_bytes]
         if disputed:
-            places = ", ".join(
+            locations = ", ".join(
                 f"{format_size(seal.lost_bytes)} of chunk {seal.chunk} on disk {seal.disk}"
                 for seal in disputed
             )
@@ -54,7 +54,7 @@ def check_lost_writes(views: Views) -> Iterator[Fact]:
                 0.0,
                 "The last writes and snapshots before that takeover were undone. The volume can be read and "
                 "written, and later backups lack them too.",
-                f"The journal records are retained, but cannot be applied any more: {places}.",
+                f"The journal records are retained, but cannot be applied any more: {locations}.",
                 "Find `journal-unconfirmed` in `blockstore cluster events`, and replace the disk that it "
                 "names. Repeat the lost writes, or restore them from a backup made before that event. Then "
                 f"run `{_command(volume)} --discard` to delete the records.",

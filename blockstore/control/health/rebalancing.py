@@ -39,8 +39,8 @@ def assess_rebalancing(views: Views, observed: ClusterObservation) -> Rebalancin
         return None
     work = [facts for report in reports for facts in report.repairs]
     by_class = [
-        _assess_class([load for load in loads if load.place.disk_class == disk_class], work)
-        for disk_class in sorted({load.place.disk_class for load in loads})
+        _assess_class([load for load in loads if load.disk_info.disk_class == disk_class], work)
+        for disk_class in sorted({load.disk_info.disk_class for load in loads})
     ]
     worst = max(
         by_class, key=lambda one: (one.state != "balanced", one.highest_utilization - one.lowest_utilization)

@@ -96,14 +96,14 @@ def schedule_key(volume: VolumeId) -> str:
     return f"schedule/{volume:08d}"
 
 
-def repository_key(place: str) -> str:
+def repository_key(repository: str) -> str:
     """Return the key of a repository's backup schedule."""
-    return f"repository/{place}"
+    return f"repository/{repository}"
 
 
-def backup_run_key(place: str) -> str:
+def backup_run_key(repository: str) -> str:
     """Return the key of the result of the last scheduled backup to a repository."""
-    return f"backup-run/{place}"
+    return f"backup-run/{repository}"
 
 
 def backup_key(volume: VolumeId) -> str:
@@ -346,13 +346,13 @@ class Views:
     def archive_accesses(self) -> tuple[ArchiveAccessRecord, ...]:
         return self._all("archive-access/", ArchiveAccessRecord)
 
-    def backup_run(self, place: str) -> BackupRunRecord | None:
+    def backup_run(self, repository: str) -> BackupRunRecord | None:
         """Return the result of the last scheduled backup to a repository, or None."""
-        return self._find(backup_run_key(place), BackupRunRecord)
+        return self._find(backup_run_key(repository), BackupRunRecord)
 
-    def backup_schedule(self, place: str) -> BackupScheduleRecord | None:
+    def backup_schedule(self, repository: str) -> BackupScheduleRecord | None:
         """Return the backup schedule of a repository, or None."""
-        return self._find(repository_key(place), BackupScheduleRecord)
+        return self._find(repository_key(repository), BackupScheduleRecord)
 
     def expiry(self, volume: VolumeId) -> ExpiryRecord | None:
         """Return the expiry record of a bucket, or None."""

@@ -103,11 +103,11 @@ def restore_metadata_if_lost(
         # Two learners may have become voters since the copy was written.
         may_have_leader = copy is None or len(copy.members.learners) >= 2
         if may_have_leader and node_file.security != "embedded":
-            place = next((disk.path for disk in disks.values()), "a data disk of this node")
+            disk_path = next((disk.path for disk in disks.values()), "a data disk of this node")
             error.next_step = (
                 f"Run `blockstore cluster status` with another node's address. If the cluster has a leader, "
                 f"only this node is affected: copy the file {NAME} from a data disk of a running node to "
-                f"{place}, make it readable by this node's user, and start this node again. Only if the "
+                f"{disk_path}, make it readable by this node's user, and start this node again. Only if the "
                 "other nodes cannot elect a leader, or there are none, run `blockstore cluster recover "
                 "DIRECTORY --plan`."
             )

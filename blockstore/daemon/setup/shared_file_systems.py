@@ -70,7 +70,9 @@ def _describe(directory: Path, names: Sequence[str], *, is_on_root: bool) -> str
 
 def _read_future_id(path: Path) -> str:
     """Return the ID of the file system on which the directory is or would be created."""
-    return read_file_system_id(next(place for place in (path, *path.parents) if os.path.exists(place)))
+    return read_file_system_id(
+        next(ancestor for ancestor in (path, *path.parents) if os.path.exists(ancestor))
+    )
 
 
 def name_disk(disk: int, node: int, cluster: str) -> str:

@@ -21,7 +21,7 @@ attribute instead would block the root directory until the store has responded.
 
 
 class MountDescription(msgspec.Struct, frozen=True):
-    """A mount, and the place in it whose attribute was read.
+    """A mount, and the path in it whose attribute was read.
 
     Attributes:
         tree: The tree's name.
@@ -30,8 +30,8 @@ class MountDescription(msgspec.Struct, frozen=True):
         is_read_only: The mount refuses all changes, whatever its flags are.
         is_exported: The mount has `--export`.
         stored_by_fsync: The mount has `--stored-by-fsync`.
-        is_root: The place is the root directory of the tree.
-        is_in_snapshots: The place is a `.snapshots` directory or is below one.
+        is_root: The path is the root directory of the tree.
+        is_in_snapshots: The path is a `.snapshots` directory or is below one.
         enforces_acls: The kernel checks POSIX ACLs in this mount.
     """
 

@@ -154,10 +154,10 @@ class MountState:
         seconds, nanoseconds = self.seconds(node.access), 0 if node.file else ATTRIBUTE_CACHE_NANOSECONDS
         return p.ATTRIBUTES_OUT.pack(seconds, nanoseconds, 0) + p.encode_attributes(inode, node.id)
 
-    def entry(self, access: TreeAccess, place: ResolvedEntry, via: SnapshotRoot | None = None) -> bytes:
+    def entry(self, access: TreeAccess, resolved: ResolvedEntry, via: SnapshotRoot | None = None) -> bytes:
         """Count a kernel lookup of a directory entry and encode the reply."""
-        node = self.nodes.note(access, place.inode, place.home, via)
-        inode, nanoseconds = place.inode, ATTRIBUTE_CACHE_NANOSECONDS
+        node = self.nodes.note(access, resolved.inode, resolved.home, via)
+        inode, nanoseconds = resolved.inode, ATTRIBUTE_CACHE_NANOSECONDS
         if node.file is not None:
             inode, nanoseconds = node.file.inode, 0
         return p.encode_entry(

@@ -42,7 +42,7 @@ def inspect_directory(directory: Path) -> SharedDirectory:
     code, path, answer = _query(directory)
     mounts = read_mounts()
     mount_point = next(
-        (str(place) for place in (Path(path), *Path(path).parents) if str(place) in mounts), ""
+        (str(ancestor) for ancestor in (Path(path), *Path(path).parents) if str(ancestor) in mounts), ""
     )
     if not mount_point or mounts[mount_point].type != TYPE:
         raise refusal(

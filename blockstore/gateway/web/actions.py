@@ -33,21 +33,21 @@ class WebActions:
     def __init__(self, store: Store, buckets: BucketCache, s3: presigning.S3Location) -> None:
         self._store, self._buckets, self._s3 = store, buckets, s3
 
-    async def run(self, action: str, request: HttpRequest, viewer: Viewer, place: WebPath) -> RouteResult:
+    async def run(self, action: str, request: HttpRequest, viewer: Viewer, web_path: WebPath) -> RouteResult:
         """Confirm or perform one of the `ACTIONS`."""
-        if action == "share" and place.is_file:
-            handler = partial(self._share, request, viewer, place)
-        elif action == ("restore" if place.snapshot else "delete") and place.is_file:
-            handler = partial(_change_object, action, request, place)
-        elif action == "snapshot" and place.is_writable and not place.is_file:
-            if not viewer.covers(place.bucket):
+        if action == "share" and web_path.is_file:
+            handler = partial(self._share, request, viewer, web_path)
+        elif action == ("restore" if web_path.snapshot else "delete") and web_path.is_file:
+            handler = partial(_change_object, action, request, web_path)
+        elif action == "snapshot" and web_path.is_writable and not web_path.is_file:
+            if not viewer.covers(web_path.bucket):
                 return error_pages.PREFIX_FORBIDDEN
-            handler = partial(_take_snapshot, request, place)
+            handler = partial(_take_snapshot, request, web_path)
         else:
             return error_pages.PAGE_NOT_FOUND
         if action != "share" and not viewer.may_edit:
             return error_pages.READ_ONLY_KEY
-        return await handler(await self._buckets.find(place.bucket))
+        return await handler(await self._buckets.find(web_path.bucket))
 
     async def create_bucket(self, request: HttpRequest, viewer: Viewer) -> RouteResult:
         """Ask for a name, or create a bucket with the store's default policy."""
@@ -63,47 +63,47 @@ class WebActions:
         return HttpResponse(303, {"Location": WebPath(name).address()})
 
     async def _share(
-        self, request: HttpRequest, viewer: Viewer, place: WebPath, bucket: OpenBucket
+        self, request: HttpRequest, viewer: Viewer, web_path: WebPath, bucket: OpenBucket
     ) -> RouteResult:
         """Ask for a lifetime and the S3 address, or show a presigned URL."""
-        presigning.s3_name_of(place)  # refuses names that the S3 port cannot serve
-        await fetch_info(bucket, place)
+        presigning.s3_name_of(web_path)  # refuses names that the S3 port cannot serve
+        await fetch_info(bucket, web_path)
         if request.method != "POST":
             origin = self._s3.origin_for(request.headers, request.is_secure)
-            context = {"place": place, "origin": origin, "lifetimes": presigning.LIFETIMES}
-            return WebPage(f"Share {title_of(place)}", "share.html", context)
+            context = {"web_path": web_path, "origin": origin, "lifetimes": presigning.LIFETIMES}
+            return WebPage(f"Share {title_of(web_path)}", "share.html", context)
         fields = await _read_fields(request, "lifetime", "origin")
         if fields["lifetime"] not in presigning.LIFETIMES:
             raise InvalidRequest("Select one of the lifetimes that the form offers.")
         origin, lifetime_seconds = presigning.normalize_origin(fields["origin"]), int(fields["lifetime"])
         now = time.time()
-        url = presigning.presigned_url(origin, place, viewer.key, lifetime_seconds, now)
-        context = {"place": place, "url": url, "expires": now + lifetime_seconds}
-        return WebPage(f"Share {title_of(place)}", "shared.html", context)
+        url = presigning.presigned_url(origin, web_path, viewer.key, lifetime_seconds, now)
+        context = {"web_path": web_path, "url": url, "expires": now + lifetime_seconds}
+        return WebPage(f"Share {title_of(web_path)}", "shared.html", context)
 
 
 async def _change_object(
-    action: str, request: HttpRequest, place: WebPath, bucket: OpenBucket
+    action: str, request: HttpRequest, web_path: WebPath, bucket: OpenBucket
 ) -> RouteResult:
     """Confirm or perform a deletion or a restore."""
     if request.method != "POST":
-        context = {"place": place, "action": action, "change": await fetch_change(bucket, place)}
-        return WebPage(f"{action.title()} {title_of(place)}", "change.html", context)
+        context = {"web_path": web_path, "action": action, "change": await fetch_change(bucket, web_path)}
+        return WebPage(f"{action.title()} {title_of(web_path)}", "change.html", context)
     try:
-        change = await apply_change(bucket, place, (await _read_fields(request, "confirmed"))["confirmed"])
+        change = await apply_change(bucket, web_path, (await _read_fields(request, "confirmed"))["confirmed"])
     except PreconditionFailed:
-        return error_pages.outdated_confirmation(place)
-    return WebPage(title_of(place), "changed.html", {"place": place.at(""), "change": change})
+        return error_pages.outdated_confirmation(web_path)
+    return WebPage(title_of(web_path), "changed.html", {"web_path": web_path.at(""), "change": change})
 
 
-async def _take_snapshot(request: HttpRequest, place: WebPath, bucket: OpenBucket) -> RouteResult:
+async def _take_snapshot(request: HttpRequest, web_path: WebPath, bucket: OpenBucket) -> RouteResult:
     """Ask for a name, or take a snapshot and show the folder in it."""
     if request.method != "POST":
-        context = {"place": place, "suggestion": time.strftime("%Y-%m-%d-%H%M%S")}
-        return WebPage(f"Take a snapshot of {place.bucket}", "new_snapshot.html", context)
+        context = {"web_path": web_path, "suggestion": time.strftime("%Y-%m-%d-%H%M%S")}
+        return WebPage(f"Take a snapshot of {web_path.bucket}", "new_snapshot.html", context)
     name = (await _read_fields(request, "name"))["name"].strip()
     await bucket.bucket.snapshot(name)
-    return HttpResponse(303, {"Location": place.at(name).address()})
+    return HttpResponse(303, {"Location": web_path.at(name).address()})
 
 
 async def _read_fields(request: HttpRequest, *names: str) -> dict[str, str]:

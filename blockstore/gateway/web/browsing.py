@@ -28,7 +28,7 @@ REQUESTS_PER_PAGE_MAX: Final = 20
 
 
 async def fetch_folder(
-    bucket: OpenBucket, viewer: Viewer, place: WebPath, find: str = "", start: bytes = b""
+    bucket: OpenBucket, viewer: Viewer, web_path: WebPath, find: str = "", start: bytes = b""
 ) -> FolderListing:
     """Return the page of a folder that begins at `start`, limited to names that start with `find`.
 
@@ -37,8 +37,8 @@ async def fetch_folder(
     or snapshot raises NotFound.
     """
     snapshots = await fetch_snapshots(bucket.session, None)
-    at, entries, rest = _sequence(place, snapshots), list[Entry | CommonPrefix](), start
-    pending = deque(_listed_prefixes(viewer, place, find, start))
+    at, entries, rest = _sequence(web_path, snapshots), list[Entry | CommonPrefix](), start
+    pending = deque(_listed_prefixes(viewer, web_path, find, start))
     n_requests = 0
     while pending and len(entries) < PAGE_NAMES and n_requests < REQUESTS_PER_PAGE_MAX:
         prefix, is_subfolder = pending[0]
@@ -55,56 +55,56 @@ async def fetch_folder(
         pending.popleft()
     rest = max(rest, pending[0][0]) if pending else b""
     # S3 clients mark a folder with an empty object that has the folder's name.
-    marker = place.name.encode()
+    marker = web_path.name.encode()
     listed = [
         entry if isinstance(entry, CommonPrefix) else _listed(entry)
         for entry in entries
         if isinstance(entry, CommonPrefix) or entry.key != marker or entry.size
     ]
-    return FolderListing(place, find, not start, listed, rest, snapshots)
+    return FolderListing(web_path, find, not start, listed, rest, snapshots)
 
 
-def _listed_prefixes(viewer: Viewer, place: WebPath, find: str, start: bytes) -> list[tuple[bytes, bool]]:
+def _listed_prefixes(viewer: Viewer, web_path: WebPath, find: str, start: bytes) -> list[tuple[bytes, bool]]:
     """Return the viewer's prefixes in a folder from `start` on, and whether each stands for a subfolder."""
-    searched = place.name + find
+    searched = web_path.name + find
     prefixes: dict[bytes, bool] = {}
-    for prefix in viewer.visible_prefixes(place.bucket, searched):
+    for prefix in viewer.visible_prefixes(web_path.bucket, searched):
         head, slash, _ = prefix[len(searched) :].partition("/")
         prefixes[prefix_key(searched + head + slash)] = bool(slash)
     return [pair for pair in prefixes.items() if start < pair[0] or start.startswith(pair[0])]
 
 
-async def fetch_info(bucket: OpenBucket, place: WebPath) -> ObjectInfo:
+async def fetch_info(bucket: OpenBucket, web_path: WebPath) -> ObjectInfo:
     """Return a file's size, time and metadata, or raise NotFound."""
-    return _info((await stat_object(bucket, place.name, await _fetch_sequence(bucket, place))).entry)
+    return _info((await stat_object(bucket, web_path.name, await _fetch_sequence(bucket, web_path))).entry)
 
 
-async def fetch_file(bucket: OpenBucket, place: WebPath) -> FileDetails:
+async def fetch_file(bucket: OpenBucket, web_path: WebPath) -> FileDetails:
     """Return the data for a file's page, or raise NotFound."""
-    at = await _fetch_sequence(bucket, place)
-    download = await read_object(bucket, place.name, at, ObjectRange(0, TEXT_BYTES_MAX))
+    at = await _fetch_sequence(bucket, web_path)
+    download = await read_object(bucket, web_path.name, at, ObjectRange(0, TEXT_BYTES_MAX))
     info = _info(download.entry)
-    media_type = media.type_of(place.name, info.metadata.get(CONTENT_TYPE, ""))
+    media_type = media.type_of(web_path.name, info.metadata.get(CONTENT_TYPE, ""))
     text = None
     if media.media_kind_of(media_type) == "other":
         text = media.as_text(await download.read(), is_whole=info.size <= TEXT_BYTES_MAX)
-    return FileDetails(place, info, media_type, text, await bucket.bucket.log(place.name))
+    return FileDetails(web_path, info, media_type, text, await bucket.bucket.log(web_path.name))
 
 
 async def send_file(
-    bucket: OpenBucket, place: WebPath, request: HttpRequest, *, is_opened: bool
+    bucket: OpenBucket, web_path: WebPath, request: HttpRequest, *, is_opened: bool
 ) -> HttpResponse:
     """Return a file or the requested range, as an attachment or, with `is_opened`, for inline display.
 
     The headers stored with the file are never sent. A missing file raises NotFound.
     """
-    at = await _fetch_sequence(bucket, place)
+    at = await _fetch_sequence(bucket, web_path)
     span = parse_range(request.headers.get("range", ""))
-    download = await read_object(bucket, place.name, at, span or FULL_RANGE)
+    download = await read_object(bucket, web_path.name, at, span or FULL_RANGE)
     if span is not None and request.headers.get("if-range", f'"{download.etag}"') != f'"{download.etag}"':
-        span, download = None, await read_object(bucket, place.name, at)  # the file was replaced
-    media_type = media.type_of(place.name, download.metadata.get(CONTENT_TYPE, ""))
-    headers = file_headers(place, media_type, download.etag, is_opened=is_opened)
+        span, download = None, await read_object(bucket, web_path.name, at)  # the file was replaced
+    media_type = media.type_of(web_path.name, download.metadata.get(CONTENT_TYPE, ""))
+    headers = file_headers(web_path, media_type, download.etag, is_opened=is_opened)
     if span is None:
         return await download.response(200, headers)
     if download.start >= download.end:
@@ -113,25 +113,25 @@ async def send_file(
     return await download.response(206, headers)
 
 
-def file_headers(place: WebPath, media_type: str, etag: str, *, is_opened: bool) -> dict[str, str]:
+def file_headers(web_path: WebPath, media_type: str, etag: str, *, is_opened: bool) -> dict[str, str]:
     """Return the headers with which a browser can safely save or, with `is_opened`, display a file."""
     return {
         "Content-Type": media.sent_type(media_type) if is_opened else media.BYTES,
-        "Content-Disposition": media.disposition("inline" if is_opened else "attachment", place.label),
+        "Content-Disposition": media.disposition("inline" if is_opened else "attachment", web_path.label),
         "Content-Security-Policy": FILE_POLICY,
         "Accept-Ranges": "bytes",
         "ETag": f'"{etag}"',
     }
 
 
-async def _fetch_sequence(bucket: OpenBucket, place: WebPath) -> int:
+async def _fetch_sequence(bucket: OpenBucket, web_path: WebPath) -> int:
     """Fetch the sequence number of the path's snapshot, or return 0 if it has none."""
-    return _sequence(place, await fetch_snapshots(bucket.session, None)) if place.snapshot else 0
+    return _sequence(web_path, await fetch_snapshots(bucket.session, None)) if web_path.snapshot else 0
 
 
-def _sequence(place: WebPath, snapshots: Sequence[SnapshotRecord]) -> int:
+def _sequence(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> int:
     """Return the sequence number of the path's snapshot, or 0 if it has none."""
-    return choose_snapshot(place.bucket, snapshots, place.snapshot).sequence if place.snapshot else 0
+    return choose_snapshot(web_path.bucket, snapshots, web_path.snapshot).sequence if web_path.snapshot else 0
 
 
 def _listed(entry: Entry) -> ObjectInfo | CommonPrefix:

@@ -108,24 +108,24 @@ def wrong_method(allowed: str) -> ErrorPage:
     )
 
 
-def outdated_confirmation(place: WebPath) -> ErrorPage:
+def outdated_confirmation(web_path: WebPath) -> ErrorPage:
     """Build the 409 page for a confirmation that no longer describes the file."""
     return ErrorPage(
         409,
         "The file has changed",
         "The file or its snapshots changed after the confirmation page was loaded, so nothing was done.",
         "Look at the file again, and repeat the action if it is still what you want.",
-        way_back=place.above()[-1],
+        way_back=web_path.above()[-1],
     )
 
 
-def failure_of(error: BlockStoreError, viewer: Viewer | None, place: WebPath | None = None) -> ErrorPage:
+def failure_of(error: BlockStoreError, viewer: Viewer | None, web_path: WebPath | None = None) -> ErrorPage:
     """Return the error page for a store error.
 
     The store's messages may name nodes, disks and other buckets, so only keys for the entire store see them.
     """
-    if isinstance(error, NotFound) and place is not None:
-        return _missing(error, place)
+    if isinstance(error, NotFound) and web_path is not None:
+        return _missing(error, web_path)
     if isinstance(error, BrokenForm):
         return ErrorPage(400, "Invalid form", str(error), error.next_step)
     if isinstance(error, AlreadyExists):
@@ -152,11 +152,11 @@ def failure_of(error: BlockStoreError, viewer: Viewer | None, place: WebPath | N
     return ErrorPage(status, title, f"{title}.", f"Try again later. {_CONTACT_ADMIN}")
 
 
-def _missing(error: NotFound, place: WebPath) -> ErrorPage:
+def _missing(error: NotFound, web_path: WebPath) -> ErrorPage:
     """Build the 404 page for a missing snapshot, file or bucket."""
     if error.kind == "snapshot":
-        message = f"The {place.volume_kind} {place.bucket!r} has no snapshot {place.snapshot!r}."
-        folder = (place.above()[-1] if place.is_file else place).at("")
+        message = f"The {web_path.volume_kind} {web_path.bucket!r} has no snapshot {web_path.snapshot!r}."
+        folder = (web_path.above()[-1] if web_path.is_file else web_path).at("")
         return ErrorPage(
             404,
             "Snapshot not found",
@@ -164,13 +164,13 @@ def _missing(error: NotFound, place: WebPath) -> ErrorPage:
             "Open the folder to see the available snapshots.",
             way_back=folder,
         )
-    if error.kind in ("object", "path") and place.name:
-        message = f"The {place.volume_kind} {place.bucket!r} has no file {place.name!r}"
-        message += f" in the snapshot {place.snapshot!r}." if place.snapshot else "."
+    if error.kind in ("object", "path") and web_path.name:
+        message = f"The {web_path.volume_kind} {web_path.bucket!r} has no file {web_path.name!r}"
+        message += f" in the snapshot {web_path.snapshot!r}." if web_path.snapshot else "."
         step = "Look for the file in its folder, or in a snapshot of the folder."
-        return ErrorPage(404, "File not found", message, step, way_back=place.above()[-1])
-    kind = place.volume_kind
-    message = f"{kind.capitalize()} {place.bucket!r} does not exist."
+        return ErrorPage(404, "File not found", message, step, way_back=web_path.above()[-1])
+    kind = web_path.volume_kind
+    message = f"{kind.capitalize()} {web_path.bucket!r} does not exist."
     return ErrorPage(
         404, f"{kind.capitalize()} not found", message, f"The home page lists the available {kind}s."
     )

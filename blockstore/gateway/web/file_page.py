@@ -23,7 +23,7 @@ IMAGE_BYTES_MAX: Final = 32 * MiB
 
 @dataclass(frozen=True, slots=True)
 class FileDetails:
-    place: WebPath
+    web_path: WebPath
     info: ObjectInfo
     media_type: str
     text: str | None
@@ -44,14 +44,14 @@ class VersionLink:
 
 def file_page(file: FileDetails) -> WebPage:
     """Return the page with a file's preview, details and versions."""
-    place, info = file.place, file.info
+    web_path, info = file.web_path, file.info
     media_kind = media.media_kind_of(file.media_type)
     exact_size = f" ({info.size:,} bytes)" if info.size >= KiB else ""
     context = {
-        "place": place,
+        "web_path": web_path,
         "info": info,
-        "download_url": place.address({"download": ""}),
-        "open_url": place.address({"open": ""}),
+        "download_url": web_path.address({"download": ""}),
+        "open_url": web_path.address({"open": ""}),
         "can_open": file.text is not None or media_kind in ("image", "pdf"),
         "media_type": file.media_type,
         "media_kind": media_kind,
@@ -63,7 +63,7 @@ def file_page(file: FileDetails) -> WebPage:
         "metadata": [(key, value) for key, value in info.metadata.items() if not key.startswith(":")],
         "versions": _version_links(file),
     }
-    return WebPage(title_of(place), "file.html", context)
+    return WebPage(title_of(web_path), "file.html", context)
 
 
 def _version_links(file: FileDetails) -> list[VersionLink]:
@@ -77,7 +77,7 @@ def _version_links(file: FileDetails) -> list[VersionLink]:
         links.append(
             VersionLink(
                 name=snapshot + suffix if snapshot else "Current",
-                url=file.place.at(snapshot).address(),
+                url=file.web_path.at(snapshot).address(),
                 is_selected=version.info.sequence == file.info.sequence,
                 info=version.info,
             )

@@ -31,7 +31,7 @@ class SpecialFile:
 class FolderListing:
     """One page of a folder."""
 
-    place: WebPath
+    web_path: WebPath
     find: str
     """The name prefix that the listing is filtered by, relative to the folder."""
     is_first: bool
@@ -60,7 +60,7 @@ class UploadOutcome:
 class FolderRow:
     """A file or subfolder in the listing. A subfolder has no `info` and no `download_url`."""
 
-    place: WebPath
+    web_path: WebPath
     icon: str
     info: ObjectInfo | None = None
     download_url: str | None = None
@@ -102,60 +102,62 @@ class UploadReport:
 
 def folder_page(folder: FolderListing, viewer: Viewer, outcomes: Sequence[UploadOutcome] = ()) -> WebPage:
     """Return one page of a folder's listing, preceded by the results of an upload if there are any."""
-    place = folder.place
+    web_path = folder.web_path
     search: dict[str, str | bytes] = {"find": folder.find} if folder.find else {}
     sidebar_snapshots = [
         snapshot
         for age, snapshot in enumerate(reversed(folder.snapshots))
-        if age < SIDEBAR_SNAPSHOTS or snapshot.name == place.snapshot
+        if age < SIDEBAR_SNAPSHOTS or snapshot.name == web_path.snapshot
     ]
     has_more_snapshots = len(sidebar_snapshots) < len(folder.snapshots)
     context = {
-        "place": place,
-        "can_upload": viewer.may_upload_to(place),
-        "can_snapshot": viewer.may_edit and place.is_writable and viewer.covers(place.bucket),
-        "uploads": _upload_report(place, outcomes) if outcomes else None,
+        "web_path": web_path,
+        "can_upload": viewer.may_upload_to(web_path),
+        "can_snapshot": viewer.may_edit and web_path.is_writable and viewer.covers(web_path.bucket),
+        "uploads": _upload_report(web_path, outcomes) if outcomes else None,
         "search": folder.find,
         # The name is percent-encoded because browsers normalize line endings in form values.
-        "escaped_folder": quote(place.name) if place.name_query() else None,
+        "escaped_folder": quote(web_path.name) if web_path.name_query() else None,
         "rows": _rows(folder),
-        "first_page_url": None if folder.is_first else place.address(search),
-        "next_page_url": place.address({**search, "from": folder.next_start}) if folder.next_start else None,
+        "first_page_url": None if folder.is_first else web_path.address(search),
+        "next_page_url": web_path.address({**search, "from": folder.next_start})
+        if folder.next_start
+        else None,
         "n_snapshots": len(folder.snapshots),
-        "snapshots": _snapshot_links(place, sidebar_snapshots),
-        "all_snapshots_url": place.address({"states": ""}) if has_more_snapshots else None,
+        "snapshots": _snapshot_links(web_path, sidebar_snapshots),
+        "all_snapshots_url": web_path.address({"states": ""}) if has_more_snapshots else None,
     }
-    return WebPage(title_of(place), "folder.html", context)
+    return WebPage(title_of(web_path), "folder.html", context)
 
 
-def snapshots_page(place: WebPath, snapshots: Sequence[SnapshotRecord]) -> WebPage:
+def snapshots_page(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> WebPage:
     """Return the page that links to a folder in every snapshot of its bucket."""
-    context = {"place": place, "snapshots": _snapshot_links(place, snapshots[::-1])}
-    return WebPage(title_of(place), "snapshots.html", context)
+    context = {"web_path": web_path, "snapshots": _snapshot_links(web_path, snapshots[::-1])}
+    return WebPage(title_of(web_path), "snapshots.html", context)
 
 
-def outcomes_page(place: WebPath, outcomes: Sequence[UploadOutcome]) -> WebPage:
+def outcomes_page(web_path: WebPath, outcomes: Sequence[UploadOutcome]) -> WebPage:
     """Return the results of an upload alone, for use when the folder cannot be listed."""
-    context = {"place": place, "uploads": _upload_report(place, outcomes)}
-    return WebPage(title_of(place), "upload_results.html", context)
+    context = {"web_path": web_path, "uploads": _upload_report(web_path, outcomes)}
+    return WebPage(title_of(web_path), "upload_results.html", context)
 
 
-def _upload_report(place: WebPath, outcomes: Sequence[UploadOutcome]) -> UploadReport:
+def _upload_report(web_path: WebPath, outcomes: Sequence[UploadOutcome]) -> UploadReport:
     """Summarize upload outcomes as a title and one row per file."""
     n_stored = sum(outcome.stored is not None for outcome in outcomes)
     if n_stored == len(outcomes):
         title = f"Uploaded {format_count(n_stored, 'file')}"
     else:
         title = f"Uploaded {n_stored:,} of {format_count(len(outcomes), 'file')}"
-    return UploadReport(title, [_upload_row(place, outcome) for outcome in outcomes])
+    return UploadReport(title, [_upload_row(web_path, outcome) for outcome in outcomes])
 
 
-def _upload_row(place: WebPath, outcome: UploadOutcome) -> UploadRow:
+def _upload_row(web_path: WebPath, outcome: UploadOutcome) -> UploadRow:
     """Build the table row that shows one file's upload outcome."""
     exists = outcome.stored is not None or outcome.previous is not None
     return UploadRow(
-        name=outcome.name.removeprefix(place.name),
-        url=place.file(outcome.name).address() if exists else None,
+        name=outcome.name.removeprefix(web_path.name),
+        url=web_path.file(outcome.name).address() if exists else None,
         size=outcome.stored,
         previous=outcome.previous,
         error=outcome.error,
@@ -168,24 +170,26 @@ def _rows(folder: FolderListing) -> list[FolderRow]:
     # Subfolders come first, unless the listing spans several pages and must therefore stay in name order.
     if folder.is_first and not folder.next_start:
         entries.sort(key=lambda entry: not isinstance(entry, CommonPrefix))
-    return [_row(folder.place, entry) for entry in entries]
+    return [_row(folder.web_path, entry) for entry in entries]
 
 
-def _row(place: WebPath, entry: ObjectInfo | CommonPrefix | SpecialFile) -> FolderRow:
+def _row(web_path: WebPath, entry: ObjectInfo | CommonPrefix | SpecialFile) -> FolderRow:
     """Build the table row for one file or subfolder."""
     if isinstance(entry, CommonPrefix):
-        return FolderRow(place.folder(entry.name), "folder")
-    file = place.file(entry.name)
+        return FolderRow(web_path.folder(entry.name), "folder")
+    file = web_path.file(entry.name)
     if isinstance(entry, SpecialFile):
         return FolderRow(file, "file", kind=entry.kind)
     icon = "picture" if media.media_kind_of(media.type_of(entry.name)) == "image" else "file"
     return FolderRow(file, icon, entry, file.address({"download": ""}))
 
 
-def _snapshot_links(place: WebPath, snapshots: Sequence[SnapshotRecord]) -> list[SnapshotLink]:
+def _snapshot_links(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> list[SnapshotLink]:
     """Build links to this path in the current state and in each snapshot."""
 
     def link(name: str, created: float | None) -> SnapshotLink:
-        return SnapshotLink(name or "Current", place.at(name).address(), name == place.snapshot, created)
+        return SnapshotLink(
+            name or "Current", web_path.at(name).address(), name == web_path.snapshot, created
+        )
 
     return [link("", None), *(link(snapshot.name, snapshot.created) for snapshot in snapshots)]

@@ -64,6 +64,6 @@ def load_templates() -> Mapping[str, Template]:
     return {name: environment.get_template(name) for name in environment.list_templates(["html"])}
 
 
-def title_of(place: WebPath) -> str:
+def title_of(web_path: WebPath) -> str:
     """Format a path as the page title `BUCKET[@SNAPSHOT]/NAME`."""
-    return f"{place.bucket}{'@' if place.snapshot else ''}{place.snapshot}/{shown(place.name)}"
+    return f"{web_path.bucket}{'@' if web_path.snapshot else ''}{web_path.snapshot}/{shown(web_path.name)}"

@@ -23,7 +23,7 @@ from blockstore.models.s3_checksums import find_checksum, with_checksum
 class ObjectChange:
     """A deletion or restore, as its confirmation page shows it."""
 
-    place: WebPath
+    web_path: WebPath
     volume: int
     current: ObjectInfo | None
     """The version that the change removes, or None if the object does not exist."""
@@ -45,25 +45,25 @@ class ObjectChange:
         return f"{self.volume}.{self.expected}.{self.at}.{self.kept_in != '':d}"
 
 
-async def fetch_change(bucket: OpenBucket, place: WebPath) -> ObjectChange:
+async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
     """Describe the restore of a file in a snapshot, or the deletion of a current file.
 
     Raises:
         NotFound: The file or the snapshot does not exist.
     """
     restored, at = None, 0
-    if place.snapshot:
-        snapshot = await bucket.bucket.at(place.snapshot)
-        restored, at = await snapshot.stat(place.name), snapshot.sequence
-    newest = (await bucket.bucket.log(place.name))[0]
+    if web_path.snapshot:
+        snapshot = await bucket.bucket.at(web_path.snapshot)
+        restored, at = await snapshot.stat(web_path.name), snapshot.sequence
+    newest = (await bucket.bucket.log(web_path.name))[0]
     current = newest.info if newest.is_current else None
     if current is None and restored is None:
-        raise NotFound(f"object {place.name!r}", "object", place.name)
+        raise NotFound(f"object {web_path.name!r}", "object", web_path.name)
     kept_in = "" if current is None else newest.last_snapshot
-    return ObjectChange(place, bucket.session.volume, current, kept_in, restored, at)
+    return ObjectChange(web_path, bucket.session.volume, current, kept_in, restored, at)
 
 
-async def apply_change(bucket: OpenBucket, place: WebPath, token: str) -> ObjectChange:
+async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> ObjectChange:
     """Delete or restore the file, and return what was changed.
 
     A restore keeps all metadata but sets a new modification time, so that caches and sync tools notice it.
@@ -73,9 +73,11 @@ async def apply_change(bucket: OpenBucket, place: WebPath, token: str) -> Object
         NotFound: The file or the snapshot does not exist. Nothing was changed.
         Unavailable: The change may or may not have been applied.
     """
-    change, session, key = await fetch_change(bucket, place), bucket.session, key_of(place.name)
+    change, session, key = await fetch_change(bucket, web_path), bucket.session, key_of(web_path.name)
     if change.token != token:
-        raise PreconditionFailed(f"Object {place.name!r} has changed since the confirmation page was loaded.")
+        raise PreconditionFailed(
+            f"Object {web_path.name!r} has changed since the confirmation page was loaded."
+        )
     if change.restored is None:
         await session.request(Delete(key, change.expected), None)
     elif await supports_key_mutations(session, None):

@@ -98,10 +98,10 @@ class HealthCheckRow:
 
 @dataclass(frozen=True, slots=True)
 class VolumeRow:
-    """A bucket, file tree or block device. A block device has no `place` to link to."""
+    """A bucket, file tree or block device. A block device has no `web_path` to link to."""
 
     volume: VolumeView
-    place: WebPath | None
+    web_path: WebPath | None
     backed_up: float | None
     amount: str
     snapshot_count: str
@@ -224,13 +224,13 @@ def _volume_row(
     volume: VolumeView, figures: OverviewStats | None, backed_up: float | None, public: str
 ) -> VolumeRow:
     """Build the table row for a volume, with its size or object and snapshot counts."""
-    place = None if volume.kind == "block" else WebPath(volume.name, is_tree=volume.kind == "tree")
+    web_path = None if volume.kind == "block" else WebPath(volume.name, is_tree=volume.kind == "tree")
     amount = "" if volume.kind == "tree" else UNKNOWN
     if figures is not None and figures.amount is not None:
         amount = format_size(figures.amount) if volume.kind == "block" else f"{figures.amount:,}"
     snapshot_count = UNKNOWN if figures is None else f"{figures.n_snapshots:,}"
     size = UNKNOWN if figures is None or figures.size_bytes is None else format_size(figures.size_bytes)
-    return VolumeRow(volume, place, backed_up, amount, snapshot_count, size, public)
+    return VolumeRow(volume, web_path, backed_up, amount, snapshot_count, size, public)
 
 
 def _node_rows(status: Status) -> list[NodeRow]:
@@ -327,7 +327,9 @@ def _backup_rows(overview: Overview, now: float) -> list[JobRow]:
     scheduled = {schedule.place for schedule in overview.backups}
     oldest_first = sorted(overview.status.backups, key=lambda backup: backup.taken)
     manual = {backup.place: backup.taken for backup in oldest_first if backup.place not in scheduled}
-    rows += [JobRow(place, Badge("succeeded", "good"), taken) for place, taken in sorted(manual.items())]
+    rows += [
+        JobRow(repository, Badge("succeeded", "good"), taken) for repository, taken in sorted(manual.items())
+    ]
     return rows
 
 

@@ -65,17 +65,17 @@ def normalize_origin(url: str) -> str:
     return f"{scheme}://{host}:{int(port)}" if has_port else f"{scheme}://{host}"
 
 
-def s3_name_of(place: WebPath) -> str:
+def s3_name_of(web_path: WebPath) -> str:
     """Return the S3 key of a file. Raise InvalidRequest if no key addresses it."""
-    if "\0" in place.name or (place.name.startswith(FOLDER) and not place.snapshot):
+    if "\0" in web_path.name or (web_path.name.startswith(FOLDER) and not web_path.snapshot):
         raise InvalidRequest(f"The S3 port cannot serve names that start with {FOLDER} or contain NUL.")
-    return f"{FOLDER}{place.snapshot}/{place.name}" if place.snapshot else place.name
+    return f"{FOLDER}{web_path.snapshot}/{web_path.name}" if web_path.snapshot else web_path.name
 
 
-def presigned_url(origin: str, place: WebPath, key: AccessKey, lifetime_seconds: int, now: float) -> str:
+def presigned_url(origin: str, web_path: WebPath, key: AccessKey, lifetime_seconds: int, now: float) -> str:
     """Return a URL that downloads the file with the rights of `key`. `origin` must be normalized."""
-    path = f"{place.bucket}/{s3_name_of(place)}"
+    path = f"{web_path.bucket}/{s3_name_of(web_path)}"
     host = origin.partition("://")[2]
     query = presign_get(host, f"/{quote(path)}", key.name, key.secret, lifetime_seconds, now)
     # Browsers would remove dot segments, so such a name is sent as a single segment.
-    return f"{origin}/{quote(path, safe='' if place.name_query() else '/')}?{query}"
+    return f"{origin}/{quote(path, safe='' if web_path.name_query() else '/')}?{query}"

@@ -113,54 +113,54 @@ class WebUi:
         return buckets_page(await fetch_bucket_list(self._store, viewer, self._public), viewer)
 
     async def _route_volume(
-        self, request: HttpRequest, viewer: Viewer, place: WebPath, query: Query
+        self, request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query
     ) -> RouteResult:
         """Check access to the path, then show it, run an action on it or accept an upload."""
-        if not viewer.may_open(place):
-            has_bucket = not place.is_tree and viewer.may_open(WebPath(place.bucket))
+        if not viewer.may_open(web_path):
+            has_bucket = not web_path.is_tree and viewer.may_open(WebPath(web_path.bucket))
             return error_pages.PREFIX_FORBIDDEN if has_bucket else error_pages.BUCKET_FORBIDDEN
-        action = "" if place.is_tree else next((name for name in ACTIONS if name in query), "")
-        takes_forms = bool(action) or (place.is_writable and not place.is_file)
+        action = "" if web_path.is_tree else next((name for name in ACTIONS if name in query), "")
+        takes_forms = bool(action) or (web_path.is_writable and not web_path.is_file)
         if request.method not in _READING and not (request.method == "POST" and takes_forms):
             return error_pages.wrong_method("GET, HEAD, POST" if takes_forms else "GET, HEAD")
         try:
-            if place.is_tree:
-                return await show_tree(self._store, request, viewer, place, query)
+            if web_path.is_tree:
+                return await show_tree(self._store, request, viewer, web_path, query)
             if action:
-                return await self._actions.run(action, request, viewer, place)
+                return await self._actions.run(action, request, viewer, web_path)
             if request.method == "POST":
-                return await self._upload(request, viewer, place)
-            show = partial(_show, request, viewer, place, query)
-            return await self._buckets.use(place.bucket, show, is_repeatable=True)
+                return await self._upload(request, viewer, web_path)
+            show = partial(_show, request, viewer, web_path, query)
+            return await self._buckets.use(web_path.bucket, show, is_repeatable=True)
         except BlockStoreError as error:
-            return failure_of(error, viewer, place)
+            return failure_of(error, viewer, web_path)
 
-    async def _upload(self, request: HttpRequest, viewer: Viewer, place: WebPath) -> RouteResult:
+    async def _upload(self, request: HttpRequest, viewer: Viewer, web_path: WebPath) -> RouteResult:
         """Authorize and store a form upload, then render the folder with the results."""
         if not viewer.may_edit:
             return error_pages.READ_ONLY_KEY
         form = FormReader(request.headers.get("content-type", ""), request.read)
-        bucket = await self._buckets.find(place.bucket)
-        outcomes = await FormUpload(bucket, self._upload_budget, place, viewer, form).run()
+        bucket = await self._buckets.find(web_path.bucket)
+        outcomes = await FormUpload(bucket, self._upload_budget, web_path, viewer, form).run()
         try:
-            page = folder_page(await fetch_folder(bucket, viewer, place), viewer, outcomes)
+            page = folder_page(await fetch_folder(bucket, viewer, web_path), viewer, outcomes)
         except BlockStoreError:  # the user still needs to see the upload results
-            page = outcomes_page(place, outcomes)
+            page = outcomes_page(web_path, outcomes)
         return _html(max(outcome.status for outcome in outcomes), page, viewer)
 
 
 async def _show(
-    request: HttpRequest, viewer: Viewer, place: WebPath, query: Query, bucket: OpenBucket
+    request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query, bucket: OpenBucket
 ) -> RouteResult:
     """Return the download, file page, snapshot list or folder page for the request."""
-    if place.is_file and ("open" in query or "download" in query):
-        return await send_file(bucket, place, request, is_opened="open" in query)
-    if place.is_file:
-        return file_page(await fetch_file(bucket, place))
+    if web_path.is_file and ("open" in query or "download" in query):
+        return await send_file(bucket, web_path, request, is_opened="open" in query)
+    if web_path.is_file:
+        return file_page(await fetch_file(bucket, web_path))
     if "states" in query:
-        return snapshots_page(place, await fetch_snapshots(bucket.session, None))
+        return snapshots_page(web_path, await fetch_snapshots(bucket.session, None))
     find, start = text_of(query.get("find", b"")), query.get("from", b"")
-    return folder_page(await fetch_folder(bucket, viewer, place, find, start), viewer)
+    return folder_page(await fetch_folder(bucket, viewer, web_path, find, start), viewer)
 
 
 def _response_of(result: RouteResult, viewer: Viewer | None) -> HttpResponse:

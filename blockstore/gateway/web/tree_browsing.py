@@ -67,34 +67,34 @@ class _FileVersion:
 
 
 async def show_tree(
-    store: Store, request: HttpRequest, viewer: Viewer, place: WebPath, query: Query
+    store: Store, request: HttpRequest, viewer: Viewer, web_path: WebPath, query: Query
 ) -> RouteResult:
     """Return the download, file page, snapshot list or folder page for a path in a file tree."""
-    tree = await store.file_tree(place.bucket)
-    if place.snapshot:
-        tree = await tree.at(place.snapshot)
+    tree = await store.file_tree(web_path.bucket)
+    if web_path.snapshot:
+        tree = await tree.at(web_path.snapshot)
     try:
-        if place.is_file:
-            return await _show_file(tree, request, place, query)
+        if web_path.is_file:
+            return await _show_file(tree, request, web_path, query)
         if "states" in query:
-            return snapshots_page(place, await fetch_snapshots(context_of(tree).session, None))
+            return snapshots_page(web_path, await fetch_snapshots(context_of(tree).session, None))
         find, start = text_of(query.get("find", b"")), query.get("from", b"")
-        return folder_page(await _fetch_folder(context_of(tree), place, find, start), viewer)
+        return folder_page(await _fetch_folder(context_of(tree), web_path, find, start), viewer)
     except BlockStoreError:
         raise
     except OSError as error:
         if error.errno not in (*MISSING_PATH_ERRNOS, errno.ENAMETOOLONG, errno.EINVAL):
             raise
-        raise NotFound(f"path {place.name!r}", "path", place.name) from None
+        raise NotFound(f"path {web_path.name!r}", "path", web_path.name) from None
 
 
-async def _fetch_folder(tree: TreeContext, place: WebPath, find: str, start: bytes) -> FolderListing:
+async def _fetch_folder(tree: TreeContext, web_path: WebPath, find: str, start: bytes) -> FolderListing:
     """Return the page of a directory that begins at `start`, limited to names that start with `find`."""
     entries, rest = await fetch_directory_page(
-        tree, f"/{place.name}", find.encode(), start, browsing.PAGE_NAMES, OPERATION_SECONDS
+        tree, f"/{web_path.name}", find.encode(), start, browsing.PAGE_NAMES, OPERATION_SECONDS
     )
-    listed = [_listed(place.name + entry.name, entry.stat()) for entry in entries]
-    return FolderListing(place, find, not start, listed, rest, await fetch_snapshots(tree.session, None))
+    listed = [_listed(web_path.name + entry.name, entry.stat()) for entry in entries]
+    return FolderListing(web_path, find, not start, listed, rest, await fetch_snapshots(tree.session, None))
 
 
 def _listed(name: str, status: os.stat_result) -> ObjectInfo | CommonPrefix | SpecialFile:
@@ -107,28 +107,33 @@ def _listed(name: str, status: os.stat_result) -> ObjectInfo | CommonPrefix | Sp
     return ObjectInfo(name, status.st_size, "", status.st_mtime, attributes, 0)
 
 
-async def _show_file(tree: FileTree, request: HttpRequest, place: WebPath, query: Query) -> RouteResult:
+async def _show_file(tree: FileTree, request: HttpRequest, web_path: WebPath, query: Query) -> RouteResult:
     """Return the content or the page of a regular file, or the description of any other entry."""
-    path = f"/{place.name}"
+    path = f"/{web_path.name}"
     etag = await tree.etag(path, follow_symlinks=False)  # first, so that every later change is detected
     file = _FileVersion(tree, path, etag, await tree.stat(path, follow_symlinks=False))
-    entry = _listed(place.name, file.status)
+    entry = _listed(web_path.name, file.status)
     if isinstance(entry, CommonPrefix):
-        return HttpResponse(303, {"Location": place.folder(entry.name).address()})
+        return HttpResponse(303, {"Location": web_path.folder(entry.name).address()})
     wants_content = "open" in query or "download" in query
     if isinstance(entry, SpecialFile):
         if wants_content:
-            raise InvalidRequest(f"{place.name!r} is a {entry.kind}, which has no content to download.")
+            raise InvalidRequest(f"{web_path.name!r} is a {entry.kind}, which has no content to download.")
         target = await tree.readlink(path) if stat.S_ISLNK(file.status.st_mode) else None
-        context = {"place": place, "kind": entry.kind, "target": target, "modified": file.status.st_mtime}
-        return WebPage(title_of(place), "special_file.html", context)
-    media_type, text = media.type_of(place.name), None
+        context = {
+            "web_path": web_path,
+            "kind": entry.kind,
+            "target": target,
+            "modified": file.status.st_mtime,
+        }
+        return WebPage(title_of(web_path), "special_file.html", context)
+    media_type, text = media.type_of(web_path.name), None
     if wants_content:
-        headers = browsing.file_headers(place, media_type, etag, is_opened="open" in query)
+        headers = browsing.file_headers(web_path, media_type, etag, is_opened="open" in query)
         return await _send_file(file, request, headers)
     if media.media_kind_of(media_type) == "other":
         text = media.as_text(await file.read(0, TEXT_BYTES_MAX), is_whole=entry.size <= TEXT_BYTES_MAX)
-    return file_page(FileDetails(place, entry, media_type, text, ()))
+    return file_page(FileDetails(web_path, entry, media_type, text, ()))
 
 
 async def _send_file(file: _FileVersion, request: HttpRequest, headers: dict[str, str]) -> HttpResponse:

@@ -110,10 +110,10 @@ def parse_web_path(path: bytes, query: Query) -> WebPath:
         check_snapshot_name(snapshot)
     if is_tree:
         name = unquote_to_bytes(rest).decode(errors="surrogateescape")
-        place = WebPath(bucket, snapshot, name, bool(name) and not name.endswith("/"), is_tree=True)
-        if "\0" in name or place.name_query():
+        web_path = WebPath(bucket, snapshot, name, bool(name) and not name.endswith("/"), is_tree=True)
+        if "\0" in name or web_path.name_query():
             raise InvalidRequest("A path in a file tree cannot contain NUL, `//`, or a `.` or `..` segment.")
-        return place
+        return web_path
     if "file" in query:
         name, is_file = text_of(query["file"]), True
     elif "folder" in query:

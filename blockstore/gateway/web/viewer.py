@@ -46,13 +46,13 @@ class Viewer:
         """Return True if the key includes `name` and every name that starts with it."""
         return find_refusal(self.key, "Browsing", "read", bucket, name) is None
 
-    def may_open(self, place: WebPath) -> bool:
+    def may_open(self, web_path: WebPath) -> bool:
         """Return True if the key includes the path, or if the path is a folder above one of its prefixes."""
-        if place.is_tree:
+        if web_path.is_tree:
             return self.sees_everything
-        if place.is_file:
-            return self.covers(place.bucket, place.name)
-        return bool(self.visible_prefixes(place.bucket, place.name))
+        if web_path.is_file:
+            return self.covers(web_path.bucket, web_path.name)
+        return bool(self.visible_prefixes(web_path.bucket, web_path.name))
 
     def may_upload_to(self, folder: WebPath) -> bool:
         """Return True if the viewer may store a file under some name directly in the folder."""

@@ -32,7 +32,7 @@ from blockstore.runtime.interfaces import FileWrite
 
 TakeBuffer = Callable[[int], memoryview]
 OnRead = Callable[[memoryview | BlockStoreError], None]
-OnPlace = Callable[[FragmentLocation | BlockStoreError], None]
+OnLocation = Callable[[FragmentLocation | BlockStoreError], None]
 
 INDEXES_MAX = 1_024
 """The number of cached piece indexes of sealed fragments: up to 32 KiB each, 32 MiB in total."""
@@ -144,7 +144,7 @@ class FragmentReader:
 
         self._read(fragment, DATA_START + span.start, data, filled)
 
-    def locate(self, chunk: ChunkId, on_done: OnPlace) -> None:
+    def locate(self, chunk: ChunkId, on_done: OnLocation) -> None:
         """Pass the location of the fragment's file to `on_done`, for a short-circuit read.
 
         The header and records are read first, so that they are in the page cache.

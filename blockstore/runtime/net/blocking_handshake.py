@@ -153,7 +153,7 @@ class ConnectAttempt:
 
     def _look_up(self) -> Generator[None, None, AddressInfos]:
         """Resolve the host name, yielding while the lookup is in progress."""
-        host, port = self._address.place
+        host, port = self._address.endpoint
         addresses = find_numeric(host, port)
         if addresses is None:
             lookup = NameLookup(host, port)

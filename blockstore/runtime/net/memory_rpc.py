@@ -187,9 +187,9 @@ class MemoryNetwork:
 
         Callers appear as `peer` unless they use `as_peer`.
         """
-        if address.place in self.listeners:
+        if address.endpoint in self.listeners:
             raise AddressInUse(str(address))
-        listener = self.listeners[address.place] = MemoryListener(self, address, handler, peer)
+        listener = self.listeners[address.endpoint] = MemoryListener(self, address, handler, peer)
         return listener
 
     def channel(self, address: Address) -> MemoryChannel:
@@ -231,7 +231,7 @@ class MemoryNetwork:
     def drop_connections(self, address: Address, error: BlockStoreError) -> None:
         """Simulate the loss of all connections to `address`, failing their pending calls."""
         for lane in list(self._channels.values()):
-            if lane.address.place == address.place:
+            if lane.address.endpoint == address.endpoint:
                 lane.fail_all(error)
 
     def power_off(self) -> None:
@@ -362,7 +362,7 @@ class MemoryChannel:
 
     def _deliver(self, call_id: int, message: Message, view: memoryview | None, budget: float) -> None:
         """Hand a request to the listener, or fail the call if nothing is listening."""
-        listener = self._network.listeners.get(self.address.place)
+        listener = self._network.listeners.get(self.address.endpoint)
         if listener is None:
             self.complete(call_id, ConnectionLost(f"{self.address}: Connection refused"))
             return
@@ -405,8 +405,8 @@ class MemoryListener:
 
     def _unregister(self) -> None:
         """Remove this listener from the network unless another one has replaced it."""
-        if self.network.listeners.get(self.address.place) is self:
-            del self.network.listeners[self.address.place]
+        if self.network.listeners.get(self.address.endpoint) is self:
+            del self.network.listeners[self.address.endpoint]
 
 
 class MemoryCall:
@@ -485,7 +485,7 @@ class RoutedNetwork:
 
     def channel(self, address: Address) -> RpcChannel:
         """Return an in-memory channel for a local listener, and a remote one otherwise."""
-        own = self._local.listeners.get(address.place)
+        own = self._local.listeners.get(address.endpoint)
         is_own = own is not None and address.node in (0, own.address.node)
         return self._local.channel(address) if is_own else self._remote.channel(address)
 

@@ -427,8 +427,8 @@ class RealBus:
 
 def _leads_to(link: _Link, peer: BusPeer) -> bool:
     """Return True if the link has the peer's address and expects one of its keys."""
-    is_same_place = (link.peer.host, link.peer.port) == (peer.host, peer.port)
-    return is_same_place and link.key in (peer.public_key, peer.next_key or peer.public_key)
+    is_same_endpoint = (link.peer.host, link.peer.port) == (peer.host, peer.port)
+    return is_same_endpoint and link.key in (peer.public_key, peer.next_key or peer.public_key)
 
 
 def _other_key(link: _Link) -> bytes:

@@ -105,7 +105,7 @@ class RebalanceRound:
         self, chunk: ChunkId, source: DiskLoad, disks: Mapping[DiskId, TopologyDisk]
     ) -> tuple[Move, DiskLoad] | None:
         """Return the move of a fragment to the emptiest disk that can take it, and that disk, or None."""
-        entry, disk = self._table.find(chunk), source.place.disk
+        entry, disk = self._table.find(chunk), source.disk_info.disk
         assert entry is not None
         for target in self._reachable(entry.placement, source, disks):
             if source.utilization - target.utilization <= SPREAD_MAX:
@@ -119,17 +119,17 @@ class RebalanceRound:
         self, placement: Placement, source: DiskLoad, disks: Mapping[DiskId, TopologyDisk]
     ) -> Iterator[DiskLoad]:
         """Yield the emptier disks that the failure domains allow for a fragment, the emptiest first."""
-        place = source.place
-        others = [disks[disk] for disk in placement.disks if disk != place.disk and disk in disks]
-        stays_local = placement.k == 1 and place.disk in self._local_disks
-        allowed: dict[NodeId, bool] = {place.node: True}
+        disk_info = source.disk_info
+        others = [disks[disk] for disk in placement.disks if disk != disk_info.disk and disk in disks]
+        stays_local = placement.k == 1 and disk_info.disk in self._local_disks
+        allowed: dict[NodeId, bool] = {disk_info.node: True}
         for target in self._emptiest_first:
             if target.utilization >= source.utilization:
                 return
-            node = target.place.node
+            node = target.disk_info.node
             if node not in allowed:
-                allowed[node] = not stays_local and keeps_spread(place, target.place, others)
-            if allowed[node] and target.place.disk not in placement.disks:
+                allowed[node] = not stays_local and keeps_spread(disk_info, target.disk_info, others)
+            if allowed[node] and target.disk_info.disk not in placement.disks:
                 yield target
 
     def find_targets(
@@ -147,7 +147,7 @@ class RebalanceRound:
         source = replace(loads[task.disk], used=min(loads[task.disk].used, self._expected_bytes(task.disk)))
         targets: dict[DiskId, int] = {}
         for planned in self._reachable(entry.placement, source, disks):
-            disk = planned.place.disk
+            disk = planned.disk_info.disk
             if disk not in loads:
                 continue
             target = replace(loads[disk], used=max(loads[disk].used, self._expected_bytes(disk)))
@@ -175,7 +175,7 @@ def plan_round(
     """Plan a round for each disk class, and return the one with the most moves. No move leaves its class."""
     by_class: dict[str, dict[DiskId, DiskLoad]] = {"": {}}
     for disk, load in loads.items():
-        by_class.setdefault(load.place.disk_class, {})[disk] = load
+        by_class.setdefault(load.disk_info.disk_class, {})[disk] = load
     rounds = (RebalanceRound(table, disks, members, local_disks, rng) for members in by_class.values())
     return max(rounds, key=lambda planned: (len(planned.moves), planned.is_possible))
 

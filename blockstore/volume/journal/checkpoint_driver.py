@@ -137,9 +137,9 @@ class Checkpointer:
         """Return the last known placements of the foreign chunks that hold a clone's runs and head."""
         return self._core.foreign_placements(self._state.chunks)
 
-    def on_located(self, places: dict[ChunkId, Placement]) -> None:
+    def on_located(self, placements: dict[ChunkId, Placement]) -> None:
         """Record new placements of foreign chunks for the next checkpoint."""
-        self._core.located |= places
+        self._core.located |= placements
         self.on_placed()
 
     def chunks_on_disk(self, disk: DiskId) -> frozenset[ChunkId]:

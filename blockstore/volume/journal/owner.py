@@ -71,7 +71,7 @@ class OwnerCore:
         self,
         state: VolumeState,
         journal: Journal,
-        places: ChunkAllocator,
+        allocator: ChunkAllocator,
         epoch: int,
         wall: float,
         keep: Callable[[ChunkId, int, bytes], None],
@@ -80,7 +80,7 @@ class OwnerCore:
         *,
         promise: float = NO_PROMISE,
     ) -> None:
-        self.state, self.journal, self.allocator, self.epoch = state, journal, places, epoch
+        self.state, self.journal, self.allocator, self.epoch = state, journal, allocator, epoch
         self.applied_to: tuple[ChunkId, int] | None = None
         self._cache_value = keep
         self._chunk_bytes, self._idle_seconds = chunk_bytes, idle_seconds

@@ -264,7 +264,7 @@ class VersionedMap:
         start: bytes = b"",
         end: bytes = b"",
         *,
-        with_places: bool = False,
+        with_extents: bool = False,
     ) -> tuple[list[Entry], bytes]:
         """Return up to `limit` entries in key order, and the `start` of the next page (empty at the end).
 
@@ -273,7 +273,7 @@ class VersionedMap:
 
         The page is shorter, or even empty, if its metadata would not fit one response or `KEYS_EXAMINED_MAX`
         keys were examined; a snapshot may contain only one key in a million. Entries include extents only
-        with `with_places`, and only for values with at most `EXTENTS_LISTED_MAX` extents.
+        with `with_extents`, and only for values with at most `EXTENTS_LISTED_MAX` extents.
 
         Raises:
             BlocksMissing: Fetch the blocks and call again.
@@ -295,7 +295,7 @@ class VersionedMap:
                 if version is None or version.meta is None:
                     continue
                 extents = (
-                    version.extents if with_places and len(version.extents) <= EXTENTS_LISTED_MAX else ()
+                    version.extents if with_extents and len(version.extents) <= EXTENTS_LISTED_MAX else ()
                 )
                 n_bytes += len(key) + len(version.meta) + _ENTRY_BYTES + _EXTENT_BYTES * len(extents)
                 if len(entries) == limit or (entries and n_bytes > PAGE_BYTES_MAX):

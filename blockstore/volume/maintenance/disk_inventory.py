@@ -102,7 +102,9 @@ class DiskExaminer:
         self.unconfirmed_seals = UnconfirmedSeals(tenure)
         self._examined: dict[DiskId, tuple[_Reason, float]] = {}
         self._was_urgent = False  # The last turn of `examine_due` was reserved for unverified disks.
-        self.unverified = frozenset(disk for place in self._table.in_use for disk in place.disks if disk)
+        self.unverified = frozenset(
+            disk for placement in self._table.in_use for disk in placement.disks if disk
+        )
         """The disks whose fragments from before the takeover may have faults that the table does not show."""
         self._tried_incarnations: dict[DiskId, int] = {}
         """The incarnation of each disk's node at the last concurrent listing of the disk."""
@@ -176,7 +178,9 @@ class DiskExaminer:
                 if disk.disk in self.unverified:
                     times.append(now + EXAMINE_UNVERIFIED_SECONDS)
         foreign = self._foreign_placements()
-        if self._foreign_after is not None or not all(active.issuperset(place.disks) for place in foreign):
+        if self._foreign_after is not None or not all(
+            active.issuperset(placement.disks) for placement in foreign
+        ):
             times.append(now + FOREIGN_SECONDS)
         return min(times)
 
@@ -406,7 +410,9 @@ class DiskExaminer:
         """Update the placements of foreign chunks that their owners have moved."""
         checkpoint_chunks = self._checkpointer.foreign_placements()
         now = self._services.clock.now()
-        doubtful = {place for place in self._foreign_placements() if not trusted.issuperset(place.disks)}
+        doubtful = {
+            placement for placement in self._foreign_placements() if not trusted.issuperset(placement.disks)
+        }
         is_resting = self._foreign_after is None and now - self._foreign_at < FOREIGN_SECONDS
         if is_resting and not doubtful:
             return

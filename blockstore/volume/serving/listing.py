@@ -34,7 +34,7 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
         start = FIRST_VISIBLE_KEY
     shown = op.at or (0 if op.prefix.startswith(HIDDEN) else state.role.published)
     entries, rest = state.map.page(
-        op.prefix, op.after, op.delimiter, op.limit, shown, start, op.end, with_places=op.with_extents
+        op.prefix, op.after, op.delimiter, op.limit, shown, start, op.end, with_extents=op.with_extents
     )
     if op.with_extents:  # Clients look up a value whose extents are omitted.
         entries = [replace(entry, extents=()) if is_segmented(entry.extents) else entry for entry in entries]

@@ -203,12 +203,12 @@ class VolumeService:
         self.state.map.cache.read_local = self._blocks.read_now
         self.lookups = LookupHandler(world, taken.state, self._cache, weak_callback(self._grant_read_lease))
         journal = Journal(session, taken.state.sequence + 1, taken.to_seal, moved=taken.moved)
-        places = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
+        allocator = ChunkAllocator(record.volume, record.epoch, self._fork_rng())
         self._promises = PromiseTimer(partial(_find_mark_time, world)) if record.kind == "bucket" else None
         wall = world.clock.wall()
         promise = NO_PROMISE if self._promises is None else self._promises.renew(world.clock.now(), wall)
         self.core = OwnerCore(
-            taken.state, journal, places, record.epoch, wall, self._cache.put, promise=promise
+            taken.state, journal, allocator, record.epoch, wall, self._cache.put, promise=promise
         )
         journal.defer_queued()
         tenure = OwnerContext(

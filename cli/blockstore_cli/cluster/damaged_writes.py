@@ -38,8 +38,8 @@ def discard_damaged(directory: Path, yes: bool) -> None:
 
 
 def _describe(tails: Sequence[LostTail]) -> str:
-    places = ", ".join(
+    locations = ", ".join(
         f"{format_size(tail.lost_bytes)} of volume {tail.header.chunk.volume} on disk {tail.header.disk}"
         for tail in tails
     )
-    return f"{format_count(len(tails), 'damaged write')} ({places})"
+    return f"{format_count(len(tails), 'damaged write')} ({locations})"

@@ -150,19 +150,19 @@ def _copy_single(source: str, target: str, exact: bool) -> None:
 
 def copy_between_buckets(source: ObjectAddress, target: str, exact: bool) -> None:
     """Copy one object to another object address and print the result."""
-    target_place = resolve_destination(target, object_basename(source.name), exact=exact)
+    target_address = resolve_destination(target, object_basename(source.name), exact=exact)
     config = settings()
 
     async def copy() -> None:
         async with transfers.open_async_store(config) as store:
-            bucket = await store.bucket(target_place.bucket)
+            bucket = await store.bucket(target_address.bucket)
             reader = await transfers.open_async_reader(store, source)
             progress = ProgressLine("copied", 1, (await reader.stat(source.name)).size)
-            await copy_object(reader, source.name, bucket, target_place.name, progress)
+            await copy_object(reader, source.name, bucket, target_address.name, progress)
             progress.end()
-            info = await bucket.stat(target_place.name)
+            info = await bucket.stat(target_address.name)
         print_result(
-            object_to_json(info), f"Stored {escape_name(str(target_place))} ({format_size(info.size)})."
+            object_to_json(info), f"Stored {escape_name(str(target_address))} ({format_size(info.size)})."
         )
 
     transfers.run(copy)

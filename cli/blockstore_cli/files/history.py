@@ -33,17 +33,19 @@ def log(target: str) -> None:
     The list contains the current version and the versions in snapshots. A version that was written and
     replaced between two snapshots is not retained.
     """
-    place = parse_object_address(target, name_needed=True)
-    if place.snapshot:
+    address = parse_object_address(target, name_needed=True)
+    if address.snapshot:
         raise InvalidRequest(
             "This command searches all snapshots, so it does not take a snapshot name. Omit "
-            f"@{place.snapshot}."
+            f"@{address.snapshot}."
         )
     with settings().open() as store:
-        versions = store.bucket(place.bucket).log(place.name)
+        versions = store.bucket(address.bucket).log(address.name)
     rows = [(*_format_version(version), format_seen_in(version)) for version in versions]
     text = format_table(("MODIFIED", "SIZE", "ETAG", "SEEN IN"), rows, right="SIZE")
-    print_result({"name": place.name, "versions": [_version_to_json(version) for version in versions]}, text)
+    print_result(
+        {"name": address.name, "versions": [_version_to_json(version) for version in versions]}, text
+    )
 
 
 @click.command(
@@ -78,20 +80,20 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
     Objects that match BUCKET:NAME but are not in the snapshot are deleted. The command first takes a
     snapshot of the current state and prints a command that undoes the restore.
     """
-    place = parse_writable_address(target, name_needed=not recursive)
+    address = parse_writable_address(target, name_needed=not recursive)
     if to is not None:
-        to = as_folder(to) if recursive else to + object_basename(place.name) * to.endswith("/")
+        to = as_folder(to) if recursive else to + object_basename(address.name) * to.endswith("/")
     with settings().open() as store:
-        bucket = store.bucket(place.bucket)
+        bucket = store.bucket(address.bucket)
         restore_point = parse_snapshot_or_time(bucket, at)
         if (
             recursive
-            and place.name
-            and _is_single_object(bucket, bucket.at(restore_point), place, deletes=to is None)
+            and address.name
+            and _is_single_object(bucket, bucket.at(restore_point), address, deletes=to is None)
         ):
             recursive = False
-            to = None if to is None else to + object_basename(place.name)
-        names, prefix = (None, as_folder(place.name)) if recursive else (place.name, None)
+            to = None if to is None else to + object_basename(address.name)
+        names, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
         compared = ProgressLine("compared", 0, 0)
         show = make_change_printer(settings()) if dry_run else make_progress_callback(compared)
         preview = bucket.restore(names, prefix=prefix, at=restore_point, to=to, dry_run=True, on_changes=show)
@@ -100,7 +102,7 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
         if preview.added or preview.changed:
             from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 
-            warn_of_expiry(bucket, (prefix or place.name) if to is None else to, is_prefix=recursive)
+            warn_of_expiry(bucket, (prefix or address.name) if to is None else to, is_prefix=recursive)
         if dry_run or not n_changes:
             print_result(
                 restore_to_json(preview), f"{describe_restore_preview(preview)} Nothing was changed."
@@ -112,21 +114,21 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
             names, prefix=prefix, at=restore_point, to=to, on_changes=make_progress_callback(progress)
         )
         progress.end()
-    undo = ObjectAddress(place.bucket, place.name if to is None else to)
+    undo = ObjectAddress(address.bucket, address.name if to is None else to)
     options = ["-r"] if recursive else []
     report_restore(result, ["restore", *options, str(undo), "--at", result.safety])
 
 
 def _is_single_object(
-    bucket: blockstore.Bucket, snapshot: blockstore.Snapshot, place: ObjectAddress, *, deletes: bool
+    bucket: blockstore.Bucket, snapshot: blockstore.Snapshot, address: ObjectAddress, *, deletes: bool
 ) -> bool:
-    """Return True if `place` is an object but no folder. Raise NotFound if it is neither."""
+    """Return True if `address` is an object but no folder. Raise NotFound if it is neither."""
     states: list[blockstore.Bucket | blockstore.Snapshot] = [snapshot, bucket] if deletes else [snapshot]
-    if any(next(iter(state.list(prefix=as_folder(place.name))), None) is not None for state in states):
+    if any(next(iter(state.list(prefix=as_folder(address.name))), None) is not None for state in states):
         return False
-    if any(state.exists(place.name) for state in states):
+    if any(state.exists(address.name) for state in states):
         return True
-    raise NotFound(f"object or folder {str(place)!r} at that time", "object", place.name)
+    raise NotFound(f"object or folder {str(address)!r} at that time", "object", address.name)
 
 
 def make_change_printer(config: CliSettings) -> Callable[[Sequence[blockstore.Change]], None]:

@@ -53,9 +53,11 @@ def ls(target: str, in_full: bool, recursive: bool, readable: bool) -> None:
             names = [bucket.name for bucket in store.buckets()]
             print_result({"buckets": names}, "\n".join(names))
             return
-        place = parse_object_address(target)
+        address = parse_object_address(target)
         as_json = settings().json
-        for entry in open_reader(store, place).list(prefix=place.name, delimiter=None if recursive else "/"):
+        for entry in open_reader(store, address).list(
+            prefix=address.name, delimiter=None if recursive else "/"
+        ):
             if isinstance(entry, blockstore.CommonPrefix):
                 print_result(
                     {"prefix": entry.name},
@@ -92,12 +94,12 @@ def du(target: str, summarize: bool, readable: bool) -> None:
     progress = ProgressLine("counted", 0, 0)
     with settings().open() as store:
         if target:
-            place = parse_object_address(target)
-            prefix = as_folder(place.name)
-            if summarize and not prefix and not place.snapshot:
-                totals = {"": _sum_bucket(store.bucket(place.bucket), progress)}
+            address = parse_object_address(target)
+            prefix = as_folder(address.name)
+            if summarize and not prefix and not address.snapshot:
+                totals = {"": _sum_bucket(store.bucket(address.bucket), progress)}
             else:
-                totals = _sum_by_folder(open_reader(store, place).list(prefix=prefix), prefix, progress)
+                totals = _sum_by_folder(open_reader(store, address).list(prefix=prefix), prefix, progress)
         else:
             totals = {}
             for bucket in store.buckets():

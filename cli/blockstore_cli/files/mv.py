@@ -45,50 +45,50 @@ def mv(source: str, target: str, recursive: bool, exact: bool) -> None:
                 f"{text!r} is a local path, but mv only moves objects. Name an object as BUCKET:NAME. "
                 "To copy local files, use `blockstore cp`."
             )
-    place = parse_writable_address(source, name_needed=not recursive)
+    address = parse_writable_address(source, name_needed=not recursive)
     if recursive:
         if exact:
             raise InvalidRequest("--exact applies to a single object. It cannot be used with -r.")
         to = parse_writable_address(target)
-        refuse_overlap(place, to, delete=False)
-        n_moved = transfers.run(partial(_move_folder, settings(), place, to))
+        refuse_overlap(address, to, delete=False)
+        n_moved = transfers.run(partial(_move_folder, settings(), address, to))
         print_result(
             {"objects": n_moved}, f"Moved {n_moved:,} object{'s' * (n_moved != 1)} to {escape_name(str(to))}."
         )
         return
-    to = resolve_destination(target, object_basename(place.name), exact=exact)
-    if to == place:
+    to = resolve_destination(target, object_basename(address.name), exact=exact)
+    if to == address:
         raise InvalidRequest(f"Cannot move {escape_name(source)} to itself.")
-    transfers.run(partial(_move_one, settings(), place, to))
+    transfers.run(partial(_move_one, settings(), address, to))
     print_result(
         {"bucket": to.bucket, "name": to.name, "objects": 1},
-        f"Moved {escape_name(str(place))} to {escape_name(str(to))}.",
+        f"Moved {escape_name(str(address))} to {escape_name(str(to))}.",
     )
 
 
-async def _move_one(settings: CliSettings, place: ObjectAddress, to: ObjectAddress) -> None:
+async def _move_one(settings: CliSettings, address: ObjectAddress, to: ObjectAddress) -> None:
     """Move one object, and suggest -r if the source turns out to be a folder."""
     progress = ProgressLine("moved", 1, 0)
     async with transfers.open_async_store(settings) as store:
-        source, bucket = await store.bucket(place.bucket), await store.bucket(to.bucket)
+        source, bucket = await store.bucket(address.bucket), await store.bucket(to.bucket)
         try:
-            await transfers.move_object(source, place.name, bucket, to.name, progress)
+            await transfers.move_object(source, address.name, bucket, to.name, progress)
         except NotFound as error:
-            async for _ in source.list(prefix=as_folder(place.name)):
-                error.next_step = f"{escape_name(str(place))} is a folder. Pass -r to move its contents."
+            async for _ in source.list(prefix=as_folder(address.name)):
+                error.next_step = f"{escape_name(str(address))} is a folder. Pass -r to move its contents."
                 break
             raise
     progress.end()
 
 
-async def _move_folder(settings: CliSettings, place: ObjectAddress, to: ObjectAddress) -> int:
+async def _move_folder(settings: CliSettings, address: ObjectAddress, to: ObjectAddress) -> int:
     """Move all objects under a prefix and return the number moved."""
-    source_prefix, target_prefix = as_folder(place.name), as_folder(to.name)
+    source_prefix, target_prefix = as_folder(address.name), as_folder(to.name)
     async with transfers.open_async_store(settings) as store:
-        source, bucket = await store.bucket(place.bucket), await store.bucket(to.bucket)
+        source, bucket = await store.bucket(address.bucket), await store.bucket(to.bucket)
         names = [info.name[len(source_prefix) :] async for info in source.list(prefix=source_prefix)]
         if not names:
-            raise NotFound(f"object under {str(place)!r}")
+            raise NotFound(f"object under {str(address)!r}")
         progress = ProgressLine("moved", len(names), 0)
 
         async def move(name: str) -> None:

@@ -65,7 +65,7 @@ def put(
     The object is durable when the command returns. If the target is only a bucket or ends in a slash, the
     file's name is appended to form the object name.
     """
-    place = resolve_destination(target, "" if source == "-" else Path(source).name, exact=exact)
+    address = resolve_destination(target, "" if source == "-" else Path(source).name, exact=exact)
     metadata = _parse_metadata(meta)
     with ExitStack() as stack:
         data = sys.stdin.buffer
@@ -74,9 +74,9 @@ def put(
             stack.callback(progress.end)
             data = cast("BinaryIO", stack.enter_context(open_source(Path(source), progress)))
         store = stack.enter_context(settings().open())
-        bucket = store.bucket(place.bucket)
-        info = bucket.put(place.name, data, metadata=metadata, if_absent=if_absent, if_etag=if_etag)
-    print_result(object_to_json(info), f"Stored {escape_name(str(place))} ({format_size(info.size)}).")
+        bucket = store.bucket(address.bucket)
+        info = bucket.put(address.name, data, metadata=metadata, if_absent=if_absent, if_etag=if_etag)
+    print_result(object_to_json(info), f"Stored {escape_name(str(address))} ({format_size(info.size)}).")
 
 
 @click.command(
@@ -98,18 +98,18 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
     The target may also be a pipe or a device. A target file appears only when the download is complete.
     Missing parent directories are created.
     """
-    place = parse_object_address(source, name_needed=True)
+    address = parse_object_address(source, name_needed=True)
     protect_own_files()
     if end is not None and end < start:
         raise InvalidRequest(f"--end {end} is less than --start {start}.")
     with (
         interrupt_on_termination(),
         settings().open() as store,
-        open_reader(store, place).open(place.name) as content,
+        open_reader(store, address).open(address.name) as content,
     ):
         if start > content.info.size:
             raise InvalidRequest(
-                f"--start {start} is past the end of {escape_name(str(place))}, which has "
+                f"--start {start} is past the end of {escape_name(str(address))}, which has "
                 f"{content.info.size} bytes."
             )
         pieces = _read_pieces(content, start, end)
@@ -117,7 +117,7 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
             if stream is not None:
                 stream.writelines(pieces)
                 return
-        path = _resolve_target_file(target, place)
+        path = _resolve_target_file(target, address)
         n_bytes = (content.info.size if end is None else min(end, content.info.size)) - start
         progress = ProgressLine("written", 1, n_bytes)
         with TargetDirectory(path.parent) as tree, tree.create((path.name,)) as file:
@@ -127,7 +127,7 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
             file.finish()
         progress.end()
     print_result(
-        {"name": place.name, "file": str(path), "bytes": progress.bytes},
+        {"name": address.name, "file": str(path), "bytes": progress.bytes},
         f"Wrote {escape_name(str(path))} ({format_size(progress.bytes)}).",
     )
 
@@ -138,10 +138,10 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
 @click.argument("sources", metavar="BUCKET[@SNAPSHOT]:NAME...", nargs=-1, required=True)
 def cat(sources: tuple[str, ...]) -> None:
     """Write objects to standard output."""
-    places = [parse_object_address(source, name_needed=True) for source in sources]
+    addresses = [parse_object_address(source, name_needed=True) for source in sources]
     with settings().open() as store:
-        for place in places:
-            with open_reader(store, place).open(place.name) as content:
+        for address in addresses:
+            with open_reader(store, address).open(address.name) as content:
                 for piece in _read_pieces(content, 0, None):
                     sys.stdout.buffer.write(piece)
     sys.stdout.buffer.flush()
@@ -151,10 +151,10 @@ def cat(sources: tuple[str, ...]) -> None:
 @click.argument("targets", metavar="BUCKET[@SNAPSHOT]:NAME...", nargs=-1, required=True)
 def stat(targets: tuple[str, ...]) -> None:
     """Show the size, modification time, etag and metadata of objects."""
-    places = [parse_object_address(target, name_needed=True) for target in targets]
+    addresses = [parse_object_address(target, name_needed=True) for target in targets]
     with settings().open() as store:
-        for index, place in enumerate(places):
-            info = open_reader(store, place).stat(place.name)
+        for index, address in enumerate(addresses):
+            info = open_reader(store, address).stat(address.name)
             rows = [
                 ("name", escape_name(info.name)),
                 (
@@ -185,31 +185,33 @@ def rm(targets: tuple[str, ...], recursive: bool, yes: bool) -> None:
 
     Deleted objects remain in existing snapshots.
     """
-    places = [parse_writable_address(target) for target in targets]
-    n_deleted = _remove_folders(places, yes) if recursive else _remove_named(places)
+    addresses = [parse_writable_address(target) for target in targets]
+    n_deleted = _remove_folders(addresses, yes) if recursive else _remove_named(addresses)
     print_result({"deleted": n_deleted}, f"Deleted {n_deleted:,} object{'s' * (n_deleted != 1)}.")
 
 
-def _remove_named(places: list[ObjectAddress]) -> int:
+def _remove_named(addresses: list[ObjectAddress]) -> int:
     """Delete the named objects and return their count; report missing ones at the end."""
-    for place in places:
-        if not place.name:
+    for address in addresses:
+        if not address.name:
             raise InvalidRequest(
-                f"{place} is a bucket. Specify an object, or pass -r to delete all objects in the bucket."
+                f"{address} is a bucket. Specify an object, or pass -r to delete all objects in the bucket."
             )
     missing: list[ObjectAddress] = []
     with settings().open() as store:
-        buckets = {name: store.bucket(name) for name in dict.fromkeys(place.bucket for place in places)}
-        for place in places:
+        buckets = {
+            name: store.bucket(name) for name in dict.fromkeys(address.bucket for address in addresses)
+        }
+        for address in addresses:
             try:
-                buckets[place.bucket].delete(place.name)
+                buckets[address.bucket].delete(address.name)
             except NotFound:
-                missing.append(place)
+                missing.append(address)
     if missing:
         first = missing[0]
         description = f"object {first.name!r} in bucket {first.bucket!r}"
-        raise missing_names_error(description, "object", first.name, len(missing), len(places))
-    return len(places)
+        raise missing_names_error(description, "object", first.name, len(missing), len(addresses))
+    return len(addresses)
 
 
 def missing_names_error(first: str, kind: str, name: str, n_missing: int, n_named: int) -> NotFound:
@@ -224,52 +226,52 @@ def missing_names_error(first: str, kind: str, name: str, n_missing: int, n_name
     return NotFound(first, kind, name)
 
 
-def _remove_folders(places: list[ObjectAddress], yes: bool) -> int:
+def _remove_folders(addresses: list[ObjectAddress], yes: bool) -> int:
     """Delete the objects under each prefix and return their count; fail if a prefix had none."""
     n_deleted, missing = 0, list[ObjectAddress]()
-    for place in places:
-        if n_below := _remove_folder(place, yes):
+    for address in addresses:
+        if n_below := _remove_folder(address, yes):
             n_deleted += n_below
         else:
-            missing.append(place)
+            missing.append(address)
     if missing:
         description = f"object under {str(missing[0])!r}"
-        raise missing_names_error(description, "object", missing[0].name, len(missing), len(places))
+        raise missing_names_error(description, "object", missing[0].name, len(missing), len(addresses))
     return n_deleted
 
 
-def _remove_folder(place: ObjectAddress, yes: bool) -> int:
+def _remove_folder(address: ObjectAddress, yes: bool) -> int:
     """Delete the objects in a folder after confirmation, and return their number."""
     with settings().open() as store:
         progress = ProgressLine("found", 0, 0)
         names: list[str] = []
-        for entry in store.bucket(place.bucket).list(prefix=as_folder(place.name)):
+        for entry in store.bucket(address.bucket).list(prefix=as_folder(address.name)):
             names.append(entry.name)
             progress.advance(1, entry.size)
         progress.end()
     if not names:
         return 0
-    confirm(f"Delete {len(names):,} object{'s' * (len(names) != 1)} under {str(place)!r}", yes)
-    transfers.run(partial(transfers.remove, settings(), place.bucket, names))
+    confirm(f"Delete {len(names):,} object{'s' * (len(names) != 1)} under {str(address)!r}", yes)
+    transfers.run(partial(transfers.remove, settings(), address.bucket, names))
     return len(names)
 
 
-def open_reader(store: blockstore.Store, place: ObjectAddress) -> blockstore.Bucket | blockstore.Snapshot:
+def open_reader(store: blockstore.Store, address: ObjectAddress) -> blockstore.Bucket | blockstore.Snapshot:
     """Open the address's snapshot if it names one, and otherwise its bucket."""
-    bucket = store.bucket(place.bucket)
-    return bucket.at(place.snapshot) if place.snapshot else bucket
+    bucket = store.bucket(address.bucket)
+    return bucket.at(address.snapshot) if address.snapshot else bucket
 
 
-def _resolve_target_file(target: str, place: ObjectAddress) -> Path:
+def _resolve_target_file(target: str, address: ObjectAddress) -> Path:
     """Return the path that `get` writes to. If `target` is a directory, append the object's base name."""
     path = Path(target)
     if not path.is_dir() and not target.endswith("/"):
         return path
-    last = place.name.rpartition("/")[2]
+    last = address.name.rpartition("/")[2]
     problem = unsafe_path_reason((last,))
     if problem:
         raise InvalidRequest(
-            f"Cannot derive a file name from {escape_name(place.name)!r}: {problem}. "
+            f"Cannot derive a file name from {escape_name(address.name)!r}: {problem}. "
             f"Add a file name to the target {target!r}."
         )
     return path / last

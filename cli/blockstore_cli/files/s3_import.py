@@ -36,7 +36,7 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
             f"{source!r} is not an S3 URL. Use the form s3://BUCKET/PREFIX. To copy a local directory, "
             "use `blockstore cp -r`."
         )
-    place = parse_writable_address(target)
+    address = parse_writable_address(target)
     progress = ProgressLine("copied", 0, 0)
     snapshot: str | None = None
     replaced: set[str] = set()
@@ -46,7 +46,7 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
         snapshot = f"before-import-{datetime.now(UTC):%Y%m%d-%H%M%S-%f}"
         bucket.snapshot(snapshot)
         replaced.update(names)
-        print_notice(f"Snapshot {place.bucket}@{snapshot} keeps the objects that this import replaces.")
+        print_notice(f"Snapshot {address.bucket}@{snapshot} keeps the objects that this import replaces.")
 
     def report(name: str) -> None:
         if name in replaced:
@@ -58,11 +58,11 @@ def import_from_s3(source: str, target: str, keep_newer: bool) -> None:
             )
 
     with settings().open() as store:
-        bucket = store.bucket(place.bucket)
+        bucket = store.bucket(address.bucket)
         result = import_objects(
             source,
             bucket,
-            as_folder(place.name),
+            as_folder(address.name),
             progress.advance,
             print_notice,
             keep_newer=keep_newer,

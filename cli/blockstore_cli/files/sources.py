@@ -44,34 +44,36 @@ def build_direction(source: str, target: str, filters: FilterOptions, *, delete:
         return DownloadDirection(
             _prefix(parse_object_address(source)), Path(target), selection, report_spared
         )
-    target_place = parse_writable_address(target)
+    target_address = parse_writable_address(target)
     if is_object_address(source):
-        place = parse_object_address(source)
-        refuse_overlap(place, target_place, delete)
-        return BucketToBucketDirection(_prefix(place), _prefix(target_place), selection)
+        address = parse_object_address(source)
+        refuse_overlap(address, target_address, delete)
+        return BucketToBucketDirection(_prefix(address), _prefix(target_address), selection)
     directory = Path(source)
     if not directory.is_dir():
         if directory.exists():
             raise InvalidRequest(f"{escape_name(source)} is not a directory. Omit -r to copy a single file.")
         raise InvalidRequest(f"{escape_name(source)} does not exist.")
-    return UploadDirection(directory, _prefix(target_place), selection)
+    return UploadDirection(directory, _prefix(target_address), selection)
 
 
 def _select(source: str, filters: FilterOptions) -> PathFilter:
     """Build the path filter for a local or bucket source from the filter options."""
     if not is_object_address(source):
         return filters.selection_for(lambda name: os.path.lexists(f"{source}/{name}"))
-    place = parse_object_address(source)
+    address = parse_object_address(source)
     with ExitStack() as stack:
 
         @cache
         def open_bucket() -> blockstore.Bucket | blockstore.Snapshot:  # Most lists need no lookup.
-            return open_reader(stack.enter_context(settings().open()), place)
+            return open_reader(stack.enter_context(settings().open()), address)
 
         def exists(name: str) -> bool:
             """Return True if the name is an object or a non-empty folder below the source."""
             bucket = open_bucket()
-            key = as_folder(place.name) + "/".join(part for part in name.split("/") if part not in ("", "."))
+            key = as_folder(address.name) + "/".join(
+                part for part in name.split("/") if part not in ("", ".")
+            )
             try:
                 bucket.stat(key)
             except InvalidRequest:
@@ -110,10 +112,10 @@ def build_multi_source_direction(
             assert isinstance(root, ObjectAddress)
             parts.append(DownloadDirection(_prefix(root), Path(target), selection, report_spared))
         elif isinstance(root, ObjectAddress):
-            target_place = parse_writable_address(target)
+            target_address = parse_writable_address(target)
             for name in names if recursive else ():
-                refuse_overlap(_join_place(root, name), _join_place(target_place, name), delete)
-            parts.append(BucketToBucketDirection(_prefix(root), _prefix(target_place), selection))
+                refuse_overlap(_join_address(root, name), _join_address(target_address, name), delete)
+            parts.append(BucketToBucketDirection(_prefix(root), _prefix(target_address), selection))
         else:
             parts.append(
                 UploadDirection(root, _prefix(parse_writable_address(target)), selection, follow_named=True)
@@ -130,14 +132,16 @@ def refuse_overlap(source: ObjectAddress, target: ObjectAddress, delete: bool) -
         raise InvalidRequest(f"{source} and {target} overlap. Choose folders that do not contain each other.")
 
 
-def _prefix(place: ObjectAddress) -> BucketPrefix:
+def _prefix(address: ObjectAddress) -> BucketPrefix:
     """Convert an object address to a BucketPrefix."""
-    return BucketPrefix(place.bucket, place.name, place.snapshot)
+    return BucketPrefix(address.bucket, address.name, address.snapshot)
 
 
-def _join_place(place: ObjectAddress, name: str) -> ObjectAddress:
-    """Return the address of `name` inside the folder `place`, or `place` if `name` is empty."""
-    return ObjectAddress(place.bucket, as_folder(place.name) + name if name else place.name, place.snapshot)
+def _join_address(address: ObjectAddress, name: str) -> ObjectAddress:
+    """Return the address of `name` inside the folder `address`, or `address` if `name` is empty."""
+    return ObjectAddress(
+        address.bucket, as_folder(address.name) + name if name else address.name, address.snapshot
+    )
 
 
 def _check_folder(target: str) -> None:
@@ -170,6 +174,6 @@ def is_contents_only(source: str) -> bool:
 
 def _split_bucket_source(source: str, recursive: bool) -> tuple[ObjectAddress, str]:
     """Split a bucket source at its last slash into a folder address and a name."""
-    place = parse_object_address(source, name_needed=not recursive)
-    end = place.name.rfind("/") + 1
-    return ObjectAddress(place.bucket, place.name[:end], place.snapshot), place.name[end:]
+    address = parse_object_address(source, name_needed=not recursive)
+    end = address.name.rfind("/") + 1
+    return ObjectAddress(address.bucket, address.name[:end], address.snapshot), address.name[end:]

@@ -44,10 +44,10 @@ def open_async_store(settings: CliSettings) -> aio.Store:
     )
 
 
-async def open_async_reader(store: aio.Store, place: ObjectAddress) -> aio.Bucket | aio.Snapshot:
+async def open_async_reader(store: aio.Store, address: ObjectAddress) -> aio.Bucket | aio.Snapshot:
     """Open the address's snapshot if it names one, and otherwise its bucket."""
-    bucket = await store.bucket(place.bucket)
-    return await bucket.at(place.snapshot) if place.snapshot else bucket
+    bucket = await store.bucket(address.bucket)
+    return await bucket.at(address.snapshot) if address.snapshot else bucket
 
 
 class StoreBuckets:

@@ -118,10 +118,10 @@ def detach(name: str, force: bool, state: Path) -> None:
 
 def _parse_device_and_snapshot(name: str) -> tuple[str, str]:
     """Split `DEVICE[@SNAPSHOT]` into the device name and the snapshot name."""
-    place = parse_object_address(name)
-    if place.name or ":" in name:
+    address = parse_object_address(name)
+    if address.name or ":" in name:
         raise InvalidRequest(f"{name!r} is not a block device name. Use DEVICE or DEVICE@SNAPSHOT.")
-    return place.bucket, place.snapshot
+    return address.bucket, address.snapshot
 
 
 def _store_options(location: EmbeddedLocation | ClusterLocation) -> list[str]:

@@ -78,7 +78,7 @@ def local_entry(path: str, is_directory: bool, selection: PathFilter) -> SourceE
 
 def tree_entry(
     tree: blockstore.FileTree,
-    place: TreePathArgument,
+    tree_path: TreePathArgument,
     path: str,
     stat_result: os.stat_result,
     selection: PathFilter,
@@ -91,10 +91,12 @@ def tree_entry(
                 child_path = posixpath.join(path, child.name)
                 yield (
                     child.name,
-                    tree_entry(tree, place, child_path, child.stat(), selection.for_subdirectory(child.name)),
+                    tree_entry(
+                        tree, tree_path, child_path, child.stat(), selection.for_subdirectory(child.name)
+                    ),
                 )
 
-    volume = f"{place.tree}@{place.snapshot}" if place.snapshot else place.tree
+    volume = f"{tree_path.tree}@{tree_path.snapshot}" if tree_path.snapshot else tree_path.tree
     return SourceEntry(
         f"{volume}:{path}", (volume, stat_result.st_ino), stat.S_ISDIR(stat_result.st_mode), read_children
     )
@@ -201,15 +203,15 @@ def cp(
     with settings().open() as store:
         plan = TreeCopyPlan(progress.advance, record_skipped, replace=replace, delete=delete)
         if is_upload:
-            place = parse_tree_path(target)
-            plan.add_to_tree(open_tree(store, place), sources, place, filters)
+            tree_path = parse_tree_path(target)
+            plan.add_to_tree(open_tree(store, tree_path), sources, tree_path, filters)
         else:
-            places = [parse_tree_path(source) for source in sources]
-            if files_from is not None and not _is_directory(store, places[0]):
+            tree_paths = [parse_tree_path(source) for source in sources]
+            if files_from is not None and not _is_directory(store, tree_paths[0]):
                 raise _files_from_error(sources[0])
-            if len(places) == 1 and not dry_run and _write_to_stream(store, places[0], target):
+            if len(tree_paths) == 1 and not dry_run and _write_to_stream(store, tree_paths[0], target):
                 return
-            plan.add_from_trees(store, places, target, filters)
+            plan.add_from_trees(store, tree_paths, target, filters)
         if dry_run:
             _print_plan(plan)
             report_skipped(skipped)
@@ -242,8 +244,8 @@ def _files_from_error(source: str) -> InvalidRequest:
     )
 
 
-def _is_directory(store: blockstore.Store, place: TreePathArgument) -> bool:
-    return stat.S_ISDIR(open_tree(store, place).stat(place.path).st_mode)
+def _is_directory(store: blockstore.Store, tree_path: TreePathArgument) -> bool:
+    return stat.S_ISDIR(open_tree(store, tree_path).stat(tree_path.path).st_mode)
 
 
 def _exists_in_tree(tree: blockstore.FileTree, directory: str, name: str) -> bool:
@@ -277,18 +279,18 @@ def _print_plan(plan: TreeCopyPlan) -> None:
     print_result({"names": n_names, "bytes": n_bytes, "deleted": n_deleted}, f"{text}. Nothing was changed.")
 
 
-def _write_to_stream(store: blockstore.Store, place: TreePathArgument, target: str) -> bool:
+def _write_to_stream(store: blockstore.Store, tree_path: TreePathArgument, target: str) -> bool:
     """Write the file to `target` and return True if that is a stream. Otherwise return False."""
-    tree = open_tree(store, place)
-    is_directory = stat.S_ISDIR(tree.stat(place.path).st_mode)
+    tree = open_tree(store, tree_path)
+    is_directory = stat.S_ISDIR(tree.stat(tree_path.path).st_mode)
     with open_output_stream(target) as stream:
         if stream is None:
             return False
         if is_directory:
             raise InvalidRequest(
-                f"{place} is a directory, but only a single file can be written to {target}."
+                f"{tree_path} is a directory, but only a single file can be written to {target}."
             )
-        write_file_to_stream(tree, place.path, stream)
+        write_file_to_stream(tree, tree_path.path, stream)
     return True
 
 
@@ -352,21 +354,21 @@ class TreeCopyPlan:
         self,
         tree: blockstore.FileTree,
         sources: Sequence[str],
-        place: TreePathArgument,
+        tree_path: TreePathArgument,
         filters: FilterOptions,
     ) -> None:
         """Plan the copy of local `sources` into the tree."""
         if len(sources) == 1:
-            source, path = Path(sources[0]), place.path
+            source, path = Path(sources[0]), tree_path.path
             if sources[0] == "-":
-                self._jobs.append(("-", partial(self._copy_stream_in, tree, place)))
+                self._jobs.append(("-", partial(self._copy_stream_in, tree, tree_path)))
             else:
                 path = path if source.is_dir() else resolve_target_path(tree, path, source.name)
                 selection = filters.selection_for(lambda name: os.path.lexists(f"{source}/{name}"))
                 self._add_to_tree(tree, source, path, selection)
             return
         self._jobs.append(
-            (str(place), partial(self._make_directory, partial(tree.mkdir, place.path, parents=True)))
+            (str(tree_path), partial(self._make_directory, partial(tree.mkdir, tree_path.path, parents=True)))
         )
         entries: list[tuple[str, SourceEntry]] = []
         for text in dict.fromkeys(sources):
@@ -375,10 +377,10 @@ class TreeCopyPlan:
                 self._on_skipped(text, FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), text))
             elif source.is_dir() and is_contents_only(text):
                 entries += local_entry(text, True, selection).read_children()
-                self._add_to_tree(tree, source, place.path, selection)
+                self._add_to_tree(tree, source, tree_path.path, selection)
             elif selection.includes(source.name, is_folder=source.is_dir()):
                 self.n_names += source.is_dir()
-                child_path = f"{place.path.rstrip('/')}/{source.name}"
+                child_path = f"{tree_path.path.rstrip('/')}/{source.name}"
                 entries.append(
                     (source.name, local_entry(text, source.is_dir(), selection.for_subdirectory(source.name)))
                 )
@@ -418,54 +420,63 @@ class TreeCopyPlan:
         with source.open("rb", 0) as file:
             return 1, copy_file(tree, file, path, self._advance, on_left_out=self._on_skipped)
 
-    def _copy_stream_in(self, tree: blockstore.FileTree, place: TreePathArgument) -> tuple[int, int]:
+    def _copy_stream_in(self, tree: blockstore.FileTree, tree_path: TreePathArgument) -> tuple[int, int]:
         """Copy standard input to a file that appears only when it is complete."""
-        path = place.path
+        path = tree_path.path
         if path.endswith("/") or (tree.exists(path) and stat.S_ISDIR(tree.stat(path).st_mode)):
-            raise InvalidRequest(f"{place} is a directory. Add a file name to the target.")
+            raise InvalidRequest(f"{tree_path} is a directory. Add a file name to the target.")
         return 1, copy_stream(tree, sys.stdin.buffer, path, self._advance)
 
     # --- Downloads
 
     def add_from_trees(
-        self, store: blockstore.Store, places: Sequence[TreePathArgument], target: str, filters: FilterOptions
+        self,
+        store: blockstore.Store,
+        tree_paths: Sequence[TreePathArgument],
+        target: str,
+        filters: FilterOptions,
     ) -> None:
-        """Plan the copy of `places` to the local path `target`."""
-        if len(places) == 1:
-            [place], path = places, Path(target)
-            tree = open_tree(store, place)
-            stat_result = tree.stat(place.path)
+        """Plan the copy of `tree_paths` to the local path `target`."""
+        if len(tree_paths) == 1:
+            [tree_path], path = tree_paths, Path(target)
+            tree = open_tree(store, tree_path)
+            stat_result = tree.stat(tree_path.path)
             if path.is_dir() and not stat.S_ISDIR(stat_result.st_mode):
-                path /= place.path.rpartition("/")[2]
-            selection = filters.selection_for(partial(_exists_in_tree, tree, place.path))
-            self._add_from_tree(tree, place.path, stat_result, path, selection)
+                path /= tree_path.path.rpartition("/")[2]
+            selection = filters.selection_for(partial(_exists_in_tree, tree, tree_path.path))
+            self._add_from_tree(tree, tree_path.path, stat_result, path, selection)
             return
         check_target(target)
         self._jobs.append((target, partial(self._make_directory, partial(os.makedirs, target))))
         entries: list[tuple[str, SourceEntry]] = []
-        names = [place.path.rpartition("/")[2] for place in places]
+        names = [tree_path.path.rpartition("/")[2] for tree_path in tree_paths]
         self._merges = "" in names or len(set(names)) < len(names)
-        for place in places:
-            tree, selection = open_tree(store, place), PathFilter(filters.rules)
-            name = place.path.rpartition("/")[2]
+        for tree_path in tree_paths:
+            tree, selection = open_tree(store, tree_path), PathFilter(filters.rules)
+            name = tree_path.path.rpartition("/")[2]
             try:
-                stat_result = tree.stat(place.path)
+                stat_result = tree.stat(tree_path.path)
             except NotFound:
                 raise
             except FileNotFoundError as error:
-                self._on_skipped(str(place), error)
+                self._on_skipped(str(tree_path), error)
                 continue
             is_directory = stat.S_ISDIR(stat_result.st_mode)
             if is_directory and not name:
-                entries += tree_entry(tree, place, place.path, stat_result, selection).read_children()
-                self._add_from_tree(tree, place.path, stat_result, Path(target), selection)
+                entries += tree_entry(tree, tree_path, tree_path.path, stat_result, selection).read_children()
+                self._add_from_tree(tree, tree_path.path, stat_result, Path(target), selection)
             elif selection.includes(name, is_folder=is_directory):
                 self.n_names += is_directory
                 entries.append(
-                    (name, tree_entry(tree, place, place.path, stat_result, selection.for_subdirectory(name)))
+                    (
+                        name,
+                        tree_entry(
+                            tree, tree_path, tree_path.path, stat_result, selection.for_subdirectory(name)
+                        ),
+                    )
                 )
                 self._add_from_tree(
-                    tree, place.path, stat_result, Path(target, name), selection.for_subdirectory(name)
+                    tree, tree_path.path, stat_result, Path(target, name), selection.for_subdirectory(name)
                 )
         self._refuse_collisions(entries)
 

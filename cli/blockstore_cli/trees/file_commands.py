@@ -34,13 +34,13 @@ FILE_TYPES = {"f": stat.S_IFREG, "d": stat.S_IFDIR, "l": stat.S_IFLNK}
 @click.command(
     "ls", cls=TreeCommand, epilog=example("blockstore fs ls home:/docs", "blockstore fs ls home@monday:/docs")
 )
-@click.argument("place", metavar="TREE:/PATH")
+@click.argument("address", metavar="TREE:/PATH")
 @click.option(
     "-l", "--long", "in_full", is_flag=True, help="Has no effect. Modes, owners and times are always shown."
 )
-def ls(place: str, in_full: bool) -> None:
+def ls(address: str, in_full: bool) -> None:
     """List a directory or a single file."""
-    tree_path = parse_tree_path(place)
+    tree_path = parse_tree_path(address)
     with settings().open() as store:
         tree = open_tree(store, tree_path)
         stat_result = tree.stat(tree_path.path)
@@ -66,7 +66,7 @@ def ls(place: str, in_full: bool) -> None:
         "blockstore fs find home:/docs --name '*.pdf'", "blockstore fs find home@monday:/ --type d"
     ),
 )
-@click.argument("place", metavar="TREE:/PATH")
+@click.argument("address", metavar="TREE:/PATH")
 @click.option(
     "--name",
     "pattern",
@@ -80,9 +80,9 @@ def ls(place: str, in_full: bool) -> None:
     help="Match only files (f), directories (d) or symbolic links (l).",
 )
 @click.option("--newer", metavar="WHEN", help="Match only entries modified after this date and time.")
-def find(place: str, pattern: str, kind: str | None, newer: str | None) -> None:
+def find(address: str, pattern: str, kind: str | None, newer: str | None) -> None:
     """Search a directory of a file tree recursively."""
-    tree_path = parse_tree_path(place)
+    tree_path = parse_tree_path(address)
     times = parse_times(newer) if newer else []
     if newer and not times:
         raise InvalidRequest(
@@ -114,20 +114,22 @@ def find(place: str, pattern: str, kind: str | None, newer: str | None) -> None:
         "blockstore fs du home", "blockstore fs du home:/", "blockstore fs du -s home@monday:/docs"
     ),
 )
-@click.argument("place", metavar="TREE[:/PATH]")
+@click.argument("address", metavar="TREE[:/PATH]")
 @click.option("-s", "--summarize", is_flag=True, help="Show only the total.")
-def du(place: str, summarize: bool) -> None:
+def du(address: str, summarize: bool) -> None:
     """Show the total size of each entry in a directory.
 
     A file with several hard links is counted once. Replicas, parity and snapshots are not counted. Without
     a path, shows the usage that a quota counts, which needs no walk and omits the holes in sparse files.
     """
-    if ":" not in place and "@" not in place:
+    if ":" not in address and "@" not in address:
         with settings().open() as store:
-            n_bytes = store.file_tree(place).usage().bytes
-        print_result({"name": place, "bytes": n_bytes}, f"{format_size(n_bytes):>9}  {escape_name(place)}")
+            n_bytes = store.file_tree(address).usage().bytes
+        print_result(
+            {"name": address, "bytes": n_bytes}, f"{format_size(n_bytes):>9}  {escape_name(address)}"
+        )
         return
-    tree_path, counted = parse_tree_path(place), ProgressLine("counted", 0, 0)
+    tree_path, counted = parse_tree_path(address), ProgressLine("counted", 0, 0)
     seen: set[int] = set()
     with settings().open() as store:
         tree = open_tree(store, tree_path)
@@ -163,20 +165,20 @@ def _walk(tree: blockstore.FileTree, path: str) -> Iterator[TreeEntry]:
 
 
 @click.command("cat", cls=TreeCommand, epilog=example("blockstore fs cat home:/docs/a.txt"))
-@click.argument("places", metavar="TREE:/PATH...", nargs=-1, required=True)
-def cat(places: tuple[str, ...]) -> None:
+@click.argument("addresses", metavar="TREE:/PATH...", nargs=-1, required=True)
+def cat(addresses: tuple[str, ...]) -> None:
     """Write files to standard output."""
     with settings().open() as store:
-        for place in map(parse_tree_path, places):
-            write_file_to_stream(open_tree(store, place), place.path, sys.stdout.buffer)
+        for tree_path in map(parse_tree_path, addresses):
+            write_file_to_stream(open_tree(store, tree_path), tree_path.path, sys.stdout.buffer)
     sys.stdout.buffer.flush()
 
 
 @click.command("mkdir", cls=TreeCommand, epilog=example("blockstore fs mkdir home:/docs/2026"))
-@click.argument("place", metavar="TREE:/PATH")
-def mkdir(place: str) -> None:
+@click.argument("address", metavar="TREE:/PATH")
+def mkdir(address: str) -> None:
     """Create a directory and any missing parent directories."""
-    tree_path = parse_tree_path(place)
+    tree_path = parse_tree_path(address)
     with settings().open() as store:
         open_tree(store, tree_path).mkdir(tree_path.path, parents=True, exist_ok=True)
     print_result({"directory": str(tree_path)}, f"Directory {tree_path} is ready.")
@@ -213,34 +215,36 @@ def mv(source: str, target: str) -> None:
     cls=TreeCommand,
     epilog=example("blockstore fs rm home:/docs/a.txt", "blockstore fs rm -r home:/docs"),
 )
-@click.argument("places", metavar="TREE:/PATH...", nargs=-1, required=True)
+@click.argument("addresses", metavar="TREE:/PATH...", nargs=-1, required=True)
 @click.option("-r", "recursive", is_flag=True, help="Remove directories and their contents.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def rm(places: tuple[str, ...], recursive: bool, yes: bool) -> None:
+def rm(addresses: tuple[str, ...], recursive: bool, yes: bool) -> None:
     """Remove files or directories.
 
     Removed files remain in existing snapshots.
     """
-    tree_paths, missing = [parse_tree_path(text) for text in places], list[TreePathArgument]()
+    tree_paths, missing = [parse_tree_path(text) for text in addresses], list[TreePathArgument]()
     with settings().open() as store:
-        folders = {place for place in tree_paths if _is_folder(open_tree(store, place), place.path)}
+        folders = {
+            tree_path for tree_path in tree_paths if _is_folder(open_tree(store, tree_path), tree_path.path)
+        }
         if folders and not recursive:
-            first = next(place for place in tree_paths if place in folders)
+            first = next(tree_path for tree_path in tree_paths if tree_path in folders)
             raise InvalidRequest(f"{first} is a directory. Pass -r to remove it and its contents.")
-        for place in tree_paths:
-            if place in folders:
-                confirm(f"Remove {place} and all its contents", yes)
+        for tree_path in tree_paths:
+            if tree_path in folders:
+                confirm(f"Remove {tree_path} and all its contents", yes)
             try:
-                if place in folders:
-                    _remove_folder(open_tree(store, place), place.path)
+                if tree_path in folders:
+                    _remove_folder(open_tree(store, tree_path), tree_path.path)
                 else:
-                    open_tree(store, place).unlink(place.path)
+                    open_tree(store, tree_path).unlink(tree_path.path)
             except NotFound:
                 raise
             except FileNotFoundError:
-                missing.append(place)
+                missing.append(tree_path)
             else:
-                print_result({"removed": str(place)}, f"Removed {place}.")
+                print_result({"removed": str(tree_path)}, f"Removed {tree_path}.")
     if missing:
         description = f"file or directory {missing[0].path!r}"
         raise missing_names_error(description, "file", missing[0].path, len(missing), len(tree_paths))

@@ -29,13 +29,13 @@ CHANGE_SYMBOLS = {"added": "+", "changed": "~", "removed": "-", "renamed": ">"}
 
 
 @click.command("log", cls=TreeCommand, epilog=example("blockstore fs log home:/docs/a.txt"))
-@click.argument("place", metavar="TREE:/PATH")
-def log(place: str) -> None:
+@click.argument("address", metavar="TREE:/PATH")
+def log(address: str) -> None:
     """List the versions of a file or directory, newest first.
 
     Earlier versions come from snapshots. Use `blockstore fs restore` to restore one.
     """
-    tree_path = parse_tree_path(place)
+    tree_path = parse_tree_path(address)
     if tree_path.snapshot:
         raise InvalidRequest(
             "This command searches all snapshots. Use the form TREE:/PATH without @SNAPSHOT."

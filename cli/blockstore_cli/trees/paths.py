@@ -57,10 +57,10 @@ def parse_tree_path(text: str) -> TreePathArgument:
     return TreePathArgument(name, snapshot, f"/{path.lstrip('/')}")
 
 
-def open_tree(store: blockstore.Store, place: TreePathArgument) -> blockstore.FileTree:
+def open_tree(store: blockstore.Store, tree_path: TreePathArgument) -> blockstore.FileTree:
     """Open the argument's file tree, at its snapshot if it names one."""
-    tree = store.file_tree(place.tree)
-    return tree.at(parse_tree_snapshot(tree, place.snapshot)) if place.snapshot else tree
+    tree = store.file_tree(tree_path.tree)
+    return tree.at(parse_tree_snapshot(tree, tree_path.snapshot)) if tree_path.snapshot else tree
 
 
 def parse_tree_snapshot(tree: blockstore.FileTree, text: str) -> str | datetime:

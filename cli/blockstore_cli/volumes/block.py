@@ -245,12 +245,12 @@ def diff(since: str, until: str) -> None:
 
 def _parse_device(text: str) -> tuple[str, str]:
     """Parse `DEVICE[@SNAPSHOT]` into its two names."""
-    place = parse_object_address(text)
-    if place.name:
+    address = parse_object_address(text)
+    if address.name:
         raise InvalidRequest(
             f"{text!r} refers to an object, not a block device. Use the form DEVICE or DEVICE@SNAPSHOT."
         )
-    return place.bucket, place.snapshot
+    return address.bucket, address.snapshot
 
 
 def _check_range(name: str, offset: int, n_bytes: int, device_bytes: int) -> None:

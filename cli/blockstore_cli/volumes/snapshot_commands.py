@@ -123,8 +123,8 @@ def _build_together(kind: VolumeKindSpec, command: str) -> click.Command:
             {kind.field: volume, **snapshot_to_json(snapshot)}
             for volume, snapshot in zip(volumes, snapshots, strict=True)
         ]
-        places = ", ".join(f"{volume}@{name}" for volume in volumes)
-        print_result({"snapshots": reports}, f"These snapshots are ready: {places}.")
+        addresses = ", ".join(f"{volume}@{name}" for volume in volumes)
+        print_result({"snapshots": reports}, f"These snapshots are ready: {addresses}.")
 
     return run
 
@@ -272,10 +272,10 @@ def _build_delete(kind: VolumeKindSpec, command: str) -> click.Command:
                 if kind.has_unique_sizes
                 else {}
             )
-            places = ", ".join(f"{volume}@{name}" for name in names)
-            description = f"snapshot {places} and the data that exists only in it"
+            addresses = ", ".join(f"{volume}@{name}" for name in names)
+            description = f"snapshot {addresses} and the data that exists only in it"
             if len(names) > 1:
-                description = f"snapshots {places} and the data that exists only in them"
+                description = f"snapshots {addresses} and the data that exists only in them"
             confirm(
                 f"Delete {description}{f' (up to {format_size(sum(frees.values()))})' if frees else ''}", yes
             )

@@ -59,7 +59,7 @@ def contents(bucket: blockstore.Bucket) -> dict[str, bytes]:
 
 @pytest.mark.parametrize("content", [b"small", LARGE], ids=["small", "large"])
 @pytest.mark.parametrize(
-    ("line", "place"),
+    ("line", "address"),
     [
         ("cp b:d/x b:e/x", "b:e/x"),
         ("cp b@one:d/x b:e/x", "b:e/x"),
@@ -79,14 +79,14 @@ def test_object_arrives_intact_with_metadata(
     store: blockstore.Store,
     bucket: blockstore.Bucket,
     line: str,
-    place: str,
+    address: str,
     content: bytes,
 ) -> None:
     metadata = {"camera": "old", "mtime": "1445438282.123456789"}
     bucket.put("d/x", content, metadata=metadata)
     bucket.snapshot("one")
     command(*line.split())
-    bucket_name, _, name = place.partition(":")
+    bucket_name, _, name = address.partition(":")
     assert store.bucket(bucket_name).get(name) == content
     assert store.bucket(bucket_name).stat(name).metadata == metadata
     is_moved = line.startswith("mv")

@@ -147,8 +147,10 @@ def test_copy_between_buckets(command: CommandRunner, source: Path) -> None:
     again = command("cp", "-r", "r7:x", "r8:y", "--delete", "--yes", "--json").json()
     assert (again["objects"], again["equal"], again["deleted"]) == (0, 4, 1)
     sums = {
-        place: {line["name"][2:]: line["etag"][-8:] for line in command("ls", "-r", place, "--json").lines()}
-        for place in ("r7:x/", "r8:y/", "r7:z/")
+        address: {
+            line["name"][2:]: line["etag"][-8:] for line in command("ls", "-r", address, "--json").lines()
+        }
+        for address in ("r7:x/", "r8:y/", "r7:z/")
     }
     assert sums["r7:x/"] == sums["r8:y/"] == sums["r7:z/"]
     assert command("stat", "r8:y/b", "--json").json()["metadata"] == {"camera": "old"}

@@ -33,8 +33,8 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def listed(command: CommandRunner, place: str) -> list[str]:
-    return command("ls", "-r", place).out.split()
+def listed(command: CommandRunner, address: str) -> list[str]:
+    return command("ls", "-r", address).out.split()
 
 
 def test_patterns_apply_in_every_direction(command: CommandRunner, source: Path, tmp_path: Path) -> None:

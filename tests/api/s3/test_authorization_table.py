@@ -249,8 +249,8 @@ class Table:
 
 
 @pytest.fixture(scope="module")
-def table(store, place):
-    with harness.gateway(place, allows_policies=True) as port:
+def table(store, store_path):
+    with harness.gateway(store_path, allows_policies=True) as port:
         yield Table(store, port)
 
 

@@ -95,10 +95,10 @@ def test_preflight_is_refused_without_a_matching_rule(port, shared):
     assert preflight(port, f"/{shared}/a", names="x-amz-a," * 201).status == 400
 
 
-def test_rule_from_another_gateway_is_looked_up_before_a_refusal(s3, place, bucket, monkeypatch):
+def test_rule_from_another_gateway_is_looked_up_before_a_refusal(s3, store_path, bucket, monkeypatch):
     monkeypatch.setattr(bucket_settings, "CACHE_SECONDS", math.inf)
     s3.put_bucket_cors(Bucket=bucket.name, CORSConfiguration={"CORSRules": RULES[1:]})
-    with gateway(place) as other_port:
+    with gateway(store_path) as other_port:
         assert preflight(other_port, f"/{bucket.name}/a", method="HEAD").status == 200
         s3.put_bucket_cors(Bucket=bucket.name, CORSConfiguration={"CORSRules": RULES})
         assert preflight(other_port, f"/{bucket.name}/a").status == 200

@@ -9,12 +9,12 @@ from blockstore.errors import InvalidRequest
 from tests.support import volume_pair
 
 
-def test_an_incomplete_mirror_never_looks_empty(store, place, bucket, s3, ask):
+def test_an_incomplete_mirror_never_looks_empty(store, store_path, bucket, s3, ask):
     store.bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "incomplete"))
     for request in ("GET ", "GET ?list-type=2", "GET ?versions", "GET /key", "HEAD /key", "GET /key?tagging"):
         method, path = request.split(" ")
         assert ask(method, f"/incomplete{path}").status == 503, request
-    copy, files = store.bucket("incomplete"), fsspec.filesystem("blockstore", store=str(place))
+    copy, files = store.bucket("incomplete"), fsspec.filesystem("blockstore", store=str(store_path))
     for read in (
         lambda: copy.get("key"),
         lambda: copy.stat("key"),

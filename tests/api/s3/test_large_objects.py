@@ -28,12 +28,12 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
 
 
-def test_segmented_parts_and_copies(s3, store, bucket, place):
+def test_segmented_parts_and_copies(s3, store, bucket, store_path):
     source, other = {"Bucket": bucket.name, "Key": "source"}, store.create_bucket(f"{bucket.name}-other")
     s3.put_object(**source, Body=DATA)
     upload = BotoMultipartUpload(s3, bucket)
     copied = s3.upload_part_copy(
-        **upload.place, PartNumber=2, CopySource=source, CopySourceRange="bytes=7-900006"
+        **upload.identifiers, PartNumber=2, CopySource=source, CopySourceRange="bytes=7-900006"
     )
     upload.complete(
         upload.put(1, DATA),
@@ -48,7 +48,7 @@ def test_segmented_parts_and_copies(s3, store, bucket, place):
     assert tail == expected[-950_000:]
     assert bucket.read_many([("x", n, n + 2) for n in range(300)]) == [DATA[n : n + 2] for n in range(300)]
     assert store.explain(f"{bucket.name}:x")
-    files = fsspec.filesystem("blockstore", store=str(place))
+    files = fsspec.filesystem("blockstore", store=str(store_path))
     assert files.cat_file(f"{bucket.name}/x", 5, -5) == expected[5:-5]
     assert files.du(bucket.name) == len(DATA) + 2 * len(expected)
 
@@ -65,15 +65,15 @@ def test_copy_beyond_the_limit_is_refused_before_any_write(s3, store, bucket, mo
 
 def test_concurrent_uploads_and_hidden_keys(s3, bucket):
     def upload(number):
-        place, data = {"Bucket": bucket.name, "Key": str(number)}, DATA[number:]
+        target, data = {"Bucket": bucket.name, "Key": str(number)}, DATA[number:]
         if number % 2:
-            return s3.put_object(**place, Body=data)
-        place["UploadId"] = s3.create_multipart_upload(**place)["UploadId"]
+            return s3.put_object(**target, Body=data)
+        target["UploadId"] = s3.create_multipart_upload(**target)["UploadId"]
         parts = [
-            {"PartNumber": n, "ETag": s3.upload_part(**place, PartNumber=n, Body=body)["ETag"]}
+            {"PartNumber": n, "ETag": s3.upload_part(**target, PartNumber=n, Body=body)["ETag"]}
             for n, body in enumerate((data[:-7], data[-7:]), 1)
         ]
-        return s3.complete_multipart_upload(**place, MultipartUpload={"Parts": parts})
+        return s3.complete_multipart_upload(**target, MultipartUpload={"Parts": parts})
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(upload, range(4)))

@@ -88,9 +88,9 @@ def test_unsupported_element_refuses_the_whole_request(s3, bucket, elements):
     assert get_rules(s3, bucket) == [rule("before")]
 
 
-def test_unconfirmed_rules_read_as_disabled(s3, place, bucket):
+def test_unconfirmed_rules_read_as_disabled(s3, store_path, bucket):
     async def suspend():
-        async with aio.open(place) as store:
+        async with aio.open(store_path) as store:
             await expiry_control.suspend((await BucketCache(store).find(bucket.name)).session, 60)
 
     put_rules(s3, bucket, rule())
@@ -108,15 +108,15 @@ def test_public_bucket_hides_its_rules(s3, port, store):
 
 
 def test_rules_delete_tagged_objects_and_uploads_on_time(monkeypatch, tmp_path):
-    place = tmp_path / "store"
+    store_path = tmp_path / "store"
 
     async def clean_up():
-        async with aio.open(place) as store:
+        async with aio.open(store_path) as store:
             await delete_abandoned_uploads(store, BucketCache(store))
 
     with (
-        blockstore.open(place) as store,
-        harness.gateway(place) as port,
+        blockstore.open(store_path) as store,
+        harness.gateway(store_path) as port,
         closing(harness.client(port, store.create_access_key("tests", "write"))) as s3,
     ):
         bucket = store.create_bucket("logs")

@@ -8,12 +8,12 @@ from blockstore.ids import MiB
 from tests.support import volume_pair
 
 
-def test_mirror_serves_reads_and_refuses_writes(store, place, bucket, s3, ask):
+def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, ask):
     for name in (b"first", b"second"):
         etag = s3.put_object(Bucket=bucket.name, Key="key", Body=name)["ETag"]
         if name == b"first":
             store.bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "copy"))
-        volume_pair.run(place, volume_pair.copy, bucket.name, "copy")
+        volume_pair.run(store_path, volume_pair.copy, bucket.name, "copy")
         response = s3.get_object(Bucket="copy", Key="key")
         assert (response["ETag"], response["Body"].read()) == (etag, name)
     for request in (

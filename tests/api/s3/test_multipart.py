@@ -21,17 +21,17 @@ from tests.support.s3.harness import client, gateway, raises_s3_error
 
 class BotoMultipartUpload:
     def __init__(self, s3, bucket, name="x", **options):
-        self.s3, self.place = s3, {"Bucket": bucket.name, "Key": name}
-        self.place["UploadId"] = s3.create_multipart_upload(**self.place, **options)["UploadId"]
+        self.s3, self.identifiers = s3, {"Bucket": bucket.name, "Key": name}
+        self.identifiers["UploadId"] = s3.create_multipart_upload(**self.identifiers, **options)["UploadId"]
 
     def put(self, number, value, s3=None):
-        response = (s3 or self.s3).upload_part(**self.place, PartNumber=number, Body=value)
+        response = (s3 or self.s3).upload_part(**self.identifiers, PartNumber=number, Body=value)
         return {"PartNumber": number, "ETag": response["ETag"], "ChecksumCRC32": response["ChecksumCRC32"]}
 
     def complete(self, *parts, **options):
-        return self.s3.complete_multipart_upload(**self.place, MultipartUpload={"Parts": parts}, **options)[
-            "ETag"
-        ]
+        return self.s3.complete_multipart_upload(
+            **self.identifiers, MultipartUpload={"Parts": parts}, **options
+        )["ETag"]
 
 
 @pytest.fixture
@@ -39,15 +39,17 @@ def small_parts(monkeypatch):
     monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
 
 
-def test_parts_through_two_gateways_become_one_object(s3, place, key, bucket):
+def test_parts_through_two_gateways_become_one_object(s3, store_path, key, bucket):
     values = [random.Random(1).randbytes(5 * MiB), b"the end"]
     upload = BotoMultipartUpload(s3, bucket, ContentType="a/b", Metadata={"a": "1"})
     upload.put(1, b"replaced")
     upload.put(5, b"left out")
-    with gateway(place) as port, closing(client(port, key)) as second_client:
+    with gateway(store_path) as port, closing(client(port, key)) as second_client:
         parts = [upload.put(1, values[0], second_client), upload.put(7, values[1])]
     assert not list(bucket.list())
-    assert [part["PartNumber"] for part in s3.list_parts(**upload.place, PartNumberMarker=1)["Parts"]] == [
+    assert [
+        part["PartNumber"] for part in s3.list_parts(**upload.identifiers, PartNumberMarker=1)["Parts"]
+    ] == [
         5,
         7,
     ]
@@ -76,7 +78,7 @@ def test_completion_validates_parts_and_conditions(s3, bucket):
     with raises_s3_error("InvalidArgument"):
         upload.put(10_001, b"")
     with raises_s3_error("NoSuchUpload"):
-        s3.abort_multipart_upload(**{**upload.place, "Key": "another"})
+        s3.abort_multipart_upload(**{**upload.identifiers, "Key": "another"})
     bucket.put("x", b"0")
     with raises_s3_error("PreconditionFailed"):
         upload.complete(second, IfNoneMatch="*")
@@ -114,7 +116,7 @@ def test_upload_part_copy(s3, bucket, small_parts, size):
 
     def copy(number, **options):
         response = s3.upload_part_copy(
-            **upload.place, PartNumber=number, CopySource=f"{bucket.name}/source", **options
+            **upload.identifiers, PartNumber=number, CopySource=f"{bucket.name}/source", **options
         )
         return {"PartNumber": number, "ETag": response["CopyPartResult"]["ETag"]}
 
@@ -124,7 +126,7 @@ def test_upload_part_copy(s3, bucket, small_parts, size):
     assert bucket.get("x") == value[10:-1] + value
 
 
-def test_uploads_are_listed_until_aborted_or_expired(s3, place, bucket):
+def test_uploads_are_listed_until_aborted_or_expired(s3, store_path, bucket):
     uploads = [BotoMultipartUpload(s3, bucket, name) for name in ("a", "a", "b/1", "b/2", "c")]
 
     def listed(**options):
@@ -138,12 +140,12 @@ def test_uploads_are_listed_until_aborted_or_expired(s3, place, bucket):
         ]
 
     async def clear_older_than(seconds):
-        async with aio.open(place) as store:
+        async with aio.open(store_path) as store:
             await delete_abandoned_uploads(store, BucketCache(store), seconds)
 
     assert listed() == ["a", "a", "b/1", "b/2", "c"]
     assert listed(Delimiter="/") == ["a", "a", "c", "b/"]
-    s3.abort_multipart_upload(**uploads[2].place)
+    s3.abort_multipart_upload(**uploads[2].identifiers)
     trio.run(clear_older_than, 3_600)
     assert listed(Prefix="b") == ["b/2"]
     trio.run(clear_older_than, 0)

@@ -18,8 +18,8 @@ READ_ACTIONS = ["s3:GetObject", "s3:ListBucket", "s3:ListBucketVersions", "s3:Ge
 
 
 @pytest.fixture(scope="module")
-def port(store, place):
-    with harness.gateway(place, allows_policies=True) as gateway_port:
+def port(store, store_path):
+    with harness.gateway(store_path, allows_policies=True) as gateway_port:
         yield gateway_port
 
 
@@ -58,9 +58,9 @@ def is_public(s3, name):
     return s3.get_bucket_policy_status(Bucket=name)["PolicyStatus"]["IsPublic"]
 
 
-def store_setting(place, name, setting, value, *, is_disabled):
+def store_setting(store_path, name, setting, value, *, is_disabled):
     async def change():
-        async with aio.open(place) as store:
+        async with aio.open(store_path) as store:
             volume = (await store.bucket(name)).view.volume
             cluster = store.cluster_session()
             await set_bucket_setting(cluster, name, volume, setting, value, None, is_disabled=is_disabled)
@@ -115,10 +115,10 @@ def test_snapshots_never_become_public(s3, port, store, name, method):
     assert (target.get("current"), target.exists("old")) == (b"public", False)
 
 
-def test_gateway_without_the_option_ignores_and_refuses_public_settings(s3, place, store, key, name):
+def test_gateway_without_the_option_ignores_and_refuses_public_settings(s3, store_path, store, key, name):
     s3.put_bucket_policy(Bucket=name, Policy=download_policy(name))
     s3.put_bucket_acl(Bucket=name, ACL="public-read")
-    with harness.gateway(place) as port, closing(harness.client(port, key)) as strict:
+    with harness.gateway(store_path) as port, closing(harness.client(port, key)) as strict:
         assert (status(port, f"/{name}/pub/x"), is_public(strict, name)) == (403, False)
         strict.put_bucket_acl(Bucket=name, ACL="private")
         strict.delete_bucket_policy(Bucket=name)
@@ -132,15 +132,17 @@ def test_gateway_without_the_option_ignores_and_refuses_public_settings(s3, plac
     assert "never" not in [view.name for view in store.buckets()]
 
 
-def test_disabled_or_unparsable_settings_grant_nothing(s3, port, place, name):
-    store_setting(place, name, "policy", download_policy(name), is_disabled=True)
-    store_setting(place, name, "acl", '"public-read"', is_disabled=True)
+def test_disabled_or_unparsable_settings_grant_nothing(s3, port, store_path, name):
+    store_setting(store_path, name, "policy", download_policy(name), is_disabled=True)
+    store_setting(store_path, name, "acl", '"public-read"', is_disabled=True)
     assert (is_public(s3, name), status(port, f"/{name}/pub/x")) == (False, 403)
     assert permissions(s3.get_bucket_acl(Bucket=name)) == ["FULL_CONTROL"]
     with raises_s3_error("NoSuchBucketPolicy"):
         s3.get_bucket_policy(Bucket=name)
-    store_setting(place, name, "policy", download_policy(name).replace("2012", "2030"), is_disabled=False)
-    store_setting(place, name, "acl", '"authenticated-read"', is_disabled=False)
+    store_setting(
+        store_path, name, "policy", download_policy(name).replace("2012", "2030"), is_disabled=False
+    )
+    store_setting(store_path, name, "acl", '"authenticated-read"', is_disabled=False)
     assert (is_public(s3, name), status(port, f"/{name}/pub/x")) == (False, 403)
     s3.put_bucket_policy(Bucket=name, Policy=download_policy(name))
     assert status(port, f"/{name}/pub/x") == 200

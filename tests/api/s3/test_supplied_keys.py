@@ -26,9 +26,9 @@ SECRET = "wJalr/XUtn+FEMI K7MDENG=ü"
 
 
 @pytest.fixture
-def cli(command, store, place, tmp_path, monkeypatch):  # noqa: F811
+def cli(command, store, store_path, tmp_path, monkeypatch):  # noqa: F811
     """Run a command line on the module's store, in a directory that contains the file `secret`."""
-    monkeypatch.setenv("BLOCKSTORE", str(place))
+    monkeypatch.setenv("BLOCKSTORE", str(store_path))
     monkeypatch.delenv("BLOCKSTORE_CREDENTIALS", raising=False)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
     monkeypatch.chdir(tmp_path)
@@ -89,7 +89,7 @@ def test_arguments_of_the_wrong_type_are_refused(store, wrong):
         store.create_access_key("refused", "read", **wrong)
 
 
-def test_supplied_secret_is_disclosed_nowhere(cli, store, place, port, caplog):
+def test_supplied_secret_is_disclosed_nowhere(cli, store, store_path, port, caplog):
     caplog.set_level(logging.DEBUG)
     Path("next").write_text("next-" + SECRET, "utf-8")
     create = "credential create Quiet --role edit --s3 --secret-file secret"
@@ -109,7 +109,7 @@ def test_supplied_secret_is_disclosed_nowhere(cli, store, place, port, caplog):
     codes = [event.code for event in store.audit_trail().events if event.subject == "Quiet"]
     assert codes == ["credential-created", "credential-rotated", "credential-rotated"]
     store.create_access_key("later-key", "read")
-    members = [path for name in MEMBERS_FILES for path in place.rglob(name)]
+    members = [path for name in MEMBERS_FILES for path in store_path.rglob(name)]
     wait_until(lambda: all(b"later-key" in path.read_bytes() for path in members))
     assert members
     assert not any(b"Quiet" in path.read_bytes() for path in members)

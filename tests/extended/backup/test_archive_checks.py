@@ -13,7 +13,7 @@ __all__ = ["command", "s3", "site"]
 
 @needs_server
 def test_node_finds_a_lost_pack_in_s3(site: BackupSite, s3: SeaweedServer, monkeypatch) -> None:
-    location, files = "s3://backups/watched", s3.place("watched")
+    location, files = "s3://backups/watched", s3.location("watched")
     with (
         LocalCluster.create(site.directory / "lab", 1) as cluster,
         blockstore.connect(cluster.location, credentials=cluster.credentials) as store,

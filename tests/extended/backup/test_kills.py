@@ -39,7 +39,7 @@ def digests(content: Mapping[str, bytes]) -> dict[str, bytes]:
 
 
 @pytest.fixture(params=["directory", pytest.param("s3", marks=needs_server)])
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+def location(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     """The repository location."""
     if request.param == "s3":
         request.getfixturevalue("s3")  # sets environment variables that the commands inherit
@@ -47,13 +47,15 @@ def place(request: pytest.FixtureRequest, tmp_path: Path) -> str:
     return str(tmp_path / "repository")
 
 
-def test_killed_commands_lose_no_version(place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_killed_commands_lose_no_version(
+    location: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
     rng = random.Random(N_KILLS)
     where = str(tmp_path / "store")
     command = [sys.executable, "-m", "blockstore_cli.main", "--store", where, "backup"]
-    subprocess.run([*command, "init", place], check=True, capture_output=True)
-    repository = open_repository(parse_repository_location(place), "correct horse")
+    subprocess.run([*command, "init", location], check=True, capture_output=True)
+    repository = open_repository(parse_repository_location(location), "correct horse")
     copy = str(tmp_path / "copy")
     expected: dict[str, dict[str, bytes]] = {}
     n_killed = 0
@@ -64,9 +66,9 @@ def test_killed_commands_lose_no_version(place: str, tmp_path: Path, monkeypatch
                 bucket.put(str(rng.randrange(200)), rng.randbytes(rng.choice([9, 30 * KiB, 300 * KiB])))
             now = digests({entry.name: bucket.get(entry.name) for entry in bucket.list()})
         line = rng.choice(
-            [["run", place], ["run", place], ["prune", place, "--keep", "last=3", "--now", "--yes"],
-             ["restore", place, "photos:", "photos:", "--yes"], ["verify", place, "--read-data"],
-             ["import", copy, "--from", place]]
+            [["run", location], ["run", location], ["prune", location, "--keep", "last=3", "--now", "--yes"],
+             ["restore", location, "photos:", "photos:", "--yes"], ["verify", location, "--read-data"],
+             ["import", copy, "--from", location]]
         )  # fmt: skip
         with subprocess.Popen([*command, *line], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
             time.sleep(rng.uniform(0.3, SECONDS_MAX))
@@ -81,7 +83,7 @@ def test_killed_commands_lose_no_version(place: str, tmp_path: Path, monkeypatch
         for name in rng.sample(sorted(existing), min(2, len(existing))):
             assert digests(content_of(repository, name)) == expected[name]
         _check_copy(copy, expected, rng)
-    subprocess.run([*command, "run", place], check=True, capture_output=True)
+    subprocess.run([*command, "run", location], check=True, capture_output=True)
     with blockstore.open(where) as store:
         bucket = store.bucket("photos")
         assert content_of(repository) == {entry.name: bucket.get(entry.name) for entry in bucket.list()}

@@ -48,9 +48,9 @@ def test_next_open_completes_an_interrupted_setup(tmp_path: Path) -> None:
 
 
 def _interrupt(directory: Path, *disks: Path) -> None:
-    with suppress(KeyboardInterrupt), PendingNode(directory, disks) as setup_places:
-        setup_places.keep()
-        (setup_places.disks[0] / "fences-0.new").write_bytes(b"half")
+    with suppress(KeyboardInterrupt), PendingNode(directory, disks) as pending:
+        pending.keep()
+        (pending.disks[0] / "fences-0.new").write_bytes(b"half")
         raise KeyboardInterrupt
 
 

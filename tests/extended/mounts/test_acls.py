@@ -62,9 +62,9 @@ def serving(command: Sequence[object], *descriptors: int) -> Iterator[None]:
 @pytest.mark.parametrize(
     ("offset", "options"), list(enumerate(["", "--alone", "--stored-by-fsync", "--export={}/state"]))
 )
-def test_random_operations_match_ext4(store, place, mount, local, tmp_path, offset, options) -> None:
+def test_random_operations_match_ext4(store, store_path, mount, local, tmp_path, offset, options) -> None:
     tree, seed = store.create_file_tree(f"acl{next(NUMBERS)}"), FIRST_SEED + offset
-    mounted = mount(place, tree.name, "--allow-other", *options.format(tmp_path).split())
+    mounted = mount(store_path, tree.name, "--allow-other", *options.format(tmp_path).split())
     subprocess.run(["cp", "-a", local, mounted.directory / "d"], check=True)
     assert run_workload(mounted.directory / "d", seed, 120) == run_workload(local, seed, 120), f"seed {seed}"
     assert mounted.end() == 0
@@ -72,8 +72,8 @@ def test_random_operations_match_ext4(store, place, mount, local, tmp_path, offs
     assert read_all_permissions(tmp_path / "stored") == read_all_permissions(local)
 
 
-def test_files_of_the_previous_release_match_ext4(store, place, mount, local, tmp_path) -> None:
-    old, old_mount = [*released(RELEASE), *COMMAND, "--store", place], tmp_path / "old"
+def test_files_of_the_previous_release_match_ext4(store, store_path, mount, local, tmp_path) -> None:
+    old, old_mount = [*released(RELEASE), *COMMAND, "--store", store_path], tmp_path / "old"
     subprocess.run([*old, "fs", "create", "old"], check=True)
     subprocess.run([*old, "fs", "cp", "-r", local, "old:/d"], check=True)
     old_mount.mkdir()
@@ -93,14 +93,14 @@ def test_files_of_the_previous_release_match_ext4(store, place, mount, local, tm
     assert not tree.acl_enforcement()
     tree.set_acl_enforcement(True)
     subprocess.run([*old, "fs", "check", "old"], check=True)
-    directory = mount(place, "old", "--allow-other").directory / "d"
+    directory = mount(store_path, "old", "--allow-other").directory / "d"
     assert run_workload(directory, FIRST_SEED, 80) == run_workload(local, FIRST_SEED, 80)
 
 
-def test_tree_without_enforcement_goes_by_modes_and_umasks(store, place, mount) -> None:
+def test_tree_without_enforcement_goes_by_modes_and_umasks(store, store_path, mount) -> None:
     tree = store.create_file_tree("unenforced")
     tree.set_acl_enforcement(False)
-    root = mount(place, tree.name, "--allow-other", "--alone").directory
+    root = mount(store_path, tree.name, "--allow-other", "--alone").directory
     for name in (ACCESS, DEFAULT):
         os.setxattr(root, name, PROJECT)
     assert not succeeds_as(1001, root, "ls")
@@ -109,11 +109,11 @@ def test_tree_without_enforcement_goes_by_modes_and_umasks(store, place, mount) 
 
 
 @pytest.mark.parametrize("first", ["previous", "current"])
-def test_takeover_between_releases_never_ignores_the_umask(store, place, tmp_path, first) -> None:
+def test_takeover_between_releases_never_ignores_the_umask(store, store_path, tmp_path, first) -> None:
     tree, root = store.create_file_tree(f"acl{next(NUMBERS)}"), tmp_path / "m"
     root.mkdir()
     file = mounting.mount(root, tree.name, FORCED_FLAGS, allow_other=True)
-    options = ["--allow-other", f"--store={place}", f"--export={tmp_path}/state", f"--fuse-fd={file}"]
+    options = ["--allow-other", f"--store={store_path}", f"--export={tmp_path}/state", f"--fuse-fd={file}"]
     current = [*COMMAND, "mount", tree.name, root, *options]
     previous = [*released(RELEASE), *current]
     try:
@@ -149,18 +149,18 @@ def test_copies_preserve_acls(here, local, tmp_path, program) -> None:
 
 
 def test_snapshots_clones_mirrors_and_backups_enforce_acls(
-    store, place, mount, local, tmp_path, monkeypatch
+    store, store_path, mount, local, tmp_path, monkeypatch
 ) -> None:
     tree = store.create_file_tree("source")
     tree.copy_in(local, "/d")
     tree.snapshot("monday")
     tree.clone("monday", "clone")
     for step in (volume_pair.create_mirror, volume_pair.copy):
-        volume_pair.run(place, step, "source", "mirror")
+        volume_pair.run(store_path, step, "source", "mirror")
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse battery staple")
     for verb, *arguments in (["init"], ["run", "source"], ["restore", "source:", "restored:"]):
         subprocess.run(
-            [*COMMAND, "--store", place, "backup", verb, tmp_path / "vault", *arguments], check=True
+            [*COMMAND, "--store", store_path, "backup", verb, tmp_path / "vault", *arguments], check=True
         )
     tree.rmtree("/d")
     expected = run_workload(local, 0, 0)
@@ -168,7 +168,7 @@ def test_snapshots_clones_mirrors_and_backups_enforce_acls(
         ("source", ".snapshots/monday/d"), ("source --at=monday", "d"), ("clone", "d"), ("mirror", "d"),
         ("restored", "d"),
     ):  # fmt: skip
-        mounted = mount(place, *arguments.split(), "--allow-other")
+        mounted = mount(store_path, *arguments.split(), "--allow-other")
         observed = run_workload(mounted.directory / path, 0, 0)
         assert observed == expected, arguments
         assert mounted.end() == 0

@@ -34,19 +34,19 @@ __all__ = ["cluster"]
 class KeptMount:
     """The directories of an exported mount, and the keepers that a test has started for it."""
 
-    def __init__(self, place: str, name: str, directory: Path) -> None:
-        self.place, self.name = place, name
+    def __init__(self, store_path: str, name: str, directory: Path) -> None:
+        self.store_path, self.name = store_path, name
         self.path, self.state = directory / "mount", directory / "state"
         self.path.mkdir()
         self.keepers: list[MountProcess] = []
 
     def start(self, *options: str) -> MountProcess:
-        arguments = (self.place, self.name, self.path, "--export", str(self.state), *options)
+        arguments = (self.store_path, self.name, self.path, "--export", str(self.state), *options)
         self.keepers.append(MountProcess(*arguments, stderr=subprocess.PIPE))
         return self.keepers[-1]
 
     def run(self, name: str, directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
-        command = [*COMMAND, "mount", name, directory, "--store", self.place, "--export", self.state]
+        command = [*COMMAND, "mount", name, directory, "--store", self.store_path, "--export", self.state]
         return subprocess.run([*command, *options], capture_output=True, text=True, timeout=60, check=False)
 
     def read_pid(self, role: str) -> int:
@@ -68,8 +68,8 @@ class KeptMount:
 
 
 @pytest.fixture
-def kept(store: blockstore.Store, place: str, tmp_path: Path) -> Iterator[KeptMount]:
-    mounted = KeptMount(place, f"kept{next(NUMBERS)}", tmp_path)
+def kept(store: blockstore.Store, store_path: str, tmp_path: Path) -> Iterator[KeptMount]:
+    mounted = KeptMount(store_path, f"kept{next(NUMBERS)}", tmp_path)
     store.create_file_tree(mounted.name)
     yield mounted
     mounted.close()
@@ -110,7 +110,7 @@ def test_fstab_helper_with_a_store_that_the_server_itself_serves(namespace, tmp_
         store.create_file_tree("home")
     kept = KeptMount(str(tmp_path / "store"), "home", tmp_path)
     helper = Path(sys.executable).with_name("mount.blockstore")
-    options = f"store={kept.place},export={kept.state},alone"
+    options = f"store={kept.store_path},export={kept.state},alone"
     try:
         subprocess.run(
             [helper, "home", kept.path, "-o", options], capture_output=True, check=True, timeout=60
@@ -125,7 +125,7 @@ def test_fstab_helper_with_a_store_that_the_server_itself_serves(namespace, tmp_
         assert run_umount(kept.path) == 0
     finally:
         kept.close()
-    with blockstore.open(kept.place) as store:
+    with blockstore.open(kept.store_path) as store:
         assert store.file_tree("home").read("a") == b"onetwothree"
 
 
@@ -173,14 +173,14 @@ def test_mount_outlasts_a_broken_credential_file(namespace, cluster, tmp_path) -
 
 
 @pytest.mark.usefixtures("long_leases")
-def test_unmounting_without_a_server_releases_the_tree(kept, place, mount) -> None:
+def test_unmounting_without_a_server_releases_the_tree(kept, store_path, mount) -> None:
     keeper = kept.start("--alone")
     server = kept.read_pid("server")
     os.kill(server, signal.SIGSTOP)
     unmount(kept.path, lazily=True)
     os.kill(server, signal.SIGKILL)
     assert keeper.end(0) == 0
-    assert mount(place, kept.name).end() == 0
+    assert mount(store_path, kept.name).end() == 0
 
 
 @pytest.fixture
@@ -197,7 +197,7 @@ def copy_mounts() -> Iterator[Callable[[], None]]:
 
 
 @pytest.mark.usefixtures("long_leases")
-def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, place, copy_mounts) -> None:
+def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, store_path, copy_mounts) -> None:
     keeper = kept.start("--alone")
     copy_mounts()
     assert run_umount(kept.path) == 0
@@ -205,12 +205,12 @@ def test_sigterm_ends_a_mount_that_only_another_namespace_holds(kept, store, pla
     assert refusal.returncode == Unavailable.exit_code
     assert f"kill {keeper.process.pid}" in refusal.stderr
     store.create_file_tree(f"{kept.name}-other")
-    other = MountProcess(place, f"{kept.name}-other", kept.path)
+    other = MountProcess(store_path, f"{kept.name}-other", kept.path)
     kept.keepers.append(other)
     assert keeper.end() == 0
     assert is_tree_mounted(kept.path)
     assert other.end() == 0
-    kept.keepers.append(MountProcess(place, kept.name, kept.path))
+    kept.keepers.append(MountProcess(store_path, kept.name, kept.path))
 
 
 def test_one_sigterm_unmounts_and_ends_all_copies(kept, copy_mounts) -> None:
@@ -231,9 +231,9 @@ def test_sigterm_after_a_lazy_unmount_stores_open_files(kept, store) -> None:
 
 
 @pytest.mark.parametrize("is_exported", [True, False])
-def test_mount_on_top_is_not_unmounted(kept, place, is_exported) -> None:
+def test_mount_on_top_is_not_unmounted(kept, store_path, is_exported) -> None:
     if not is_exported:
-        kept.keepers.append(MountProcess(place, kept.name, kept.path, stderr=subprocess.PIPE))
+        kept.keepers.append(MountProcess(store_path, kept.name, kept.path, stderr=subprocess.PIPE))
     below = kept.start() if is_exported else kept.keepers[0]
     subprocess.run(["mount", "-t", "tmpfs", "other", kept.path], check=True)
     below.process.terminate()

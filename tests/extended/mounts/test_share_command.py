@@ -32,8 +32,8 @@ def read_identity(mounted: MountProcess) -> str:
 
 
 @pytest.fixture(scope="module")
-def home(place: str, mount) -> MountProcess:
-    return mount(place, "home", "--allow-other")
+def home(store_path: str, mount) -> MountProcess:
+    return mount(store_path, "home", "--allow-other")
 
 
 def test_a_subdirectory_is_found_through_a_symbolic_link(home, here: Path, tmp_path: Path) -> None:
@@ -52,40 +52,50 @@ def test_only_live_directories_of_a_tree_are_shared(store, here: Path, tmp_path:
         assert share("smb", path)["error"] == "InvalidRequest"
 
 
-def test_missing_mount_options_are_named(home, place: str, mount) -> None:
+def test_missing_mount_options_are_named(home, store_path: str, mount) -> None:
     assert "--export" in share(*NFS, home.directory)["next_step"]
-    assert "--allow-other" in share("smb", mount(place, "home").directory)["next_step"]
+    assert "--allow-other" in share("smb", mount(store_path, "home").directory)["next_step"]
 
 
-def test_an_exported_snapshot_is_read_only(store, place: str, mount, tmp_path: Path) -> None:
+def test_an_exported_snapshot_is_read_only(store, store_path: str, mount, tmp_path: Path) -> None:
     store.file_tree("home").snapshot("monday")
-    mounted = mount(place, "home", "--allow-other", "--at", "monday", "--export", str(tmp_path / "state"))
+    mounted = mount(
+        store_path, "home", "--allow-other", "--at", "monday", "--export", str(tmp_path / "state")
+    )
     report = share(*NFS, mounted.directory)
     assert (report["snapshot"], report["options"][0]) == ("monday", "ro")
     assert share("smb", mounted.directory)["parameters"]["read only"] == "yes"
 
 
-def test_identity_is_that_of_the_tree_or_snapshot(home, store, place: str, mount, tmp_path: Path) -> None:
+def test_identity_is_that_of_the_tree_or_snapshot(
+    home, store, store_path: str, mount, tmp_path: Path
+) -> None:
     def identify(location: str, tree: str, *options: str) -> str:
         mounted = mount(location, tree, "--allow-other", *options)
         identity = read_identity(mounted)
         mounted.end()
         return identity
 
-    assert identify(place, "home") == read_identity(home)
+    assert identify(store_path, "home") == read_identity(home)
     store.file_tree("home").snapshot("base")
     store.file_tree("home").clone("base", "copy")
-    identities = [read_identity(home), identify(place, "home", "--at", "base"), identify(place, "copy")]
+    identities = [
+        read_identity(home),
+        identify(store_path, "home", "--at", "base"),
+        identify(store_path, "copy"),
+    ]
     store.delete_file_tree("copy")
     store.create_file_tree("copy")
     with blockstore.open(tmp_path / "other") as other:
         other.create_file_tree("home")
-    identities += [identify(place, "copy"), identify(str(tmp_path / "other"), "home")]
+    identities += [identify(store_path, "copy"), identify(str(tmp_path / "other"), "home")]
     assert len(set(identities)) == len(identities)
 
 
-def test_a_frozen_or_dead_mount_is_refused(home, place: str, mount, monkeypatch: pytest.MonkeyPatch) -> None:
-    mounted = mount(place, "home", "--allow-other", "--read-only")
+def test_a_frozen_or_dead_mount_is_refused(
+    home, store_path: str, mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    mounted = mount(store_path, "home", "--allow-other", "--read-only")
     mounted.process.send_signal(signal.SIGSTOP)
     monkeypatch.setattr(inspection_driver, "INSPECTION_SECONDS", 0.5)
     try:

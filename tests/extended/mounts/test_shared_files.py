@@ -25,10 +25,10 @@ OPERATIONS_BY_FAULT = {
 
 
 @pytest.mark.parametrize("mode", MODES)
-def test_mounts_agree_with_a_local_directory(store, place, mount, tmp_path, mode) -> None:
+def test_mounts_agree_with_a_local_directory(store, store_path, mount, tmp_path, mode) -> None:
     tree = store.create_file_tree(mode)
     mounts = [
-        mount(place, mode, *(option.format(tmp_path / f"state{number}") for option in MODES[mode]))
+        mount(store_path, mode, *(option.format(tmp_path / f"state{number}") for option in MODES[mode]))
         for number in range(3)
     ]
     for seed in seeds(10):
@@ -39,14 +39,14 @@ def test_mounts_agree_with_a_local_directory(store, place, mount, tmp_path, mode
 
 
 @pytest.fixture(scope="module")
-def released_roots(store, place, mount):
+def released_roots(store, store_path, mount):
     store.create_file_tree("released")
-    return [mount(place, "released", prefix=released("1756af66")).directory for _ in range(2)]
+    return [mount(store_path, "released", prefix=released("1756af66")).directory for _ in range(2)]
 
 
 @pytest.fixture(scope="module")
-def current_roots(home, place, mount):
-    return [home.directory, mount(place, "home").directory]
+def current_roots(home, store_path, mount):
+    return [home.directory, mount(store_path, "home").directory]
 
 
 @pytest.mark.parametrize("fault", OPERATIONS_BY_FAULT)

@@ -16,19 +16,19 @@ import pytest
 import blockstore
 from blockstore.gateway.fuse.mounting import unmount
 from tests.api.trees import test_random
-from tests.support.mounts.fixtures import MountProcess, home, mount, namespace, place, store
+from tests.support.mounts.fixtures import MountProcess, home, mount, namespace, store, store_path
 from tests.support.trees.local_tree import RealTree
 
-__all__ = ["home", "mount", "namespace", "place", "store"]
+__all__ = ["home", "mount", "namespace", "store", "store_path"]
 
 WITHOUT_TIMER = "tests.integration.mounts.without_batch_timer"
 
 
 @contextmanager
-def mounted_tree(place: str, name: str, directory: Path, program: str) -> Iterator[MountProcess]:
+def mounted_tree(store_path: str, name: str, directory: Path, program: str) -> Iterator[MountProcess]:
     directory.mkdir()
     mounted = MountProcess(
-        place, name, directory, "--stored-by-fsync", program=program, stderr=subprocess.PIPE
+        store_path, name, directory, "--stored-by-fsync", program=program, stderr=subprocess.PIPE
     )
     try:
         yield mounted
@@ -56,11 +56,11 @@ def content(number: int) -> bytes:
     return b"%04d" % number * 2_000
 
 
-def test_killed_mount_leaves_synced_files_and_a_prefix(store, place, tmp_path) -> None:
+def test_killed_mount_leaves_synced_files_and_a_prefix(store, store_path, tmp_path) -> None:
     """Without the timer, batches are stored only when the queue is full, so the kill loses files."""
     tree = store.create_file_tree("killed")
     paths = [f"d/{number // 20}/{number}" for number in range(400)]
-    with mounted_tree(place, tree.name, tmp_path / "m", WITHOUT_TIMER) as mounted:
+    with mounted_tree(store_path, tree.name, tmp_path / "m", WITHOUT_TIMER) as mounted:
         for number, path in enumerate(paths):
             (mounted.directory / path).parent.mkdir(parents=True, exist_ok=True)
             (mounted.directory / path).write_bytes(content(number))
@@ -75,10 +75,10 @@ def test_killed_mount_leaves_synced_files_and_a_prefix(store, place, tmp_path) -
     assert tree.check() == ([], 0)
 
 
-def test_random_operations_match_a_local_file_system(store, place, tmp_path) -> None:
+def test_random_operations_match_a_local_file_system(store, store_path, tmp_path) -> None:
     """A refused batch would fail the sync, so this also shows that a mount never conflicts with itself."""
     store.create_file_tree("random")
-    with mounted_tree(place, "random", tmp_path / "m", "blockstore_cli.main") as mounted:
+    with mounted_tree(store_path, "random", tmp_path / "m", "blockstore_cli.main") as mounted:
         for seed in range(3):
             trees, outcomes = [], []
             for root in (tmp_path, mounted.directory):
@@ -92,9 +92,9 @@ def test_random_operations_match_a_local_file_system(store, place, tmp_path) -> 
 
 
 @pytest.mark.parametrize("how", ["signal", "umount"])
-def test_unmounting_stores_everything(store: blockstore.Store, place, tmp_path, how) -> None:
+def test_unmounting_stores_everything(store: blockstore.Store, store_path, tmp_path, how) -> None:
     tree = store.create_file_tree(how)
-    with mounted_tree(place, how, tmp_path / "m", WITHOUT_TIMER) as mounted:
+    with mounted_tree(store_path, how, tmp_path / "m", WITHOUT_TIMER) as mounted:
         directory = mounted.directory / "d"
         directory.mkdir()
         (directory / "temporary").write_bytes(b"1")
@@ -113,9 +113,9 @@ def test_unmounting_stores_everything(store: blockstore.Store, place, tmp_path, 
         assert tree.stat("/d").st_mtime_ns == 7
 
 
-def test_skipped_unlink_is_reported_by_fsync_umount_and_the_log(store, place, tmp_path) -> None:
+def test_skipped_unlink_is_reported_by_fsync_umount_and_the_log(store, store_path, tmp_path) -> None:
     tree = store.create_file_tree("refused")
-    with mounted_tree(place, "refused", tmp_path / "m", WITHOUT_TIMER) as mounted:
+    with mounted_tree(store_path, "refused", tmp_path / "m", WITHOUT_TIMER) as mounted:
         shared = mounted.directory / "d" / "shared"
         shared.parent.mkdir()
         shared.write_bytes(b"mine")

@@ -38,117 +38,119 @@ class SharedRepository:
     """A repository, and stores that back up to it."""
 
     def __init__(self, command: CommandRunner, directory: Path) -> None:
-        self.command, self.directory, self.place = command, directory, directory / "repository"
+        self.command, self.directory, self.repository = command, directory, directory / "repository"
 
     def run(self, store: str, value: bytes, bucket: str = "photos") -> None:
         """Write the value to the store's bucket and back up the store."""
         with blockstore.open(self.directory / store) as opened:
             opened.create_bucket(bucket, exist_ok=True).put("a", value)
-        self.command("backup", "run", self.place, "--store", self.directory / store)
+        self.command("backup", "run", self.repository, "--store", self.directory / store)
 
     def restored(self, *options: str) -> str:
-        return self.command("backup", "restore", self.place, "photos:a", "-", *options).out
+        return self.command("backup", "restore", self.repository, "photos:a", "-", *options).out
 
     def versions(self) -> list[dict[str, str]]:
-        listed: list[dict[str, str]] = self.command("backup", "list", self.place, "--json").json()["versions"]
+        listed: list[dict[str, str]] = self.command("backup", "list", self.repository, "--json").json()[
+            "versions"
+        ]
         return listed
 
     def rebuild(self, store: str, *options: str) -> str:
         """Rebuild the store and return the value in its bucket."""
-        self.command("backup", "rebuild", self.place, "--store", self.directory / store, *options)
+        self.command("backup", "rebuild", self.repository, "--store", self.directory / store, *options)
         with blockstore.open(self.directory / store) as opened:
             return opened.bucket("photos").get("a").decode()
 
     def keep_one(self) -> None:
-        self.command("backup", "prune", self.place, "--keep", "last=1", "--now", "--yes")
+        self.command("backup", "prune", self.repository, "--keep", "last=1", "--now", "--yes")
 
 
 @pytest.fixture
-def places(command: CommandRunner, tmp_path: Path) -> SharedRepository:
+def shared(command: CommandRunner, tmp_path: Path) -> SharedRepository:
     command("backup", "init", tmp_path / "repository")
     return SharedRepository(command, tmp_path)
 
 
-def test_same_bucket_name_in_two_stores_has_separate_histories(places: SharedRepository) -> None:
-    places.run("ours", b"ours")
-    places.run("theirs", b"theirs")
-    places.keep_one()
-    assert len(places.versions()) == 2
-    first, second = (entry["cluster"] for entry in places.versions())
-    values = {places.restored("--cluster", entry[:6]): entry for entry in (first, second)}
+def test_same_bucket_name_in_two_stores_has_separate_histories(shared: SharedRepository) -> None:
+    shared.run("ours", b"ours")
+    shared.run("theirs", b"theirs")
+    shared.keep_one()
+    assert len(shared.versions()) == 2
+    first, second = (entry["cluster"] for entry in shared.versions())
+    values = {shared.restored("--cluster", entry[:6]): entry for entry in (first, second)}
     assert values.keys() == {"ours", "theirs"}
-    for line in (("restore", places.place, "photos:a", "-"), ("rebuild", places.place)):
-        output = places.command("backup", *line, code=64).err
+    for line in (("restore", shared.repository, "photos:a", "-"), ("rebuild", shared.repository)):
+        output = shared.command("backup", *line, code=64).err
         assert all(entry in output for entry in (first, second, "--cluster ID")), output
-    assert places.rebuild("new", "--cluster", values["ours"]) == "ours"
+    assert shared.rebuild("new", "--cluster", values["ours"]) == "ours"
 
 
-def test_rebuilt_store_continues_its_history(places: SharedRepository) -> None:
-    places.run("lost", b"1")
-    places.run("lost", b"2")
-    assert places.rebuild("second") == "2"
-    places.run("second", b"3")
-    shutil.rmtree(places.directory / "second")
-    assert places.rebuild("third") == "3"
-    places.run("third", b"4")
-    assert places.restored() == "4"
-    assert len(places.versions()) == 4
-    places.keep_one()
-    assert len(places.versions()) == 1
-    assert places.restored() == "4"
+def test_rebuilt_store_continues_its_history(shared: SharedRepository) -> None:
+    shared.run("lost", b"1")
+    shared.run("lost", b"2")
+    assert shared.rebuild("second") == "2"
+    shared.run("second", b"3")
+    shutil.rmtree(shared.directory / "second")
+    assert shared.rebuild("third") == "3"
+    shared.run("third", b"4")
+    assert shared.restored() == "4"
+    assert len(shared.versions()) == 4
+    shared.keep_one()
+    assert len(shared.versions()) == 1
+    assert shared.restored() == "4"
 
 
-def test_original_and_rebuilt_store_have_separate_histories(places: SharedRepository) -> None:
-    places.run("ours", b"1")
-    assert places.rebuild("drill") == "1"
-    places.run("ours", b"2")
-    places.run("drill", b"for a test")
-    places.run("ours", b"3")
-    places.keep_one()
-    assert {places.restored("--cluster", version["cluster"]) for version in places.versions()} == {
+def test_original_and_rebuilt_store_have_separate_histories(shared: SharedRepository) -> None:
+    shared.run("ours", b"1")
+    assert shared.rebuild("drill") == "1"
+    shared.run("ours", b"2")
+    shared.run("drill", b"for a test")
+    shared.run("ours", b"3")
+    shared.keep_one()
+    assert {shared.restored("--cluster", version["cluster"]) for version in shared.versions()} == {
         "3",
         "for a test",
     }
 
 
-def test_explicitly_pruned_versions_are_not_reported_missing(places: SharedRepository) -> None:
+def test_explicitly_pruned_versions_are_not_reported_missing(shared: SharedRepository) -> None:
     """Prune all versions of one bucket, then all versions of an abandoned store."""
-    places.run("theirs", b"theirs", "docs")
-    places.run("theirs", b"theirs")
-    abandoned = places.versions()
-    places.run("ours", b"ours")
+    shared.run("theirs", b"theirs", "docs")
+    shared.run("theirs", b"theirs")
+    abandoned = shared.versions()
+    shared.run("ours", b"ours")
     for bucket in ("docs", "photos"):
         names = [version["version"] for version in abandoned if version["bucket"] == bucket]
-        places.command("backup", "prune", places.place, *names, "--now", "--yes")
-        places.command("backup", "verify", places.place, "--read-data")
-    assert places.rebuild("new") == "ours"
+        shared.command("backup", "prune", shared.repository, *names, "--now", "--yes")
+        shared.command("backup", "verify", shared.repository, "--read-data")
+    assert shared.rebuild("new") == "ours"
 
 
-def test_damage_is_repaired_even_if_another_store_runs_first(places: SharedRepository) -> None:
+def test_damage_is_repaired_even_if_another_store_runs_first(shared: SharedRepository) -> None:
     ours = random.Random(1).randbytes(3000).hex().encode()
-    places.run("ours", ours)
-    [pack] = places.place.glob("packs/*/*")
-    places.run("theirs", b"theirs")
+    shared.run("ours", ours)
+    [pack] = shared.repository.glob("packs/*/*")
+    shared.run("theirs", b"theirs")
     damage(pack)
-    places.command("backup", "verify", places.place, "--read-data", code=74)
-    [note] = places.place.glob("leave/*/*")
-    places.run("theirs", b"theirs")
-    places.command("backup", "prune", places.place, "--keep", "last=9", "--yes")
-    places.run("ours", ours)
-    clusters = {entry["cluster"] for entry in places.versions()}
-    assert {places.restored("--cluster", entry) for entry in clusters} == {ours.decode(), "theirs"}
-    places.command("backup", "prune", places.place, "--keep", "last=1", "--now", "--yes")
+    shared.command("backup", "verify", shared.repository, "--read-data", code=74)
+    [note] = shared.repository.glob("leave/*/*")
+    shared.run("theirs", b"theirs")
+    shared.command("backup", "prune", shared.repository, "--keep", "last=9", "--yes")
+    shared.run("ours", ours)
+    clusters = {entry["cluster"] for entry in shared.versions()}
+    assert {shared.restored("--cluster", entry) for entry in clusters} == {ours.decode(), "theirs"}
+    shared.command("backup", "prune", shared.repository, "--keep", "last=1", "--now", "--yes")
     assert not note.exists()
 
 
-def test_recreated_bucket_continues_its_history(places: SharedRepository) -> None:
-    places.run("ours", b"1")
-    with blockstore.open(places.directory / "ours") as store:
+def test_recreated_bucket_continues_its_history(shared: SharedRepository) -> None:
+    shared.run("ours", b"1")
+    with blockstore.open(shared.directory / "ours") as store:
         store.delete_bucket("photos")
-    places.run("ours", b"2")
-    assert places.restored() == "2"
-    places.keep_one()
-    assert len(places.versions()) == 1
+    shared.run("ours", b"2")
+    assert shared.restored() == "2"
+    shared.keep_one()
+    assert len(shared.versions()) == 1
 
 
 @pytest.fixture
@@ -165,7 +167,7 @@ def test_only_the_original_store_continues_a_legacy_history(early: SharedReposit
     locations.run("theirs", b"theirs")
     locations.run("store", b"3")
     own, foreign = group_histories(
-        open_repository(DirectoryStore(locations.place), "released").versions("photos")
+        open_repository(DirectoryStore(locations.repository), "released").versions("photos")
     )
     if len(own.versions) == 1:
         own, foreign = foreign, own
@@ -181,25 +183,25 @@ def test_ambiguous_legacy_version_name_requires_a_bucket(early: SharedRepository
     locations, command = early, early.command
     old = locations.versions()[0]["version"]
     assert [version["version"] for version in locations.versions()].count(old) == 2
-    for line in (("prune", locations.place, old, "--now", "--yes"), ("hold", locations.place, old)):
+    for line in (("prune", locations.repository, old, "--now", "--yes"), ("hold", locations.repository, old)):
         message = command("backup", *line, code=64).err
         assert f"docs:{old}" in message
         assert f"photos:{old}" in message
     assert len(locations.versions()) == 4
-    command("backup", "hold", locations.place, f"photos:{old}")
-    command("backup", "prune", locations.place, f"docs:{old}", "--now", "--yes")
+    command("backup", "hold", locations.repository, f"photos:{old}")
+    command("backup", "prune", locations.repository, f"docs:{old}", "--now", "--yes")
     assert [version["bucket"] for version in locations.versions()] == ["docs", "photos", "photos"]
 
 
-def test_version_names_are_unique(places: SharedRepository, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_version_names_are_unique(shared: SharedRepository, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds even for identical stores that are backed up in the same second."""
     monkeypatch.setattr("blockstore.backup.repository._format_timestamp", lambda _: "20261222T161022Z")
     for store in ("ours", "theirs"):
-        with blockstore.open(places.directory / store) as opened:
+        with blockstore.open(shared.directory / store) as opened:
             for bucket in ("docs", "photos"):
                 opened.create_bucket(bucket).put("a", store.encode())
-        places.command("backup", "run", places.place, "--store", places.directory / store)
-    assert len({version["version"] for version in places.versions()}) == 4
+        shared.command("backup", "run", shared.repository, "--store", shared.directory / store)
+    assert len({version["version"] for version in shared.versions()}) == 4
 
 
 # --- version order

@@ -23,7 +23,7 @@ def new_key(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def places(
+def repositories(
     command: CommandRunner, store: blockstore.Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> tuple[Path, Path]:
     """A repository with three versions of a bucket, and a copy of it."""
@@ -50,9 +50,9 @@ def versions(command: CommandRunner, location: Path) -> list[str]:
 
 
 def test_import_does_not_restore_a_removed_passphrase(
-    command: CommandRunner, places: tuple[Path, Path], new_key: Path
+    command: CommandRunner, repositories: tuple[Path, Path], new_key: Path
 ) -> None:
-    repository, copy = places
+    repository, copy = repositories
     command("backup", "key", "add", repository, "new", "--new-key-file", new_key)
     command("backup", "key", "remove", repository, "first", "--yes", "--key-file", new_key)
     command("backup", "import", repository, "--from", copy)
@@ -61,9 +61,9 @@ def test_import_does_not_restore_a_removed_passphrase(
 
 
 def test_mirror_is_recognized_after_all_keys_are_replaced(
-    command: CommandRunner, places: tuple[Path, Path], new_key: Path, tmp_path: Path
+    command: CommandRunner, repositories: tuple[Path, Path], new_key: Path, tmp_path: Path
 ) -> None:
-    repository, copy = places
+    repository, copy = repositories
     command("backup", "key", "add", repository, "new", "--new-key-file", new_key)
     for name in ("first", "recovery"):
         command("backup", "key", "remove", repository, name, "--yes", "--key-file", new_key)
@@ -79,8 +79,10 @@ def test_mirror_is_recognized_after_all_keys_are_replaced(
     )
 
 
-def test_imported_versions_are_not_pruned_again(command: CommandRunner, places: tuple[Path, Path]) -> None:
-    repository, copy = places
+def test_imported_versions_are_not_pruned_again(
+    command: CommandRunner, repositories: tuple[Path, Path]
+) -> None:
+    repository, copy = repositories
     first, second, third = versions(command, repository)
     command("backup", "prune", repository, first, second, "--yes")
     command("backup", "prune", repository)
@@ -93,8 +95,8 @@ def test_imported_versions_are_not_pruned_again(command: CommandRunner, places: 
     command("backup", "verify", repository, "--read-data")
 
 
-def test_prune_dry_run_lists_marked_versions(command: CommandRunner, places: tuple[Path, Path]) -> None:
-    repository, _ = places
+def test_prune_dry_run_lists_marked_versions(command: CommandRunner, repositories: tuple[Path, Path]) -> None:
+    repository, _ = repositories
     first, second, _ = versions(command, repository)
     command("backup", "prune", repository, first, second, "--yes")
     command("backup", "hold", repository, second)
@@ -105,8 +107,10 @@ def test_prune_dry_run_lists_marked_versions(command: CommandRunner, places: tup
     assert second in versions(command, repository)
 
 
-def test_import_does_not_restore_a_released_hold(command: CommandRunner, places: tuple[Path, Path]) -> None:
-    repository, copy = places
+def test_import_does_not_restore_a_released_hold(
+    command: CommandRunner, repositories: tuple[Path, Path]
+) -> None:
+    repository, copy = repositories
     first, second, _ = versions(command, repository)
     command("backup", "hold", repository, first, second)
     command("backup", "export", repository, "--to", copy)

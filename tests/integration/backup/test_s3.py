@@ -26,7 +26,7 @@ pytestmark = needs_server
 
 def test_create_read_range_list_and_delete(s3: SeaweedServer) -> None:
     before = time.time()
-    files = s3.place("plain")
+    files = s3.location("plain")
     content = bytes(range(256)) * 64 * KiB
     assert files.create("a/b", [content[:100], content[100:]])
     assert not files.create("a/b", [b"other"])
@@ -49,7 +49,7 @@ def test_create_read_range_list_and_delete(s3: SeaweedServer) -> None:
 
 def test_backup_export_and_prune_work_on_s3(s3: SeaweedServer, tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, s3.place("backup"), tmp_path)
+        bench = BackupHarness(store, s3.location("backup"), tmp_path)
         bench.bucket.put("x", b"1" * 200_000)
         bench.bucket.put("large", b"abc" * 4 * MiB)
         first = bench.back_up()

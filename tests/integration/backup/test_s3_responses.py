@@ -44,7 +44,7 @@ def denied_per_key(request: ProxyRequest) -> ProxyResponse | None:
 def test_run_without_delete_permission_leaves_cleanup_to_prune(proxy: S3Proxy, tmp_path: Path) -> None:
     proxy.rule = denied_per_key
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, proxy.place("append-only"), tmp_path)
+        bench = BackupHarness(store, proxy.location("append-only"), tmp_path)
         for number in range(3):
             bench.bucket.put(str(number), bytes([number]) * 5 * MiB)
         bench.back_up(partial_seconds=0.0)
@@ -61,7 +61,7 @@ def test_run_without_delete_permission_leaves_cleanup_to_prune(proxy: S3Proxy, t
 
 
 def test_denied_delete_request_raises_permission_denied(proxy: S3Proxy) -> None:
-    files = proxy.place("whole")
+    files = proxy.location("whole")
     files.create("x", [b"1"])
     proxy.rule = lambda request: error_response(403, "AccessDenied") if deletes(request) else None
     with pytest.raises(PermissionDenied, match=r"\bx\b"):
@@ -69,7 +69,7 @@ def test_denied_delete_request_raises_permission_denied(proxy: S3Proxy) -> None:
 
 
 def test_delete_error_inside_a_200_response_is_retried(proxy: S3Proxy) -> None:
-    files = proxy.place("inside")
+    files = proxy.location("inside")
     files.create("x", [b"1"])
     answers = [ProxyResponse(200, DENIED.format("inside/x", "InternalError").encode())]
     proxy.rule = lambda request: answers.pop() if deletes(request) and answers else None
@@ -83,7 +83,7 @@ def test_delete_error_inside_a_200_response_is_retried(proxy: S3Proxy) -> None:
 
 
 def test_conditional_request_conflict_is_retried(proxy: S3Proxy) -> None:
-    files = proxy.place("conflict")
+    files = proxy.location("conflict")
     answers = [error_response(409, "ConditionalRequestConflict")] * 2
     proxy.rule = lambda request: answers.pop() if is_put(request, "/x") and answers else None
     assert files.create("x", [b"ours"])
@@ -92,12 +92,12 @@ def test_conditional_request_conflict_is_retried(proxy: S3Proxy) -> None:
 
 
 def test_create_returns_false_after_losing_a_conflict(proxy: S3Proxy, s3: SeaweedServer) -> None:
-    files = proxy.place("race")
+    files = proxy.location("race")
 
     def lose(request: ProxyRequest) -> ProxyResponse | None:
         if not is_put(request, "/x"):
             return None
-        s3.place("race").create("x", [b"theirs"])
+        s3.location("race").create("x", [b"theirs"])
         return error_response(409, "ConditionalRequestConflict")
 
     proxy.rule = lose
@@ -106,7 +106,7 @@ def test_create_returns_false_after_losing_a_conflict(proxy: S3Proxy, s3: Seawee
 
 
 def test_create_returns_true_after_a_lost_response(proxy: S3Proxy) -> None:
-    files = proxy.place("lost")
+    files = proxy.location("lost")
     assert files.create("before", [b""])
     lost = [RESET]
     proxy.after = lambda request, answer: lost.pop() if is_put(request, "/x") and lost else answer
@@ -128,14 +128,14 @@ def demands_checksum(request: ProxyRequest) -> ProxyResponse | None:
 
 def test_a_locked_bucket_gets_checksums(proxy: S3Proxy) -> None:
     proxy.rule = demands_checksum
-    files = proxy.place("locked")
+    files = proxy.location("locked")
     assert files.create("x", [b"1"])
     assert not files.create("x", [b"2"])
     assert files.read("x") == b"1"
 
 
 def test_bucket_locked_later_gets_checksums(proxy: S3Proxy) -> None:
-    files = proxy.place("locked-later")
+    files = proxy.location("locked-later")
     files.create("x", [b"1"])
     proxy.rule = demands_checksum
     assert files.clock() > 0
@@ -152,14 +152,14 @@ def test_servers_that_refuse_checksums_get_none(proxy: S3Proxy) -> None:
         )
 
     proxy.rule = refuse
-    assert proxy.place("no-checksums").create("x", [b"1"])
+    assert proxy.location("no-checksums").create("x", [b"1"])
 
 
 # --- servers without If-None-Match
 
 
 def test_no_overwrite_if_the_server_ignores_if_none_match(proxy: S3Proxy, s3: SeaweedServer) -> None:
-    proxy.place("heedless").create("x", [b"1"])
+    proxy.location("heedless").create("x", [b"1"])
 
     def put_anyway(request: ProxyRequest) -> ProxyResponse | None:
         if not request.headers.get("if-none-match"):
@@ -168,7 +168,7 @@ def test_no_overwrite_if_the_server_ignores_if_none_match(proxy: S3Proxy, s3: Se
         return ProxyResponse(200, b"", (("ETag", '"1"'),))
 
     proxy.rule = put_anyway
-    files = proxy.place("heedless")  # simulates a later process that opens an existing repository
+    files = proxy.location("heedless")  # simulates a later process that opens an existing repository
     assert not files.create("x", [b"2"])
     assert files.create("y", [b"2"])
     assert (files.read("x"), files.read("y")) == (b"1", b"2")
@@ -179,7 +179,7 @@ def test_no_overwrite_if_the_server_rejects_if_none_match(proxy: S3Proxy, status
     proxy.rule = lambda request: (
         error_response(status, code) if request.headers.get("if-none-match") else None
     )
-    files = proxy.place(f"refused-{status}")
+    files = proxy.location(f"refused-{status}")
     assert files.create("x", [b"1"])
     assert not files.create("x", [b"2"])
     assert files.read("x") == b"1"
@@ -190,7 +190,7 @@ def test_no_overwrite_if_the_server_rejects_if_none_match(proxy: S3Proxy, status
 
 def test_error_response_is_not_treated_as_an_empty_listing(proxy: S3Proxy) -> None:
     """Otherwise a prune would find no versions and delete the files they need."""
-    files = proxy.place("listed")
+    files = proxy.location("listed")
     files.create("versions/x", [b""])
     n_errors = 3
 
@@ -217,12 +217,12 @@ def test_error_response_does_not_truncate_a_listing(proxy: S3Proxy) -> None:
         return listing(keys, more="" if is_rest else "token")
 
     proxy.rule = answer
-    assert [entry.name for entry in proxy.place("long").list("")] == names
+    assert [entry.name for entry in proxy.location("long").list("")] == names
 
 
 def test_listing_skips_foreign_keys(proxy: S3Proxy) -> None:
     proxy.rule = lambda request: listing(["shared/", "shared/a", "shared/b//c", "shared/d/", "shared/e"])
-    assert [entry.name for entry in proxy.place("shared").list("")] == ["a", "e"]
+    assert [entry.name for entry in proxy.location("shared").list("")] == ["a", "e"]
 
 
 # --- error messages
@@ -245,7 +245,7 @@ def test_error_reports_the_cause_and_a_next_step(
     proxy: S3Proxy, answer: ProxyResponse, kind: type[blockstore.BlockStoreError], cause: str, hint: str
 ) -> None:
     proxy.rule = lambda request: answer
-    files = proxy.place("refused")
+    files = proxy.location("refused")
     for work in (lambda: list(files.list("keys")), lambda: files.create("x", [b"1"])):
         with pytest.raises(kind, match=cause) as caught:
             work()
@@ -254,10 +254,10 @@ def test_error_reports_the_cause_and_a_next_step(
 
 def test_wrong_secret_and_missing_bucket_raise_different_errors(s3: SeaweedServer) -> None:
     with pytest.raises(PermissionDenied, match=r"s3://backups/ours .*secret") as caught:
-        list(s3.place("ours", AWS_SECRET_ACCESS_KEY="wrong").list("keys"))
+        list(s3.location("ours", AWS_SECRET_ACCESS_KEY="wrong").list("keys"))
     assert "AWS_SECRET_ACCESS_KEY" in caught.value.next_step
     with pytest.raises(PermissionDenied, match="access key") as caught:
-        list(s3.place("ours", AWS_ACCESS_KEY_ID="nobody").list("keys"))
+        list(s3.location("ours", AWS_ACCESS_KEY_ID="nobody").list("keys"))
     assert "AWS_ACCESS_KEY_ID" in caught.value.next_step
     with pytest.raises(NotFound, match="'missing'"):
         list(parse_repository_location("s3://missing/ours", settings=s3.settings()).list("keys"))

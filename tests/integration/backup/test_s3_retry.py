@@ -38,7 +38,7 @@ def clock() -> RetryClock:
 @needs_server
 def test_run_survives_a_busy_server(proxy: S3Proxy, clock: RetryClock, tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, proxy.place("busy", clock.retry), tmp_path)
+        bench = BackupHarness(store, proxy.location("busy", clock.retry), tmp_path)
         bench.bucket.put("x", b"1" * 100 * KiB)
         until = clock.now + 10
         proxy.rule = lambda request: error_response(503, "SlowDown") if clock.now < until else None
@@ -49,7 +49,7 @@ def test_run_survives_a_busy_server(proxy: S3Proxy, clock: RetryClock, tmp_path:
 
 @needs_server
 def test_every_request_is_retried_after_a_reset(proxy: S3Proxy, clock: RetryClock) -> None:
-    files = proxy.place("resets", clock.retry)
+    files = proxy.location("resets", clock.retry)
     seen = set[tuple[str, str]]()
 
     def first_is_reset(request: ProxyRequest) -> ProxyResponse | None:
@@ -81,7 +81,7 @@ def test_listing_resumes_after_a_reset(proxy: S3Proxy, clock: RetryClock) -> Non
         return listing(keys, more="" if is_rest else "token")
 
     proxy.rule = in_pages
-    assert [entry.name for entry in proxy.place("pages", clock.retry).list("")] == names
+    assert [entry.name for entry in proxy.location("pages", clock.retry).list("")] == names
 
 
 @needs_server
@@ -89,7 +89,7 @@ def test_slow_upload_does_not_time_out(
     proxy: S3Proxy, clock: RetryClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(s3_connection, "REQUEST_SECONDS", 1)
-    files = proxy.place("slow", clock.retry)
+    files = proxy.location("slow", clock.retry)
     files.create("before", [b""])
     proxy.bytes_per_second = 2 * MiB
     content = bytes(4 * MiB)
@@ -139,7 +139,7 @@ def test_never_reachable_server_fails_after_a_minute(clock: RetryClock) -> None:
 def test_resets_from_the_start_count_as_never_reachable(proxy: S3Proxy, clock: RetryClock) -> None:
     proxy.rule = lambda request: RESET
     with pytest.raises(ConnectionLost, match="reset by peer"):
-        list(proxy.place("never", clock.retry).list("keys"))
+        list(proxy.location("never", clock.retry).list("keys"))
     assert 60 <= clock.now < 80
 
 

@@ -14,11 +14,11 @@ from tests.support.mounts.fixtures import NUMBERS, MountProcess
 
 
 @pytest.fixture
-def raced(store, place, tmp_path) -> Iterator[tuple]:
+def raced(store, store_path, tmp_path) -> Iterator[tuple]:
     """A tree with the file `raced`, and that file's path in a mount whose lookups miss it."""
     tree = store.create_file_tree(f"raced{next(NUMBERS)}")
     tree.write("raced", b"theirs")
-    mounted = MountProcess(place, tree.name, tmp_path, program="tests.integration.mounts.outrun_lookups")
+    mounted = MountProcess(store_path, tree.name, tmp_path, program="tests.integration.mounts.outrun_lookups")
     yield tree, Path(tmp_path, "raced")
     assert mounted.end() == 0
 

@@ -61,19 +61,23 @@ class Export:
     """An exported mount of a tree with the files `NAMES` in `/many`."""
 
     def __init__(self, directory: Path) -> None:
-        self.place, self.state, self.root = str(directory / "store"), directory / "state", directory / "m"
+        self.store_path, self.state, self.root = (
+            str(directory / "store"),
+            directory / "state",
+            directory / "m",
+        )
         self.many = self.root / "many"
         for path in (self.state, self.root, directory / "files"):
             path.mkdir()
         for name in NAMES:
             (directory / "files" / name).touch()
-        with blockstore.open(self.place) as store:
+        with blockstore.open(self.store_path) as store:
             tree = store.create_file_tree("home")
             tree.copy_in(directory / "files", "/many")
             tree.snapshot("monday")
 
     def start(self, *options: str) -> None:
-        self.mounted = MountProcess(self.place, "home", self.root, "--export", str(self.state), *options)
+        self.mounted = MountProcess(self.store_path, "home", self.root, "--export", str(self.state), *options)
 
     def restart(self, *, forget: bool) -> None:
         assert self.mounted.end() == 0
@@ -130,7 +134,7 @@ def test_unstored_files_are_listed_in_order(export: Export) -> None:
 def test_snapshots_are_listed_in_pages(export: Export) -> None:
     assert list_names(export.root / ".snapshots/monday/many") == [".", "..", *NAMES]
     assert os.listdir(export.root / ".snapshots/monday/many") == NAMES
-    with blockstore.open(export.place) as store:
+    with blockstore.open(export.store_path) as store:
         tree = store.file_tree("home")
         for name in ("friday", "sunday"):
             tree.snapshot(name)
@@ -152,15 +156,17 @@ def check_numbers(directory: Path, root: Path) -> None:
 def test_listed_numbers_are_those_of_stat(
     mount: Callable[..., MountProcess], tmp_path: Path, is_exported: bool
 ) -> None:
-    place = str(tmp_path / "store")
-    with blockstore.open(place) as store:
+    store_path = str(tmp_path / "store")
+    with blockstore.open(store_path) as store:
         tree = store.create_file_tree("home")
         for path in ("/a", "/a/b", "/a/b/c"):
             tree.mkdir(path)
         tree.write("/a/file", b"1")
         tree.snapshot("monday")
     (tmp_path / "state").mkdir()
-    root = mount(place, "home", *(("--export", str(tmp_path / "state")) if is_exported else ())).directory
+    root = mount(
+        store_path, "home", *(("--export", str(tmp_path / "state")) if is_exported else ())
+    ).directory
     [time] = os.listdir(root / ".snapshots/.by-time")
     for path in (
         ".snapshots/monday/a/b",
@@ -170,6 +176,6 @@ def test_listed_numbers_are_those_of_stat(
     ):
         for directory in (Path(path), *Path(path).parents):
             check_numbers(root / directory, root)
-    fixed = mount(place, "home", "--at", "monday").directory
+    fixed = mount(store_path, "home", "--at", "monday").directory
     for path in (".", "a", "a/b"):
         check_numbers(fixed / path, fixed)

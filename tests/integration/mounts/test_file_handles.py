@@ -25,15 +25,17 @@ MS_NOSUID, MS_NODEV, MS_REMOUNT = 2, 4, 32
 class Export:
     """A new tree and its exported mount, which can be restarted."""
 
-    def __init__(self, store: blockstore.Store, place: str, directory: Path) -> None:
-        self.name, self.place = f"exported{next(NUMBERS)}", place
+    def __init__(self, store: blockstore.Store, store_path: str, directory: Path) -> None:
+        self.name, self.store_path = f"exported{next(NUMBERS)}", store_path
         self.tree = store.create_file_tree(self.name)
         self.path, self.state = directory / "mount", directory / "state"
         self.path.mkdir()
         self._process: MountProcess | None = None
 
     def start(self, *options: str) -> None:
-        self._process = MountProcess(self.place, self.name, self.path, "--export", str(self.state), *options)
+        self._process = MountProcess(
+            self.store_path, self.name, self.path, "--export", str(self.state), *options
+        )
 
     def stop(self) -> None:
         process, self._process = self._process, None
@@ -69,8 +71,8 @@ class Export:
 
 
 @pytest.fixture
-def export(store: blockstore.Store, place: str, tmp_path: Path) -> Iterator[Export]:
-    exported = Export(store, place, tmp_path)
+def export(store: blockstore.Store, store_path: str, tmp_path: Path) -> Iterator[Export]:
+    exported = Export(store, store_path, tmp_path)
     exported.tree.mkdir("/a/b", parents=True)
     for name in ("one", "two", "three"):
         exported.tree.write(f"/a/b/{name}", name.encode())
@@ -201,13 +203,13 @@ def test_a_mounted_snapshot_has_handles(export: Export) -> None:
 
 def test_handles_of_a_mirror_follow_its_publications(export: Export) -> None:
     source, export.name = export.name, f"{export.name}-mirror"
-    volume_pair.run(export.place, volume_pair.create_mirror, source, export.name)
-    volume_pair.run(export.place, volume_pair.copy, source, export.name)
+    volume_pair.run(export.store_path, volume_pair.create_mirror, source, export.name)
+    volume_pair.run(export.store_path, volume_pair.copy, source, export.name)
     export.start()
     one, two = get_handle(export.path / "a/b/one"), get_handle(export.path / "a/b/two")
     export.tree.rename("/a/b/one", "/moved")
     export.tree.rename("/a/b/three", "/a/b/two")
-    volume_pair.run(export.place, volume_pair.copy, source, export.name)
+    volume_pair.run(export.store_path, volume_pair.copy, source, export.name)
     export.evict()
     assert export.read(one) == b"one"
     assert export.is_stale(two)

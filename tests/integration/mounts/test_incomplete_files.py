@@ -109,12 +109,16 @@ class Site:
 
 
 @pytest.fixture(scope="module", params=["plain", "alone", "exported"])
-def mounted_tree(request, store, place, mount, tmp_path_factory) -> Iterator[tuple]:
+def mounted_tree(request, store, store_path, mount, tmp_path_factory) -> Iterator[tuple]:
     directory = tmp_path_factory.mktemp("incomplete")
     options = {"plain": [], "alone": ["--alone"], "exported": ["--export", str(directory / "state")]}
     tree = store.create_file_tree(f"incomplete-{request.param}")
     with (directory / "log").open("ab") as log:
-        yield tree, mount(place, tree.name, *options[request.param], stderr=log.fileno()), directory / "log"
+        yield (
+            tree,
+            mount(store_path, tree.name, *options[request.param], stderr=log.fileno()),
+            directory / "log",
+        )
 
 
 @pytest.fixture

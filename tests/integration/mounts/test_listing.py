@@ -16,15 +16,15 @@ N_FILES = 300
 
 def test_long_listing_needs_few_requests_per_file(namespace: None, tmp_path: Path) -> None:
     """`ls -l` reads the ACL of each file, and also its label unless the mount reports it as unsupported."""
-    place, directory = str(tmp_path / "store"), tmp_path / "m"
+    store_path, directory = str(tmp_path / "store"), tmp_path / "m"
     directory.mkdir()
-    with blockstore.open(place) as store:
+    with blockstore.open(store_path) as store:
         tree = store.create_file_tree("home")
         (tmp_path / "some").mkdir()
         for number in range(N_FILES):
             (tmp_path / "some" / f"{number}").write_text("1")
         tree.copy_in(tmp_path / "some", "/")
-    mounted = MountProcess(place, "home", directory, program="tests.integration.mounts.counted")
+    mounted = MountProcess(store_path, "home", directory, program="tests.integration.mounts.counted")
     output = subprocess.run(["ls", "-l", directory], check=True, capture_output=True, text=True).stdout
     assert len(output.splitlines()) == N_FILES + 1
     mounted.process.send_signal(signal.SIGTERM)

@@ -24,9 +24,9 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 @pytest.fixture(scope="module")
 def two(
-    store: blockstore.Store, home: MountProcess, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, home: MountProcess, store_path: str, mount: Callable[..., MountProcess]
 ) -> tuple[Path, Path]:
-    second = mount(place, "home")
+    second = mount(store_path, "home")
     (home.directory / "locks").mkdir()
     return home.directory / "locks", second.directory / "locks"
 
@@ -284,9 +284,9 @@ def test_timer_signal_does_not_fail_blocked_call(home: MountProcess, two: tuple[
 
 
 def test_mount_exits_while_store_is_unreachable(
-    home: MountProcess, mount: Callable[..., MountProcess], place: str
+    home: MountProcess, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
-    mounted = mount(place, "home")
+    mounted = mount(store_path, "home")
     (mounted.directory / "kept").mkdir()
     with store_paused(home):
         assert mounted.end(signal.SIGINT) in (0, 130)

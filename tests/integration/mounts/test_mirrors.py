@@ -24,16 +24,16 @@ def raises_erofs():
 
 
 @pytest.mark.parametrize("options", [(), ("--alone", "--stored-by-fsync"), ("--export={}",)])
-def test_mirror_is_read_only_and_follows_publications(store, place, mount, tmp_path, options) -> None:
+def test_mirror_is_read_only_and_follows_publications(store, store_path, mount, tmp_path, options) -> None:
     source, name = f"source{len(options)}", f"mirror{len(options)}"
     tree = store.create_file_tree(source)
     tree.mkdir("/old")
     tree.write("/old/file", b"a" * 2 * MiB)
-    volume_pair.run(place, volume_pair.create_mirror, source, name)
+    volume_pair.run(store_path, volume_pair.create_mirror, source, name)
     with pytest.raises(InvalidRequest, match="first copy"):
         store.file_tree(name)
-    volume_pair.run(place, volume_pair.copy, source, name)
-    mounted = mount(place, name, *(option.format(tmp_path) for option in options))
+    volume_pair.run(store_path, volume_pair.copy, source, name)
+    mounted = mount(store_path, name, *(option.format(tmp_path) for option in options))
     root = mounted.directory
     assert os.statvfs(root).f_flag & os.ST_RDONLY
     with raises_erofs():
@@ -43,23 +43,23 @@ def test_mirror_is_read_only_and_follows_publications(store, place, mount, tmp_p
         assert file.read() == b"a" * 2 * MiB
         with tree.open("/old/file", "r+b") as changed:
             changed.write(b"b" * 2 * MiB)
-        volume_pair.run(place, volume_pair.copy, source, name)
+        volume_pair.run(store_path, volume_pair.copy, source, name)
         wait_until(lambda: os.pread(file.fileno(), 2 * MiB, 0) == b"b" * 2 * MiB)
     tree.rename("/old", "/new")
     assert os.listdir(root) == ["old"]
-    volume_pair.run(place, volume_pair.copy, source, name)
+    volume_pair.run(store_path, volume_pair.copy, source, name)
     wait_until(lambda: os.listdir(root) == ["new"] and not (root / "old").exists())
     assert (root / "new/file").stat().st_ino == tree.stat("/new/file").st_ino
     assert mounted.end() == 0
 
 
-def test_demotion_fails_buffered_writes_and_makes_the_mount_read_only(store, place, mount) -> None:
+def test_demotion_fails_buffered_writes_and_makes_the_mount_read_only(store, store_path, mount) -> None:
     tree = store.create_file_tree("demoted")
-    mounted = mount(place, "demoted")
+    mounted = mount(store_path, "demoted")
     path = mounted.directory / "file"
     path.write_bytes(b"stored")
     file = os.open(path, os.O_RDWR)
-    volume_pair.run(place, volume_pair.demote, "demoted")
+    volume_pair.run(store_path, volume_pair.demote, "demoted")
     os.write(file, b"buffer")
     for call in (partial(os.fsync, file), partial(os.close, file), partial(os.open, path, os.O_WRONLY)):
         with raises_erofs():
@@ -69,13 +69,15 @@ def test_demotion_fails_buffered_writes_and_makes_the_mount_read_only(store, pla
     assert mounted.end() == 0
 
 
-def test_unmounting_reports_acknowledged_changes_that_a_demotion_discarded(store, place, tmp_path) -> None:
+def test_unmounting_reports_acknowledged_changes_that_a_demotion_discarded(
+    store, store_path, tmp_path
+) -> None:
     tree = store.create_file_tree("batched")
     program = "tests.integration.mounts.without_batch_timer"
-    mounted = MountProcess(place, "batched", tmp_path, "--alone", "--stored-by-fsync", program=program)
+    mounted = MountProcess(store_path, "batched", tmp_path, "--alone", "--stored-by-fsync", program=program)
     try:
         (tmp_path / "first").write_bytes(b"1")
-        volume_pair.run(place, volume_pair.demote, "batched")
+        volume_pair.run(store_path, volume_pair.demote, "batched")
         (tmp_path / "second").write_bytes(b"2")
     finally:
         exit_code = mounted.end()

@@ -29,10 +29,10 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 @pytest.fixture(scope="module")
 def two(
-    store: blockstore.Store, home: MountProcess, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, home: MountProcess, store_path: str, mount: Callable[..., MountProcess]
 ) -> tuple[Path, Path]:
     """The same directory through two mounts."""
-    mount_b = mount(place, "home")
+    mount_b = mount(store_path, "home")
     (home.directory / "both").mkdir()
     return home.directory / "both", mount_b.directory / "both"
 
@@ -219,10 +219,10 @@ def test_directory_with_a_new_open_file_is_not_empty(two: tuple[Path, Path]) -> 
 
 @pytest.mark.usefixtures("long_leases")
 def test_directory_lease_is_released_for_other_creators(
-    store: blockstore.Store, two: tuple[Path, Path], place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, two: tuple[Path, Path], store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     """A mount that creates many files in a directory leases it until another client needs it."""
-    holder = mount(place, "home")
+    holder = mount(store_path, "home")
     tree, mount_a, mount_b = store.file_tree("home"), holder.directory / "both", two[1]
     (mount_a / "mine").mkdir()
     files = [(mount_a / "mine" / f"{number}").open("x") for number in range(5)]
@@ -244,11 +244,11 @@ def test_directory_lease_is_released_for_other_creators(
 
 
 def test_name_taken_by_older_client_fails_on_close(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     """An older client ignores directory leases. Its file wins, and only the conflicting close fails."""
     tree = store.create_file_tree("older")
-    here = mount(place, "older").directory / "kept"
+    here = mount(store_path, "older").directory / "kept"
     here.mkdir()
     file = os.open(here / "x", os.O_WRONLY | os.O_CREAT | os.O_EXCL)
     os.write(file, b"mine")
@@ -263,10 +263,10 @@ def test_name_taken_by_older_client_fails_on_close(
 
 @pytest.mark.usefixtures("long_leases")
 def test_clone_does_not_inherit_directory_leases(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     tree = store.create_file_tree("cloned")
-    (mount(place, "cloned").directory / "kept").mkdir()
+    (mount(store_path, "cloned").directory / "kept").mkdir()
     tree.snapshot("now")
     clone = tree.clone("now", "clone")
     clone.write("/kept/x", b"1")
@@ -274,10 +274,10 @@ def test_clone_does_not_inherit_directory_leases(
 
 
 def test_killed_mount_keeps_closed_and_synced_data(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     tree = store.create_file_tree("killed")
-    mounted = mount(place, "killed")
+    mounted = mount(store_path, "killed")
     (mounted.directory / "closed").write_text("1")
     file = os.open(mounted.directory / "synced", os.O_WRONLY | os.O_CREAT)
     os.write(file, b"2")
@@ -292,7 +292,7 @@ def test_killed_mount_keeps_closed_and_synced_data(
     assert tree.read("/synced") in (b"2", b"23")
     assert tree.read("/closed") == b"1"
     remounted = MountProcess(
-        place, "killed", mounted.directory
+        store_path, "killed", mounted.directory
     )  # Mounting over the dead mount needs no cleanup.
     assert (mounted.directory / "closed").read_text() == "1"
     remounted.end(signal.SIGKILL)
@@ -304,10 +304,10 @@ def test_killed_mount_keeps_closed_and_synced_data(
 
 
 def test_busy_mount_flushes_on_sigint_and_exits_when_idle(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     tree = store.create_file_tree("busy")
-    mounted = mount(place, "busy", stderr=subprocess.PIPE)
+    mounted = mount(store_path, "busy", stderr=subprocess.PIPE)
     with (mounted.directory / "f").open("w") as file:
         file.write("1")
         file.flush()
@@ -322,10 +322,10 @@ def test_busy_mount_flushes_on_sigint_and_exits_when_idle(
 
 
 def test_alone_option_excludes_other_mounts(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     store.create_file_tree("mine")
-    mounted = mount(place, "mine", "--alone")
+    mounted = mount(store_path, "mine", "--alone")
     (mounted.directory / "d").mkdir()
     (mounted.directory / "d" / "f").write_text("1")
     (mounted.directory / "d").rename(mounted.directory / "e")
@@ -341,34 +341,34 @@ def test_alone_option_excludes_other_mounts(
         "mine",
         mounted.directory / "e",
         "--store",
-        place,
+        store_path,
     ]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60)
     assert (result.returncode, "'mine'" in result.stderr, "--alone" in result.stderr) == (75, True, True)
     assert mounted.end(signal.SIGHUP) == 0
-    remounted = mount(place, "mine")  # The lock was released, so this does not wait.
+    remounted = mount(store_path, "mine")  # The lock was released, so this does not wait.
     assert (remounted.directory / "e" / "f").read_text() == "1"
 
 
 @pytest.mark.usefixtures("long_leases")
 def test_clone_does_not_wait_for_the_mounts_of_its_source(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     source = store.create_file_tree("original")
-    mounted = mount(place, "original", "--alone")
+    mounted = mount(store_path, "original", "--alone")
     source.snapshot("now")
     source.clone("now", "duplicate")
-    (mount(place, "duplicate", "--alone").directory / "f").write_text("clone")
+    (mount(store_path, "duplicate", "--alone").directory / "f").write_text("clone")
     (mounted.directory / "f").write_text("source")
     assert (source.read("f"), store.file_tree("duplicate").read("f")) == (b"source", b"clone")
 
 
 def test_mount_helper_accepts_fstab_options(
-    store: blockstore.Store, place: str, home: MountProcess, tmp_path: Path
+    store: blockstore.Store, store_path: str, home: MountProcess, tmp_path: Path
 ) -> None:
     (tmp_path / "Jörgs Bücher").mkdir()
     (tmp_path / "m").symlink_to(tmp_path / "Jörgs Bücher")
-    options = f"rw,_netdev,store={place},allow_other,x-systemd.automount"
+    options = f"rw,_netdev,store={store_path},allow_other,x-systemd.automount"
     code = "from blockstore_cli.mount_helper import main; main()"
     command = [sys.executable, "-c", code, "home", str(tmp_path / "m"), "-o", options]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
@@ -404,10 +404,10 @@ def test_background_mount_stays_in_process_group_for_autofs(tmp_path: Path) -> N
 
 
 def test_close_racing_with_unlink_leaks_no_space(
-    store: blockstore.Store, mount: Callable[..., MountProcess], place: str
+    store: blockstore.Store, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     tree = store.create_file_tree("closing")
-    here = mount(place, "closing").directory
+    here = mount(store_path, "closing").directory
     for number in range(60):
         (here / "f").write_bytes(b"1" * 200_000)
         (here / "new").write_bytes(b"2")
@@ -420,11 +420,13 @@ def test_close_racing_with_unlink_leaks_no_space(
     wait_until(lambda: tree.check() == ([], 0))
 
 
-def test_release_during_removal_leaks_no_space(store: blockstore.Store, place: str, tmp_path: Path) -> None:
+def test_release_during_removal_leaks_no_space(
+    store: blockstore.Store, store_path: str, tmp_path: Path
+) -> None:
     tree = store.create_file_tree("releasing")
     for name in ("unlinked", "replaced", "new"):
         tree.write(name, b"1" * 200_000)
-    mounted = MountProcess(place, tree.name, tmp_path, program="tests.integration.mounts.late_releases")
+    mounted = MountProcess(store_path, tree.name, tmp_path, program="tests.integration.mounts.late_releases")
     try:
         os.close(os.open(tmp_path / "unlinked", os.O_RDONLY))
         (tmp_path / "unlinked").unlink()
@@ -437,7 +439,7 @@ def test_release_during_removal_leaks_no_space(store: blockstore.Store, place: s
 
 
 def test_mount_reclaims_orphans_of_dead_mount(
-    store: blockstore.Store, mount: Callable[..., MountProcess], place: str
+    store: blockstore.Store, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     tree = store.create_file_tree("died")
     change = TreeTransaction()
@@ -445,7 +447,7 @@ def test_mount_reclaims_orphans_of_dead_mount(
     change.put(orphan_key(77), Inode(77, 0o100644, ctime=week_ago))
     tree._run(lambda async_tree: commit(async_tree.session, change, LIMIT_SECONDS))
     assert len(tree.check()[0]) == 1
-    here = mount(place, "died").directory
+    here = mount(store_path, "died").directory
     wait_until(lambda: tree.check() == ([], 0))
     assert os.listdir(here) == []
 
@@ -458,10 +460,10 @@ def test_file_hard_linked_elsewhere_is_readable_under_lock(two: tuple[Path, Path
         assert file.read() == b"content"
 
 
-def test_overwritten_data_does_not_reappear_after_extend(store, place, mount) -> None:
+def test_overwritten_data_does_not_reappear_after_extend(store, store_path, mount) -> None:
     """With `--alone`, a deferred creation replaces what an API client has written meanwhile."""
     tree = store.create_file_tree("replacing")
-    path = mount(place, tree.name, "--alone").directory / "f"
+    path = mount(store_path, tree.name, "--alone").directory / "f"
     with path.open("wb") as file:
         tree.write("f", b"x" * 3_000_000)
         file.write(b"mine")
@@ -470,10 +472,10 @@ def test_overwritten_data_does_not_reappear_after_extend(store, place, mount) ->
 
 
 def test_deleted_file_does_not_block_flush_of_others(
-    store: blockstore.Store, mount: Callable[..., MountProcess], place: str
+    store: blockstore.Store, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     tree = store.create_file_tree("gone")
-    mounted = mount(place, "gone")
+    mounted = mount(store_path, "gone")
     names = [f"{number}" for number in range(8)]
     files = [os.open(mounted.directory / name, os.O_WRONLY | os.O_CREAT, 0o644) for name in names]
     for file in files:
@@ -490,10 +492,10 @@ def test_deleted_file_does_not_block_flush_of_others(
 
 
 def test_lazy_unmount_exits_after_last_close(
-    store: blockstore.Store, mount: Callable[..., MountProcess], place: str
+    store: blockstore.Store, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     store.create_file_tree("lazily")
-    mounted = mount(place, "lazily")
+    mounted = mount(store_path, "lazily")
     with (mounted.directory / "f").open("wb") as file:
         unmount(mounted.directory, lazily=True)
         mounted.process.send_signal(signal.SIGTERM)
@@ -507,10 +509,10 @@ def test_lazy_unmount_exits_after_last_close(
 
 @pytest.mark.usefixtures("long_leases")
 def test_second_sigint_still_releases_tree_lock(
-    store: blockstore.Store, mount: Callable[..., MountProcess], place: str
+    store: blockstore.Store, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     store.create_file_tree("twice")
-    mounted = mount(place, "twice")
+    mounted = mount(store_path, "twice")
     for number in range(200):
         (mounted.directory / f"{number}").mkdir()
     mounted.process.send_signal(signal.SIGINT)
@@ -523,4 +525,4 @@ def test_second_sigint_still_releases_tree_lock(
     wait_until(interrupt_and_poll, poll_seconds=0.001)
     mounted.process.communicate()
     assert mounted.process.returncode in (0, 130, -signal.SIGINT)
-    assert len(os.listdir(mount(place, "twice", "--alone").directory)) == 200
+    assert len(os.listdir(mount(store_path, "twice", "--alone").directory)) == 200

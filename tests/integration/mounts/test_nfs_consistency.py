@@ -30,8 +30,8 @@ def tree(store: blockstore.Store) -> blockstore.FileTree:
 
 
 @pytest.fixture
-def held(namespace: None, tree: blockstore.FileTree, place: str, tmp_path: Path) -> Iterator[HeldMount]:
-    mounted = HeldMount(place, tree.name, tmp_path)
+def held(namespace: None, tree: blockstore.FileTree, store_path: str, tmp_path: Path) -> Iterator[HeldMount]:
+    mounted = HeldMount(store_path, tree.name, tmp_path)
     yield mounted
     mounted.close()
 

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from blockstore.ids import GiB, KiB, MiB
-from tests.support.mounts.fixtures import home, mount, namespace, place, store
+from tests.support.mounts.fixtures import home, mount, namespace, store, store_path
 from tests.support.waiting import wait_for
 
-__all__ = ["home", "mount", "namespace", "place", "store"]
+__all__ = ["home", "mount", "namespace", "store", "store_path"]
 
 QUOTA = 3 * MiB
 CONTENT = random.Random(1).randbytes(2 * QUOTA)
@@ -46,10 +46,10 @@ def write_until_refused(path: Path, step: int, flags: int = 0) -> int:
 
 
 @pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)])
-def test_full_tree_refuses_writes_and_allows_deleting(store, place, mount, options) -> None:
+def test_full_tree_refuses_writes_and_allows_deleting(store, store_path, mount, options) -> None:
     tree = store.create_file_tree(f"full{len(options)}")
     tree.set_quota(bytes=QUOTA + 2 * KiB)  # the mount's lock takes a few bytes
-    mounted = mount(place, tree.name, *options)
+    mounted = mount(store_path, tree.name, *options)
     root = mounted.directory
     assert space(root) == (QUOTA, QUOTA)
 
@@ -77,11 +77,11 @@ def test_full_tree_refuses_writes_and_allows_deleting(store, place, mount, optio
     assert tree.check() == ([], 0)
 
 
-def test_data_is_not_batched_near_the_quota(store, place, mount) -> None:
+def test_data_is_not_batched_near_the_quota(store, store_path, mount) -> None:
     """The quota shrinks after the write. A refused batch would make the mount read-only."""
     tree = store.create_file_tree("shrinking")
     tree.set_quota(bytes=512 * MiB)
-    mounted = mount(place, tree.name, "--stored-by-fsync", "--alone")
+    mounted = mount(store_path, tree.name, "--stored-by-fsync", "--alone")
     (mounted.directory / "first").write_bytes(bytes(4 * KiB))
     file = os.open(mounted.directory / "late", os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
     os.write(file, bytes(KiB))
@@ -113,10 +113,10 @@ def test_running_mount_follows_the_quota(store, home) -> None:
     (home.directory / "more").write_bytes(CONTENT)
 
 
-def test_refused_write_into_a_hole_is_dropped(store, place, mount) -> None:
+def test_refused_write_into_a_hole_is_dropped(store, store_path, mount) -> None:
     tree = store.create_file_tree("sparse")
     tree.set_quota(bytes=64 * KiB)
-    root = mount(place, tree.name).directory
+    root = mount(store_path, tree.name).directory
     with (root / "file").open("w+b", buffering=0) as file:
         file.truncate(10 * MiB)
         with pytest.raises(OSError, match="No space"):
@@ -126,11 +126,11 @@ def test_refused_write_into_a_hole_is_dropped(store, place, mount) -> None:
 
 
 @pytest.mark.parametrize("quota", [MiB, 512 * MiB])
-def test_write_fails_right_after_the_room_is_gone(store, place, mount, quota) -> None:
+def test_write_fails_right_after_the_room_is_gone(store, store_path, mount, quota) -> None:
     """A shell ignores errors of close. Near the quota, every write must fail, and otherwise the first."""
     tree = store.create_file_tree(f"taken{quota}")
     tree.set_quota(bytes=quota)
-    mounted = mount(place, tree.name)
+    mounted = mount(store_path, tree.name)
     path = mounted.directory / "file"
     with (mounted.directory / "open").open("wb", buffering=0) as file:
         file.write(b"first")
@@ -145,10 +145,10 @@ def test_write_fails_right_after_the_room_is_gone(store, place, mount, quota) ->
     assert tree.read("open") == b"first"
 
 
-def test_small_write_into_a_hole_is_stored_or_fails(store, place, mount) -> None:
+def test_small_write_into_a_hole_is_stored_or_fails(store, store_path, mount) -> None:
     tree = store.create_file_tree("hole")
     tree.set_quota(bytes=2 * KiB)
-    path = mount(place, tree.name).directory / "file"
+    path = mount(store_path, tree.name).directory / "file"
     path.touch()
     os.truncate(path, 100 * MiB)
     with path.open("r+b", buffering=0) as file:  # close must not fail
@@ -161,10 +161,10 @@ def test_small_write_into_a_hole_is_stored_or_fails(store, place, mount) -> None
 
 
 @pytest.mark.parametrize("is_closed_first", [False, True])
-def test_refused_mapping_fails_close_and_umount(store, place, mount, is_closed_first) -> None:
+def test_refused_mapping_fails_close_and_umount(store, store_path, mount, is_closed_first) -> None:
     tree = store.create_file_tree(f"mapped{int(is_closed_first)}")
     tree.set_quota(bytes=MiB)
-    mounted = mount(place, tree.name, *["--alone"] * is_closed_first, stderr=subprocess.PIPE)
+    mounted = mount(store_path, tree.name, *["--alone"] * is_closed_first, stderr=subprocess.PIPE)
     path = mounted.directory / "folder" / "file"
     path.parent.mkdir()
     path.touch()
@@ -188,10 +188,10 @@ def test_refused_mapping_fails_close_and_umount(store, place, mount, is_closed_f
 
 
 @pytest.mark.parametrize("options", [(), ("--alone",)])
-def test_data_refused_at_close_disappears(store, place, mount, options) -> None:
+def test_data_refused_at_close_disappears(store, store_path, mount, options) -> None:
     tree = store.create_file_tree(f"refused{len(options)}")
     tree.set_quota(bytes=GiB)
-    mounted = mount(place, tree.name, *options)
+    mounted = mount(store_path, tree.name, *options)
     path = mounted.directory / "file"
     path.write_bytes(b"old")
     with suppress(OSError), path.open("r+b", buffering=0) as file:
@@ -202,14 +202,14 @@ def test_data_refused_at_close_disappears(store, place, mount, options) -> None:
     assert mounted.end() == 0  # close has reported the loss
 
 
-def test_overwrites_leave_room_and_work_above_the_quota(store, place, mount) -> None:
+def test_overwrites_leave_room_and_work_above_the_quota(store, store_path, mount) -> None:
     tree = store.create_file_tree("database")
     expected = bytearray(CONTENT[: 2_600 * KiB])
     tree.write("file", bytes(expected))
     tree.write("sparse", b"data")
     tree.truncate("sparse", 500 * KiB)
     tree.set_quota(bytes=QUOTA)
-    root = mount(place, tree.name).directory
+    root = mount(store_path, tree.name).directory
     for quota in (QUOTA, KiB):
         tree.set_quota(bytes=quota)
         with (root / "file").open("r+b", buffering=0) as file:
@@ -226,12 +226,12 @@ def test_overwrites_leave_room_and_work_above_the_quota(store, place, mount) -> 
 
 @pytest.mark.parametrize("has_reader", [False, True])
 def test_exported_mount_reports_refused_writes_to_a_later_fsync(
-    store, place, mount, tmp_path: Path, has_reader: bool
+    store, store_path, mount, tmp_path: Path, has_reader: bool
 ) -> None:
     """An NFS server ignores errors of `close`, and reopens the file when its client commits the writes."""
     tree = store.create_file_tree(f"exported-{int(has_reader)}")
     tree.write("file", bytes(8 * KiB))
-    mounted = mount(place, tree.name, "--export", str(tmp_path / "state"))
+    mounted = mount(store_path, tree.name, "--export", str(tmp_path / "state"))
     path = mounted.directory / "file"
     with path.open("rb") if has_reader else nullcontext():  # a reader makes RELEASE try to store them again
         file = os.open(path, os.O_WRONLY)
@@ -251,11 +251,11 @@ def test_exported_mount_reports_refused_writes_to_a_later_fsync(
 
 
 @pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)])
-def test_file_that_cannot_be_stored_replaces_no_other(store, place, mount, options) -> None:
+def test_file_that_cannot_be_stored_replaces_no_other(store, store_path, mount, options) -> None:
     tree = store.create_file_tree(f"replacing{len(options)}")
     tree.write("doc", b"precious")
     tree.write("doc.tmp", b"")
-    root = mount(place, tree.name, *options).directory
+    root = mount(store_path, tree.name, *options).directory
     file = os.open(root / "doc.tmp", os.O_WRONLY)
     os.write(file, CONTENT[: 512 * KiB])
     tree.set_quota(bytes=64 * KiB)

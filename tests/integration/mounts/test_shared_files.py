@@ -14,19 +14,21 @@ from tests.support.seeds import seeds
 from tests.support.waiting import wait_until
 
 
-def test_mounts_agree_with_a_local_directory(home, place, mount, tmp_path) -> None:
-    roots = [home.directory, mount(place, "home").directory]
+def test_mounts_agree_with_a_local_directory(home, store_path, mount, tmp_path) -> None:
+    roots = [home.directory, mount(store_path, "home").directory]
     for seed in seeds(4):
         SharedFiles(roots, tmp_path / str(seed), seed).run(100)
 
 
 @pytest.mark.parametrize("old_kernel", ["", "old kernel"])
-def test_cleared_cache_keeps_nested_mounts_and_working_directories(store, place, mount, old_kernel) -> None:
+def test_cleared_cache_keeps_nested_mounts_and_working_directories(
+    store, store_path, mount, old_kernel
+) -> None:
     tree = store.create_file_tree(f"nested{next(NUMBERS)}")
     for name in ("work", "work/nested", "first", "second"):
         tree.mkdir(name)
     program, prefix = "tests.integration.mounts.missed_changes", ("env", f"OLD_KERNEL={old_kernel}")
-    root = mount(place, tree.name, program=program, prefix=prefix).directory
+    root = mount(store_path, tree.name, program=program, prefix=prefix).directory
     tree.write("watched", b"")
     with (root / "watched").open("rb") as file:  # the first report clears the cache too
         tree.write("watched", b"1")

@@ -37,7 +37,7 @@ def test_file_is_restored_by_copying_from_snapshots_directory(
 
 
 def test_snapshot_is_mounted_read_only(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess], tmp_path: Path
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess], tmp_path: Path
 ) -> None:
     tree = store.create_file_tree("data")
     for number in range(50):
@@ -46,7 +46,7 @@ def test_snapshot_is_mounted_read_only(
     tree.symlink("../1", "/d/link")
     tree.snapshot("v1")
     tree.rmtree("/")
-    fixed = mount(place, "data", "--at", "v1").directory
+    fixed = mount(store_path, "data", "--at", "v1").directory
     tree.restore("/d", "v1")
     tree.at("v1").copy_out("/", tmp_path / "copy")
     assert sorted(os.listdir(fixed)) == sorted(os.listdir(tmp_path / "copy"))

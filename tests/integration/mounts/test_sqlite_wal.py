@@ -36,8 +36,8 @@ __all__ = ["connect", "held"]
 
 
 @pytest.fixture(scope="module")
-def second(home: MountProcess, place: str, mount: Callable[..., MountProcess]) -> MountProcess:
-    return mount(place, "home")
+def second(home: MountProcess, store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
+    return mount(store_path, "home")
 
 
 @pytest.fixture
@@ -53,9 +53,13 @@ def lock(file: int, kind: int, start: int = 128) -> int:
 
 
 def test_second_mount_is_refused_and_damages_nothing(
-    paths: tuple[Path, Path], here: Path, place: str, mount: Callable[..., MountProcess], connect: Connect
+    paths: tuple[Path, Path],
+    here: Path,
+    store_path: str,
+    mount: Callable[..., MountProcess],
+    connect: Connect,
 ) -> None:
-    other = mount(place, "home", stderr=subprocess.PIPE)
+    other = mount(store_path, "home", stderr=subprocess.PIPE)
     first, refused = connect(paths[0]), connect(other.directory / here.name / "db")
     assert first.run(insert(1)) == []
     assert refused.run(insert(2)) == REFUSED
@@ -158,12 +162,12 @@ def test_connection_cannot_join_an_index_that_was_abandoned_since_its_query(here
 def test_rule_holds_after_takeover(
     paths: tuple[Path, Path],
     here: Path,
-    place: str,
+    store_path: str,
     tmp_path: Path,
     connect: Connect,
     restart: Callable[[HeldMount], None],
 ) -> None:
-    held = HeldMount(place, "home", tmp_path)
+    held = HeldMount(store_path, "home", tmp_path)
     try:
         held.start()
         first = connect(held.path / here.name / "db")
@@ -266,11 +270,11 @@ def test_index_that_lost_writes_cannot_hide_synced_commits(held: HeldMount, conn
 
 
 def test_refused_log_writes_invalidate_the_index(
-    store: blockstore.Store, place: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, store_path: str, mount: Callable[..., MountProcess]
 ) -> None:
     name = f"databases{next(NUMBERS)}"
     tree = store.create_file_tree(name)
-    directory = mount(place, name).directory
+    directory = mount(store_path, name).directory
     with (directory / "db").open("wb", buffering=0) as database:
         with (directory / "db-shm").open("wb") as index:
             sync_files(directory / "db", directory / "db-shm")
@@ -288,12 +292,14 @@ def test_refused_log_writes_invalidate_the_index(
 
 
 def test_database_opens_directly_after_its_invalid_index_is_closed(
-    store: blockstore.Store, place: str, tmp_path: Path
+    store: blockstore.Store, store_path: str, tmp_path: Path
 ) -> None:
     tree = store.create_file_tree(f"databases{next(NUMBERS)}")
     tree.write("db", b"page")
     tree.write("db-shm", b"")
-    mounted = MountProcess(place, tree.name, tmp_path, program="tests.integration.mounts.overtaken_releases")
+    mounted = MountProcess(
+        store_path, tree.name, tmp_path, program="tests.integration.mounts.overtaken_releases"
+    )
     try:
         with (tmp_path / "db-shm").open("rb"):
             log = os.open(tmp_path / "db-wal", os.O_CREAT | os.O_WRONLY)

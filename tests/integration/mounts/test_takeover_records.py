@@ -20,11 +20,11 @@ __all__ = ["begin", "held"]
 
 
 @pytest.mark.usefixtures("long_leases")
-def test_records_of_an_earlier_connection_only_release_its_locks(begin, place) -> None:
+def test_records_of_an_earlier_connection_only_release_its_locks(begin, store_path) -> None:
     old = begin("--alone")
     os.write(old.open("a"), b"lost")
     old.close()
-    new = HeldMount(place, old.name, old.path.parent, "--alone")
+    new = HeldMount(store_path, old.name, old.path.parent, "--alone")
     try:
         new.start("nfsd=0")
         with open(new.path / "a", "ab") as file:
@@ -33,7 +33,7 @@ def test_records_of_an_earlier_connection_only_release_its_locks(begin, place) -
         new.close()
 
 
-def test_new_mount_under_a_running_nfs_server_reports_earlier_losses(held, place) -> None:
+def test_new_mount_under_a_running_nfs_server_reports_earlier_losses(held, store_path) -> None:
     """The server's write verifier is unchanged, so a client's COMMIT must fail if its writes were lost."""
     for name in ("marked", "buffered", "stored"):
         (held.path / name).write_bytes(b"old")
@@ -41,7 +41,7 @@ def test_new_mount_under_a_running_nfs_server_reports_earlier_losses(held, place
     held.crash()
     os.write(held.open("buffered"), b"lost")
     held.close()
-    new = HeldMount(place, held.name, held.path.parent)
+    new = HeldMount(store_path, held.name, held.path.parent)
     try:
         new.start("nfsd=8")
         for name, code in (("marked", errno.EIO), ("buffered", errno.EIO), ("stored", 0)):

@@ -85,8 +85,8 @@ def test_server_can_die_while_the_kernel_blocks_its_invalidation(begin) -> None:
     assert reading.result(60) == bytes(4096)
 
 
-def test_death_during_init_is_survived(store, place, tmp_path) -> None:
-    held = Scene(store, place, tmp_path)
+def test_death_during_init_is_survived(store, store_path, tmp_path) -> None:
+    held = Scene(store, store_path, tmp_path)
     try:
         held.start("read:INIT")
         assert held.call_across_crash(os.listdir, held.path) == 0

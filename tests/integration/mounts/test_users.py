@@ -25,10 +25,10 @@ USER = 1_000
 @pytest.fixture
 def own(namespace: None) -> Iterator[Path]:
     """A directory owned by `USER`."""
-    place = Path(tempfile.mkdtemp(dir="/tmp"))
-    os.chown(place, USER, USER)
-    yield place
-    shutil.rmtree(place)
+    directory = Path(tempfile.mkdtemp(dir="/tmp"))
+    os.chown(directory, USER, USER)
+    yield directory
+    shutil.rmtree(directory)
 
 
 def test_unprivileged_user_can_write_to_own_mount(own: Path) -> None:

@@ -172,9 +172,9 @@ def test_get_writes_to_destination_and_creates_directories(
 def test_cat_and_rm_accept_several_objects(command: CommandRunner, file: Path) -> None:
     for name in ("a5", "a5b"):
         command("bucket", "create", name)
-    for place, content in (("a5:x", b"one "), ("a5b:x", b"two "), ("a5b:y", b"three ")):
+    for address, content in (("a5:x", b"one "), ("a5b:x", b"two "), ("a5b:y", b"three ")):
         file.write_bytes(content)
-        command("put", file, place)
+        command("put", file, address)
     command("snapshot", "create", "a5", "s")
     command("rm", "a5:x", "a5b:x")
     assert command("cat", "a5b:y", "a5@s:x", "a5b:y").out == "three one three "

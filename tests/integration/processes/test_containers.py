@@ -57,7 +57,7 @@ def containers() -> None:
 
 
 @pytest.fixture
-def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def short_path(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A directory whose path is short enough for Unix sockets."""
     return tmp_path_factory.mktemp("c")
 
@@ -89,20 +89,20 @@ def read_markers(cluster: LocalCluster) -> list[str]:
 
 @pytest.fixture(params=SECURITIES)
 def two_clusters(
-    request: pytest.FixtureRequest, place: Path, containers: None
+    request: pytest.FixtureRequest, short_path: Path, containers: None
 ) -> Iterator[tuple[LocalCluster, LocalCluster]]:
     with (
-        LocalCluster.create(place / "a" / "lab", 1, security=request.param) as first,
-        LocalCluster.create(place / "b" / "lab", 1, security=request.param) as second,
+        LocalCluster.create(short_path / "a" / "lab", 1, security=request.param) as first,
+        LocalCluster.create(short_path / "b" / "lab", 1, security=request.param) as second,
     ):
         for cluster, name in ((first, "a"), (second, "b")):
-            restart(cluster, {1: place / name}, place / "data")
+            restart(cluster, {1: short_path / name}, short_path / "data")
             fill(cluster, name)
         yield first, second
 
 
 def test_client_in_one_container_uses_cluster_in_another(
-    two_clusters: tuple[LocalCluster, LocalCluster], place: Path
+    two_clusters: tuple[LocalCluster, LocalCluster], short_path: Path
 ) -> None:
     local, remote = two_clusters
     program = (
@@ -113,7 +113,7 @@ def test_client_in_one_container_uses_cluster_in_another(
         str(remote.credentials or ""),
         "hello",
     )
-    command = (*inside(place / "a", place / "data"), *program)
+    command = (*inside(short_path / "a", short_path / "data"), *program)
     result = subprocess.run(command, check=True, stdout=subprocess.PIPE)
     assert json.loads(result.stdout) == ["b" * 16]
     assert (read_markers(local), read_markers(remote)) == ([], ["hello"])
@@ -121,9 +121,9 @@ def test_client_in_one_container_uses_cluster_in_another(
 
 @pytest.mark.usefixtures("containers")
 @pytest.mark.parametrize("security", SECURITIES)
-def test_nodes_in_separate_containers_form_cluster(security: Security, place: Path) -> None:
-    with LocalCluster.create(place / "lab", 3, security=security) as cluster:
-        restart(cluster, {node.node: node.directory for node in cluster.nodes}, place / "data")
+def test_nodes_in_separate_containers_form_cluster(security: Security, short_path: Path) -> None:
+    with LocalCluster.create(short_path / "lab", 3, security=security) as cluster:
+        restart(cluster, {node.node: node.directory for node in cluster.nodes}, short_path / "data")
         wait_until_settled(cluster)
         with connect(cluster.location, credentials=cluster.credentials) as store:
             for n in range(3):  # Each node owns one bucket and replicates to the others.
@@ -133,10 +133,10 @@ def test_nodes_in_separate_containers_form_cluster(security: Security, place: Pa
 
 
 @pytest.mark.parametrize("security", SECURITIES)
-def test_port_reused_by_another_cluster(security: Security, place: Path) -> None:
+def test_port_reused_by_another_cluster(security: Security, short_path: Path) -> None:
     """Clients continue with the remaining nodes, and the clusters stay isolated."""
     first_port = find_free_ports(5)
-    with LocalCluster.create(place / "ours", 3, security=security, first_port=first_port) as ours:
+    with LocalCluster.create(short_path / "ours", 3, security=security, first_port=first_port) as ours:
         wait_until_settled(ours)
         lost = ours.nodes[2]
         with (
@@ -146,7 +146,7 @@ def test_port_reused_by_another_cluster(security: Security, place: Path) -> None
             store.create_bucket("set", policy="replicated(2)").put("kept", b"ours")
             lost.kill()
             with LocalCluster.create(
-                place / "them", 3, security=security, first_port=first_port + 4
+                short_path / "them", 3, security=security, first_port=first_port + 4
             ) as foreign:
                 wait_until_settled(foreign)
                 fill(foreign, "t")
@@ -168,9 +168,9 @@ def test_port_reused_by_another_cluster(security: Security, place: Path) -> None
                     assert other.bucket("set").get("0", end=3) == b"ttt"
 
 
-def test_node_rejects_connection_meant_for_another(place: Path) -> None:
+def test_node_rejects_connection_meant_for_another(short_path: Path) -> None:
     with (
-        LocalCluster.create(place / "lab", 1, security="plain") as cluster,
+        LocalCluster.create(short_path / "lab", 1, security="plain") as cluster,
         BlockingCaller(FrameWire(), hello=Hello("client", "1")) as caller,
     ):
         node_config = NodeDirectory(cluster.nodes[0].directory).read()
@@ -183,11 +183,11 @@ def test_node_rejects_connection_meant_for_another(place: Path) -> None:
 
 
 @pytest.mark.usefixtures("containers")
-def test_copy_of_running_node_does_not_start(place: Path) -> None:
-    with LocalCluster.create(place / "a" / "lab", 1) as cluster:
+def test_copy_of_running_node_does_not_start(short_path: Path) -> None:
+    with LocalCluster.create(short_path / "a" / "lab", 1) as cluster:
         cluster.stop()
-        subprocess.run(["cp", "-a", place / "a", place / "b"], check=True)
-        restart(cluster, {1: place / "a"}, place / "data")
+        subprocess.run(["cp", "-a", short_path / "a", short_path / "b"], check=True)
+        restart(cluster, {1: short_path / "a"}, short_path / "data")
         fill(cluster, "a")
         start = (
             sys.executable,
@@ -197,7 +197,7 @@ def test_copy_of_running_node_does_not_start(place: Path) -> None:
             "start",
             str(cluster.nodes[0].directory),
         )
-        command = (*inside(place / "b", place / "data"), *start)
+        command = (*inside(short_path / "b", short_path / "data"), *start)
         result = subprocess.run(command, check=False, capture_output=True, text=True)
         assert result.returncode == 69
         assert "already in use" in result.stderr
@@ -210,10 +210,10 @@ def test_copy_of_running_node_does_not_start(place: Path) -> None:
     ("user", "owner", "is_trusted"), [(0, 0, True), (1234, 1234, True), (1234, 0, False)]
 )
 def test_socket_peer_in_other_pid_namespace_is_checked_by_uid(
-    place: Path, user: int, owner: int, is_trusted: bool
+    short_path: Path, user: int, owner: int, is_trusted: bool
 ) -> None:
     """The peer has no PID in this namespace, which must not make it trusted."""
-    path = str(place / "lanes.sock")
+    path = str(short_path / "lanes.sock")
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(path)
         os.seteuid(user)  # Peer credentials are those of the process that called listen().
@@ -221,7 +221,7 @@ def test_socket_peer_in_other_pid_namespace_is_checked_by_uid(
             listener.listen()
         finally:
             os.seteuid(0)
-        os.chown(place, owner, -1)
+        os.chown(short_path, owner, -1)
         program = (
             "import sys; from blockstore.runtime.net.sockets import *; connect_trusted_unix(sys.argv[1])"
         )

@@ -51,12 +51,15 @@ def test_corruption_found_by_read_is_bypassed_and_reported(tmp_path: Path) -> No
         wait_for(lambda: codes(store), lambda found: not found)
         # Each replica is corrupt in a different range, so the client hits damage whichever one it prefers.
         rotten = [range(at, at + 100) for at in (50_000, 150_000, 250_000)]
-        for directory, place in zip(directories, rotten, strict=True):
-            rot(directory, value[place.start : place.stop])
+        for directory, byte_range in zip(directories, rotten, strict=True):
+            rot(directory, value[byte_range.start : byte_range.stop])
 
         def read_and_fetch_status() -> blockstore.Status:
-            for place in rotten:
-                assert bucket.get("x", start=place.start, end=place.stop) == value[place.start : place.stop]
+            for byte_range in rotten:
+                assert (
+                    bucket.get("x", start=byte_range.start, end=byte_range.stop)
+                    == value[byte_range.start : byte_range.stop]
+                )
             return store.status()
 
         status = wait_for(
@@ -87,10 +90,10 @@ def test_a_disk_whose_sync_failed_gets_no_new_chunks(tmp_path: Path, monkeypatch
         chosen = list[Placement]()
         choose = ChunkAllocator.choose
 
-        def choose_later(places: ChunkAllocator, *args: Any) -> Placement:
+        def choose_later(allocator: ChunkAllocator, *args: Any) -> Placement:
             """Clear the owner's own record of failures, so that only the suspect state excludes the disk."""
-            places._avoided.clear()
-            chosen.append(choose(places, *args))
+            allocator._avoided.clear()
+            chosen.append(choose(allocator, *args))
             return chosen[-1]
 
         monkeypatch.setattr(ChunkAllocator, "choose", choose_later)

@@ -34,7 +34,9 @@ def test_wiped_disk_gets_new_id_and_is_rebuilt(tmp_path: Path) -> None:
             second.kill()
             shutil.rmtree(second.directory / "disk-1")
             second.start()
-            wait_until(lambda: [place.disk for place in NodeDirectory(second.directory).read().disks] == [4])
+            wait_until(
+                lambda: [location.disk for location in NodeDirectory(second.directory).read().disks] == [4]
+            )
             wait_for(lambda: store.status().facts, lambda facts: not facts)
             cluster.nodes[0].kill()
             assert {name: bucket.get(name) for name in values} == values

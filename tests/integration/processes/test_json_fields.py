@@ -178,9 +178,9 @@ def test_every_documented_command_exists() -> None:
                 assert result is not None, f"docs/reference/cli.md tells of `{name}`, which is no command"
 
 
-@pytest.mark.parametrize("place", ["before", "behind", "between"])
+@pytest.mark.parametrize("position", ["before", "behind", "between"])
 def test_global_options_are_accepted_in_any_position(
-    command: CommandRunner, tmp_path: Path, place: str
+    command: CommandRunner, tmp_path: Path, position: str
 ) -> None:
     with blockstore.open(tmp_path / "other") as opened:
         opened.create_bucket("elsewhere")
@@ -189,5 +189,5 @@ def test_global_options_are_accepted_in_any_position(
             "before": options + line,
             "behind": line + options,
             "between": [line[0], *options, line[1]],
-        }[place]
+        }[position]
         assert [entry["name"] for entry in command(*typed).json()["buckets"]] == ["elsewhere"]

@@ -65,13 +65,13 @@ class Writers:
     def _write(self) -> None:
         n = 0
         while True:
-            place, value = n % 100, b"%8d" % n * (BLOCK // 8)
+            block, value = n % 100, b"%8d" % n * (BLOCK // 8)
             try:
-                self._device.write(place * BLOCK, value, timeout=1.0 if n >= 100 else 30.0)
+                self._device.write(block * BLOCK, value, timeout=1.0 if n >= 100 else 30.0)
             except BlockStoreError:
-                self.blocks.pop(place, None)
+                self.blocks.pop(block, None)
                 return
-            self.blocks[place] = value
+            self.blocks[block] = value
             n += 1
             if n == 100:
                 self.enough.wait(120)
@@ -131,8 +131,8 @@ def test_recover_after_all_voters_lose_metadata_under_load(tmp_path: Path) -> No
             names = list(written.objects)
             assert len(names) > 100
             assert [bytes(entry) for entry in bucket.read_many(names)] == list(written.objects.values())
-            for place, value in written.blocks.items():
-                assert device.read(place * BLOCK, BLOCK) == value
+            for block, value in written.blocks.items():
+                assert device.read(block * BLOCK, BLOCK) == value
             bucket.put("new", b"3")
             wait_until(lambda: sum(node.voter for node in store.status().nodes) == 3)
             cluster.nodes[0].kill()  # Kill the first voter. The others have the metadata by now.

@@ -182,8 +182,8 @@ async def test_trio_clients_share_store(directory: Path) -> None:
 def test_a_deep_directory_and_several_disks(tmp_path: Path) -> None:
     """The path exceeds the length limit for Unix sockets."""
     deep = tmp_path.joinpath(*["a-rather-long-name"] * 8)
-    places = [deep / "one", deep / "two"]
-    with blockstore.open(places) as store, blockstore.open(places) as holder:
+    directories = [deep / "one", deep / "two"]
+    with blockstore.open(directories) as store, blockstore.open(directories) as holder:
         store.create_bucket("b").put("x", b"1")
         assert holder.bucket("b").get("x") == b"1"
 
@@ -197,8 +197,8 @@ def test_socket_is_accessible_only_to_owner(directory: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may become somebody else")
 def test_other_user_is_rejected_despite_socket_permissions(directory: Path) -> None:
     copy_store(directory, shared_copy := directory.with_name("theirs"))
-    for place in (shared_copy, *shared_copy.rglob("*"), *shared_copy.parents[:-2]):
-        place.chmod(0o777)
+    for path in (shared_copy, *shared_copy.rglob("*"), *shared_copy.parents[:-2]):
+        path.chmod(0o777)
     with blockstore.open(shared_copy):
         (shared_copy / "lanes.sock").chmod(0o777)
 
@@ -556,23 +556,23 @@ def test_reader_becomes_client_of_writer(directory: Path) -> None:
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root may mount")
 def test_store_on_read_only_mount(directory: Path, tmp_path: Path) -> None:
     """Several readers can open it, with or without a writer on the original path."""
-    place = tmp_path / "mounted"
-    place.mkdir()
+    path = tmp_path / "mounted"
+    path.mkdir()
     code = """
 import subprocess, sys, blockstore
-store, place = sys.argv[1:]
-subprocess.run(["mount", "--bind", store, place], check=True)
-subprocess.run(["mount", "-o", "remount,ro,bind", place], check=True)
-with blockstore.open(place, read_only=True) as one, blockstore.open(place, read_only=True) as two:
+store, path = sys.argv[1:]
+subprocess.run(["mount", "--bind", store, path], check=True)
+subprocess.run(["mount", "-o", "remount,ro,bind", path], check=True)
+with blockstore.open(path, read_only=True) as one, blockstore.open(path, read_only=True) as two:
     assert one.bucket("b").get("x") == two.bucket("b").get("x") == b"1"
 try:
-    blockstore.open(place)
+    blockstore.open(path)
 except blockstore.errors.NoAccess as error:
     assert "Read-only" in str(error), error
 else:
     raise AssertionError("it was written to")
 """
-    command = ["unshare", "--mount", sys.executable, "-c", code, str(directory), str(place)]
+    command = ["unshare", "--mount", sys.executable, "-c", code, str(directory), str(path)]
     before = state_of(directory)
     subprocess.run(command, check=True, timeout=60)
     assert state_of(directory) == before

@@ -62,12 +62,12 @@ def test_read_fails_quickly_only_after_its_disk_is_given_up() -> None:
         copy = await store.bucket("copy")
         await copy.put("own", b"value")
         journals = {*journal_disks(client, "photos"), *journal_disks(client, "copy")}
-        places = [
+        candidates = [
             (key, report.fragments[0].disk)
             for key in (f"large-{number}" for number in range(12))
             for report in await store.explain(f"photos:{key}")
         ]
-        key, disk = next(place for place in places if place[1] not in journals)
+        key, disk = next(candidate for candidate in candidates if candidate[1] not in journals)
         cluster.unmount(disk)
         await client.wait_for_fact("disk-missing")
         with pytest.raises(Unavailable):

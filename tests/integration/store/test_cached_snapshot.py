@@ -178,8 +178,8 @@ def test_restored_store_does_not_use_a_stale_index_file(tmp_path: Path) -> None:
             names = [entry.name for entry in now.list()]
             assert [entry.name for entry in now.cached(maps).list()] == names
             assert now.cached(maps).read_many(names) == now.read_many(names)
-            with_places = bucket.at("before").cached(maps)
-            assert with_places.get("old") == b"old"
+            with_extents = bucket.at("before").cached(maps)
+            assert with_extents.get("old") == b"old"
         if word == "wrong":
             shutil.rmtree(location)
             copy_store(copy, location)

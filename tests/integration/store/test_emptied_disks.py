@@ -22,7 +22,7 @@ VALUES = {"small": b"1", "large": os.urandom(2_000_000)}
 
 
 @pytest.fixture
-def places(tmp_path: Path) -> list[Path]:
+def directories(tmp_path: Path) -> list[Path]:
     """The directories of a store that has VALUES in a bucket."""
     created = [tmp_path / name for name in "abc"]
     with blockstore.open(created) as store:
@@ -36,53 +36,53 @@ def check(store: blockstore.Store) -> None:
     assert dict(zip(VALUES, store.bucket("b").read_many(VALUES), strict=True)) == VALUES
 
 
-def test_emptied_disk_is_replaced_with_accept_empty_disks(places: list[Path]) -> None:
-    shutil.rmtree(places[1] / "disk")
-    (places[1] / "disk").mkdir()
+def test_emptied_disk_is_replaced_with_accept_empty_disks(directories: list[Path]) -> None:
+    shutil.rmtree(directories[1] / "disk")
+    (directories[1] / "disk").mkdir()
     with pytest.raises(NotAStore, match=r"mounted.*accept_empty_disks=True"):
-        blockstore.open(places)
+        blockstore.open(directories)
     for options in ({"accept_empty_disks": True}, {}):  # the second open finds no empty disk
-        with blockstore.open(places, **options) as store:
+        with blockstore.open(directories, **options) as store:
             check(store)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_any_directory_can_be_replaced_by_a_new_disk(places: list[Path], number: int) -> None:
+def test_any_directory_can_be_replaced_by_a_new_disk(directories: list[Path], number: int) -> None:
     """The new disk is a fresh file system that contains only lost+found."""
-    shutil.rmtree(places[number])
-    (places[number] / "lost+found").mkdir(parents=True)
+    shutil.rmtree(directories[number])
+    (directories[number] / "lost+found").mkdir(parents=True)
     with pytest.raises(NotAStore, match=r"mounted.*accept_empty_disks=True"):
-        blockstore.open(places)
-    assert [path.name for path in places[number].iterdir()] == ["lost+found"]
+        blockstore.open(directories)
+    assert [path.name for path in directories[number].iterdir()] == ["lost+found"]
     for options in ({"accept_empty_disks": True}, {}):
-        with blockstore.open(places, **options) as store:
+        with blockstore.open(directories, **options) as store:
             check(store)
 
 
 @pytest.mark.parametrize("number", [1, 2])
-def test_store_keeps_working_when_a_disk_disappears(places: list[Path], number: int) -> None:
-    with blockstore.open(places) as store:
-        places[number].rename(places[number].with_name("gone"))
+def test_store_keeps_working_when_a_disk_disappears(directories: list[Path], number: int) -> None:
+    with blockstore.open(directories) as store:
+        directories[number].rename(directories[number].with_name("gone"))
         stats = wait_until(lambda: store.status().facts)
         store.bucket("b").put("later", VALUES["large"])
         assert {fact.code for fact in stats} <= {"disk-suspect", "under-protected"}
         assert "All data is readable" in store.status().sentence
         check(store)
-    with blockstore.open(places, accept_empty_disks=True) as store:
+    with blockstore.open(directories, accept_empty_disks=True) as store:
         check(store)
         assert store.bucket("b").get("later") == VALUES["large"]
 
 
-def test_directories_may_be_moved_and_copied(places: list[Path], tmp_path: Path) -> None:
+def test_directories_may_be_moved_and_copied(directories: list[Path], tmp_path: Path) -> None:
     """A copy uses its own disks, although the copied record names those of the original."""
     (tmp_path / "copy").mkdir()
-    copies = [copy_store(path, tmp_path / "copy" / path.name) for path in places]
+    copies = [copy_store(path, tmp_path / "copy" / path.name) for path in directories]
     for named in (copies[0], copies):
         with blockstore.open(named) as copy:
             copy.bucket("b").put("small", b"other")
-            with blockstore.open(places) as store:
+            with blockstore.open(directories) as store:
                 check(store)
-    moved = [path.rename(path.with_name(f"moved-{path.name}")) for path in places]
+    moved = [path.rename(path.with_name(f"moved-{path.name}")) for path in directories]
     for read_only in (True, False):
         with blockstore.open(moved, read_only=read_only) as store:
             check(store)
@@ -119,98 +119,98 @@ def test_added_directories_become_disks(tmp_path: Path, monkeypatch: pytest.Monk
             check(store)
 
 
-def test_disks_of_another_store_are_left_alone(places: list[Path], tmp_path: Path) -> None:
+def test_disks_of_another_store_are_left_alone(directories: list[Path], tmp_path: Path) -> None:
     """The replaced first directory was opened alone, so it now holds a different, empty store."""
-    shutil.rmtree(places[0])
-    blockstore.open(places[0]).close()
+    shutil.rmtree(directories[0])
+    blockstore.open(directories[0]).close()
     with pytest.raises(NotAStore, match="different store"):
-        blockstore.open(places)
-    shutil.rmtree(places[0])
-    with blockstore.open(places, accept_empty_disks=True) as store:
+        blockstore.open(directories)
+    shutil.rmtree(directories[0])
+    with blockstore.open(directories, accept_empty_disks=True) as store:
         check(store)
 
 
-def test_replacement_disk_may_have_a_new_path(places: list[Path], tmp_path: Path) -> None:
-    shutil.rmtree(places[2])
-    named = [*places[:2], tmp_path / "new"]
+def test_replacement_disk_may_have_a_new_path(directories: list[Path], tmp_path: Path) -> None:
+    shutil.rmtree(directories[2])
+    named = [*directories[:2], tmp_path / "new"]
     with pytest.raises(NotAStore, match="accept_empty_disks=True"):
         blockstore.open(named)
     for options in ({"accept_empty_disks": True}, {}):
         with blockstore.open(named, **options) as store:
             check(store)
     assert (tmp_path / "new" / "disk" / "superblock").exists()
-    assert not places[2].exists()
+    assert not directories[2].exists()
 
 
-def test_concurrent_processes_replace_the_first_disk_once(places: list[Path]) -> None:
+def test_concurrent_processes_replace_the_first_disk_once(directories: list[Path]) -> None:
     """Workers start together. One replaces the disk, and none fails."""
-    shutil.rmtree(places[0])
+    shutil.rmtree(directories[0])
     program = (
         "import blockstore, os, sys\n"
         "with blockstore.open(sys.argv[1:], accept_empty_disks=True, timeout=60) as store:\n"
         "    store.bucket('b').put(str(os.getpid()), b'1')"
     )
-    workers = [subprocess.Popen([sys.executable, "-c", program, *map(str, places)]) for _ in range(4)]
+    workers = [subprocess.Popen([sys.executable, "-c", program, *map(str, directories)]) for _ in range(4)]
     assert [worker.wait() for worker in workers] == [0, 0, 0, 0]
-    with blockstore.open(places) as store:
+    with blockstore.open(directories) as store:
         check(store)
         assert {str(worker.pid) for worker in workers} <= {entry.name for entry in store.bucket("b").list()}
 
 
-def test_directories_may_be_given_in_any_order(places: list[Path]) -> None:
-    with blockstore.open(places[::-1]) as store:
+def test_directories_may_be_given_in_any_order(directories: list[Path]) -> None:
+    with blockstore.open(directories[::-1]) as store:
         check(store)
-    places[0].rename(places[0].with_name("elsewhere"))
+    directories[0].rename(directories[0].with_name("elsewhere"))
     with pytest.raises(NotAStore, match="one disk"):
-        blockstore.open(places[1:])
+        blockstore.open(directories[1:])
     with pytest.raises(NotAStore, match=r"\b3 directories.* 2 "):
-        blockstore.open(places[:2], accept_empty_disks=True)
-    assert not places[0].exists()
-    with blockstore.open([places[1], places[0], places[2]], accept_empty_disks=True) as store:
+        blockstore.open(directories[:2], accept_empty_disks=True)
+    assert not directories[0].exists()
+    with blockstore.open([directories[1], directories[0], directories[2]], accept_empty_disks=True) as store:
         check(store)
-    assert (places[0] / "node.json").exists()
+    assert (directories[0] / "node.json").exists()
 
 
-def test_stale_first_directory_is_refused(places: list[Path]) -> None:
+def test_stale_first_directory_is_refused(directories: list[Path]) -> None:
     """The directory was replaced while its file system was only unmounted."""
-    away = places[0].with_name("away")
-    places[0].rename(away)
-    with blockstore.open(places, accept_empty_disks=True) as store:
+    away = directories[0].with_name("away")
+    directories[0].rename(away)
+    with blockstore.open(directories, accept_empty_disks=True) as store:
         store.bucket("b").put("later", b"2")
-    new = places[0].rename(places[0].with_name("new"))
-    away.rename(places[0])
+    new = directories[0].rename(directories[0].with_name("new"))
+    away.rename(directories[0])
     with pytest.raises(NotAStore, match="out of date"):
-        blockstore.open(places)
-    with blockstore.open([new, *places[1:]]) as store:
+        blockstore.open(directories)
+    with blockstore.open([new, *directories[1:]]) as store:
         check(store)
         assert store.bucket("b").get("later") == b"2"
 
 
 def test_rebuilding_the_first_directory_survives_a_power_failure(
-    places: list[Path], monkeypatch: pytest.MonkeyPatch
+    directories: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shutil.rmtree(places[0])
-    part = places[0].with_name("part")
+    shutil.rmtree(directories[0])
+    part = directories[0].with_name("part")
 
     def fail(self: PendingNode, stats: NodeFile) -> None:
-        copy_store(places[0], part)
+        copy_store(directories[0], part)
         raise ZeroDivisionError
 
     with monkeypatch.context() as patched:
         patched.setattr(PendingNode, "finish", fail)
         with pytest.raises(ZeroDivisionError):
-            blockstore.open(places, accept_empty_disks=True)
-    assert not places[0].exists()
-    part.rename(places[0])
-    with blockstore.open(places) as store:
+            blockstore.open(directories, accept_empty_disks=True)
+    assert not directories[0].exists()
+    part.rename(directories[0])
+    with blockstore.open(directories) as store:
         check(store)
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_deleting_the_fragments_of_one_disk_loses_no_data(places: list[Path], number: int) -> None:
-    for path in (places[number] / "disk" / "fragments").iterdir():
+def test_deleting_the_fragments_of_one_disk_loses_no_data(directories: list[Path], number: int) -> None:
+    for path in (directories[number] / "disk" / "fragments").iterdir():
         path.unlink()
-    with blockstore.open(places) as store:
+    with blockstore.open(directories) as store:
         check(store)
 
 

@@ -23,7 +23,7 @@ SEGMENT = "control/raft/segment-000000000001"
 
 
 @pytest.fixture
-def places(tmp_path: Path) -> list[Path]:
+def directories(tmp_path: Path) -> list[Path]:
     """The directories that `running` uses for a store with three disks."""
     (tmp_path / "now").mkdir()
     return [tmp_path / "now" / name for name in ("d", "d-1", "d-2")]
@@ -40,13 +40,13 @@ def no_copies(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("blockstore.control.replica.write_members", lambda *_: None)
 
 
-def put(places: list[Path], name: str) -> None:
-    with blockstore.open(places) as store:
+def put(directories: list[Path], name: str) -> None:
+    with blockstore.open(directories) as store:
         store.create_bucket("b", exist_ok=True).put(name, name.encode())
 
 
-def read_names(places: list[Path]) -> list[str]:
-    with blockstore.open(places) as store:
+def read_names(directories: list[Path]) -> list[str]:
+    with blockstore.open(directories) as store:
         bucket = store.bucket("b")
         names = [entry.name for entry in bucket.list()]
         assert [bucket.get(name) for name in names] == [name.encode() for name in names]
@@ -58,96 +58,98 @@ def put_back(saved: Path, path: Path) -> None:
     copy_store(saved, path, "*.sock")
 
 
-def refuse_and_recover(places: list[Path]) -> None:
+def refuse_and_recover(directories: list[Path]) -> None:
     """Check that no kind of open gets past the log or destroys the evidence, and follow the advice."""
     for read_only in (True, False, False):
         with pytest.raises(ControlLost) as refusal:
-            blockstore.open(places, read_only=read_only)
-        assert f"cluster recover {places[0]}" in refusal.value.next_step
-    assert recover_control(places[:1], apply=True).is_done
-    assert (places[0] / "control-lost-1" / "raft").exists()
+            blockstore.open(directories, read_only=read_only)
+        assert f"cluster recover {directories[0]}" in refusal.value.next_step
+    assert recover_control(directories[:1], apply=True).is_done
+    assert (directories[0] / "control-lost-1" / "raft").exists()
 
 
-def cut_log(places: list[Path], saved: Path) -> Iterator[None]:
+def cut_log(directories: list[Path], saved: Path) -> Iterator[None]:
     """Restore the store once for each batch of its log, and zero or truncate the log from that batch on."""
-    end = len((places[0] / SEGMENT).read_bytes().rstrip(b"\0"))
-    copy_store(places[0].parent, saved)
+    end = len((directories[0] / SEGMENT).read_bytes().rstrip(b"\0"))
+    copy_store(directories[0].parent, saved)
     for n, offset in enumerate(range(FIRST_BATCH_OFFSET + BLOCK_BYTES, end, BLOCK_BYTES)):
-        put_back(saved, places[0].parent)
-        size = (places[0] / SEGMENT).stat().st_size
-        os.truncate(places[0] / SEGMENT, offset)
+        put_back(saved, directories[0].parent)
+        size = (directories[0] / SEGMENT).stat().st_size
+        os.truncate(directories[0] / SEGMENT, offset)
         if n % 2:
-            os.truncate(places[0] / SEGMENT, size)
+            os.truncate(directories[0] / SEGMENT, size)
         yield
 
 
 @pytest.mark.usefixtures("no_copies")
-def test_no_cut_of_the_log_loses_a_write(places: list[Path], tmp_path: Path) -> None:
-    put(places, "first")
-    put(places, "second")
+def test_no_cut_of_the_log_loses_a_write(directories: list[Path], tmp_path: Path) -> None:
+    put(directories, "first")
+    put(directories, "second")
     n_refused = 0
-    for _ in cut_log(places, tmp_path / "saved"):
+    for _ in cut_log(directories, tmp_path / "saved"):
         try:
-            names = read_names(places)
+            names = read_names(directories)
         except ControlLost:
             n_refused += 1
-            assert recover_control(places[:1], apply=True).is_done
-            names = read_names(places)
+            assert recover_control(directories[:1], apply=True).is_done
+            names = read_names(directories)
         assert names == ["first", "second"]
     assert n_refused >= 8
 
 
 @pytest.mark.parametrize("part", ["", "control"])
-def test_older_copy_of_the_first_directory_is_refused(places: list[Path], tmp_path: Path, part: str) -> None:
-    put(places, "first")
-    copy_store(places[0] / part, tmp_path / "saved")
-    put(places, "second")
-    put_back(tmp_path / "saved", places[0] / part)
-    refuse_and_recover(places)
-    put(places, "third")
-    assert read_names(places) == ["first", "second", "third"]
+def test_older_copy_of_the_first_directory_is_refused(
+    directories: list[Path], tmp_path: Path, part: str
+) -> None:
+    put(directories, "first")
+    copy_store(directories[0] / part, tmp_path / "saved")
+    put(directories, "second")
+    put_back(tmp_path / "saved", directories[0] / part)
+    refuse_and_recover(directories)
+    put(directories, "third")
+    assert read_names(directories) == ["first", "second", "third"]
 
 
-def test_older_copy_of_another_directory_is_accepted(places: list[Path], tmp_path: Path) -> None:
-    put(places, "first")
-    copy_store(places[1], tmp_path / "saved")
-    put(places, "second")
-    put_back(tmp_path / "saved", places[1])
-    assert read_names(places) == ["first", "second"]
+def test_older_copy_of_another_directory_is_accepted(directories: list[Path], tmp_path: Path) -> None:
+    put(directories, "first")
+    copy_store(directories[1], tmp_path / "saved")
+    put(directories, "second")
+    put_back(tmp_path / "saved", directories[1])
+    assert read_names(directories) == ["first", "second"]
 
 
 @pytest.mark.parametrize("change", ["add", "replace"])
 async def test_change_of_disks_does_not_hide_the_loss(
-    places: list[Path], tmp_path: Path, change: str
+    directories: list[Path], tmp_path: Path, change: str
 ) -> None:
     """Only the copies show the loss, and the commits of the change would take the log past them."""
-    async with running(places[0], 3):
+    async with running(directories[0], 3):
         pass
-    copy_store(places[0] / "control", tmp_path / "saved")
-    async with running(places[0], 3) as embedded:
+    copy_store(directories[0] / "control", tmp_path / "saved")
+    async with running(directories[0], 3) as embedded:
         index = embedded.node.control._replica.raft.applied_index
         disk = next(iter(embedded.node.disk_set.ios.values()))
         await async_wait_until(lambda: getattr(metadata_copies.read_copy(disk), "index", 0) >= index)
-    put_back(tmp_path / "saved", places[0] / "control")
+    put_back(tmp_path / "saved", directories[0] / "control")
     if change == "add":
-        places.append(tmp_path / "new")
+        directories.append(tmp_path / "new")
     else:
-        shutil.rmtree(places[2])
+        shutil.rmtree(directories[2])
     with pytest.raises(ControlLost):
-        await trio.to_thread.run_sync(lambda: blockstore.open(places, accept_empty_disks=True).close())
+        await trio.to_thread.run_sync(lambda: blockstore.open(directories, accept_empty_disks=True).close())
 
 
-def test_member_list_that_is_ahead_of_the_log_is_refused(places: list[Path], tmp_path: Path) -> None:
+def test_member_list_that_is_ahead_of_the_log_is_refused(directories: list[Path], tmp_path: Path) -> None:
     """The node would otherwise try forever to announce itself with a revision that the log lacks."""
-    put(places, "first")
-    copy_store(places[0].parent, tmp_path / "saved")
-    trio.run(_start_and_save_members, places[0])
-    members = {path: path.read_bytes() for path in (places[0] / "control").glob("control-members*")}
-    put_back(tmp_path / "saved", places[0].parent)
+    put(directories, "first")
+    copy_store(directories[0].parent, tmp_path / "saved")
+    trio.run(_start_and_save_members, directories[0])
+    members = {path: path.read_bytes() for path in (directories[0] / "control").glob("control-members*")}
+    put_back(tmp_path / "saved", directories[0].parent)
     for path, content in members.items():
         path.write_bytes(content)
-    refuse_and_recover(places)
-    assert read_names(places) == ["first"]
+    refuse_and_recover(directories)
+    assert read_names(directories) == ["first"]
 
 
 async def _start_and_save_members(first: Path) -> None:
@@ -164,58 +166,60 @@ async def close_journal(embedded: NodeHarness) -> None:
 
 @pytest.mark.usefixtures("no_copies")
 @pytest.mark.parametrize("is_closed", [False, True])
-async def test_lost_journal_chunk_of_the_same_owner_is_noticed(places: list[Path], is_closed: bool) -> None:
-    async with running(places[0], 3) as embedded:
+async def test_lost_journal_chunk_of_the_same_owner_is_noticed(
+    directories: list[Path], is_closed: bool
+) -> None:
+    async with running(directories[0], 3) as embedded:
         bucket = await embedded.store.create_bucket("b")
         await bucket.put("first", b"first")
         if is_closed:
             await close_journal(embedded)
-        log = (places[0] / SEGMENT).read_bytes()
+        log = (directories[0] / SEGMENT).read_bytes()
         await close_journal(embedded)
         await bucket.put("second", b"second")
-    (places[0] / SEGMENT).write_bytes(log)
-    await trio.to_thread.run_sync(refuse_and_recover, places)
-    assert await trio.to_thread.run_sync(read_names, places) == ["first", "second"]
+    (directories[0] / SEGMENT).write_bytes(log)
+    await trio.to_thread.run_sync(refuse_and_recover, directories)
+    assert await trio.to_thread.run_sync(read_names, directories) == ["first", "second"]
 
 
 @pytest.mark.usefixtures("no_copies")
 async def test_lost_checkpoint_whose_garbage_is_deleted_is_noticed(
-    places: list[Path], monkeypatch: pytest.MonkeyPatch
+    directories: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("blockstore.volume.maintenance.tasks.CLEANUP_SECONDS", 0.05)
-    async with running(places[0], 3) as embedded:
+    async with running(directories[0], 3) as embedded:
         bucket = await embedded.store.create_bucket("b")
         await bucket.put("first", b"overwritten")
         (old_chunk,) = embedded.chunks()
         await close_journal(embedded)
         await bucket.put("first", b"first")
-        log = (places[0] / SEGMENT).read_bytes()
+        log = (directories[0] / SEGMENT).read_bytes()
         owner = embedded.node.host._owned[VOLUME].owner
         assert owner is not None
         await owner.serving.maintenance.checkpoint()
         await async_wait_until(lambda: old_chunk not in embedded.chunks())
-    (places[0] / SEGMENT).write_bytes(log)
-    await trio.to_thread.run_sync(refuse_and_recover, places)
-    assert await trio.to_thread.run_sync(read_names, places) == ["first"]
+    (directories[0] / SEGMENT).write_bytes(log)
+    await trio.to_thread.run_sync(refuse_and_recover, directories)
+    assert await trio.to_thread.run_sync(read_names, directories) == ["first"]
 
 
 def test_intact_store_opens_without_reading_a_journal(
-    places: list[Path], monkeypatch: pytest.MonkeyPatch
+    directories: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with blockstore.open(places) as store:
+    with blockstore.open(directories) as store:
         store.create_bucket("b").put("large", bytes(2_000_000))  # Its chunk follows the journal's.
     monkeypatch.delattr(log_check, "survey_journal_fragment")
     for _ in range(2):
-        with blockstore.open(places) as store:
+        with blockstore.open(directories) as store:
             assert store.bucket("b").get("large") == bytes(2_000_000)
 
 
 def test_read_only_store_reports_a_missing_directory(
-    places: list[Path], caplog: pytest.LogCaptureFixture
+    directories: list[Path], caplog: pytest.LogCaptureFixture
 ) -> None:
-    put(places, "first")
-    shutil.rmtree(places[2])
-    with blockstore.open(places, read_only=True) as store:
+    put(directories, "first")
+    shutil.rmtree(directories[2])
+    with blockstore.open(directories, read_only=True) as store:
         status = store.status()
         assert store.bucket("b").get("first") == b"first"
     assert [fact.subject for fact in status.facts if fact.code == "disk-missing"] == ["3"]

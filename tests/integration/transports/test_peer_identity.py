@@ -65,13 +65,13 @@ class SharedHost:
 
 
 @pytest.fixture(params=product(CALLERS, ("tcp", "tls")), ids="-".join)
-def place(request: pytest.FixtureRequest, tmp_path: Path) -> SharedHost:
+def host(request: pytest.FixtureRequest, tmp_path: Path) -> SharedHost:
     caller, kind = request.param
     return SharedHost(caller, kind, tmp_path)
 
 
 @pytest.fixture(params=CALLERS)
-def plain_place(request: pytest.FixtureRequest, tmp_path: Path) -> SharedHost:
+def plain_host(request: pytest.FixtureRequest, tmp_path: Path) -> SharedHost:
     return SharedHost(request.param, "tcp", tmp_path)
 
 
@@ -83,92 +83,92 @@ def ping(world: CallerHarness, address: Address) -> None:
     world.run(program)
 
 
-def test_matching_unix_socket_is_preferred(place: SharedHost) -> None:
-    ours = place.node("ours")
-    with place.serving(ours, place.path) as expected:
+def test_matching_unix_socket_is_preferred(host: SharedHost) -> None:
+    ours = host.node("ours")
+    with host.serving(ours, host.path) as expected:
         ping(ours, replace(expected, port=1))  # Nothing listens on this port.
 
 
-def test_unix_socket_of_another_cluster_is_skipped(place: SharedHost) -> None:
-    ours, foreign = place.node("ours"), place.node("theirs")
-    with place.serving(foreign, place.path), place.serving(ours) as expected:
+def test_unix_socket_of_another_cluster_is_skipped(host: SharedHost) -> None:
+    ours, foreign = host.node("ours"), host.node("theirs")
+    with host.serving(foreign, host.path), host.serving(ours) as expected:
         ping(ours, expected)
-    assert place.heard == ["ours-1"]
+    assert host.heard == ["ours-1"]
 
 
-def test_unix_socket_of_another_node_is_skipped(place: SharedHost) -> None:
-    ours = place.node("ours")
-    with place.serving(ours) as expected, place.serving(place.node("ours", 2, ours), place.path):
+def test_unix_socket_of_another_node_is_skipped(host: SharedHost) -> None:
+    ours = host.node("ours")
+    with host.serving(ours) as expected, host.serving(host.node("ours", 2, ours), host.path):
         ping(ours, expected)
-    assert place.heard == ["ours-1"]
+    assert host.heard == ["ours-1"]
 
 
-def test_silent_unix_socket_is_skipped(place: SharedHost, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_unix_socket_is_skipped(host: SharedHost, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (rpc_client, blocking_handshake):
         monkeypatch.setattr(module, "OPENING_SECONDS_MAX", 1.5)  # It also limits the TCP handshake.
-    ours = place.node("ours")
-    with socket.socket(socket.AF_UNIX) as silent, place.serving(ours) as expected:
-        silent.bind(place.path)
+    ours = host.node("ours")
+    with socket.socket(socket.AF_UNIX) as silent, host.serving(ours) as expected:
+        silent.bind(host.path)
         silent.listen()
         ping(ours, expected)
-    assert place.heard == ["ours-1"]
+    assert host.heard == ["ours-1"]
 
 
-def test_foreign_cluster_on_port_gets_no_request(place: SharedHost) -> None:
-    ours, foreign = place.node("ours"), place.node("theirs")
+def test_foreign_cluster_on_port_gets_no_request(host: SharedHost) -> None:
+    ours, foreign = host.node("ours"), host.node("theirs")
     with (
-        place.serving(foreign) as actual,
-        place.serving(ours) as expected,
+        host.serving(foreign) as actual,
+        host.serving(ours) as expected,
         pytest.raises(WrongNode) as caught,
     ):
         ping(ours, replace(expected, port=actual.port))
     assert caught.value.retry
     assert caught.value.fields[1] == "node 1 of cluster ours"
-    if place.kind == "tcp":
+    if host.kind == "tcp":
         assert caught.value.fields[0] == "node 1 of cluster theirs"
-    assert place.heard == []
+    assert host.heard == []
 
 
-def test_tls_mismatch_on_port_is_retryable(place: SharedHost) -> None:
-    ours = place.node("ours")
-    foreign = SharedHost(place.caller, "tls" if place.kind == "tcp" else "tcp", place.directory / "theirs")
+def test_tls_mismatch_on_port_is_retryable(host: SharedHost) -> None:
+    ours = host.node("ours")
+    foreign = SharedHost(host.caller, "tls" if host.kind == "tcp" else "tcp", host.directory / "theirs")
     foreign.directory.mkdir()
     with (
         foreign.serving(foreign.node("theirs")) as actual,
-        place.serving(ours) as expected,
+        host.serving(ours) as expected,
         pytest.raises(Unavailable),  # The caller can then try other nodes.
     ):
         ping(ours, replace(expected, port=actual.port))
     assert foreign.heard == []
 
 
-def test_wrong_node_on_port_raises_wrong_node(place: SharedHost) -> None:
-    ours = place.node("ours")
+def test_wrong_node_on_port_raises_wrong_node(host: SharedHost) -> None:
+    ours = host.node("ours")
     with (
-        place.serving(ours) as expected,
-        place.serving(place.node("ours", 2, ours)) as actual,
+        host.serving(ours) as expected,
+        host.serving(host.node("ours", 2, ours)) as actual,
         pytest.raises(WrongNode) as caught,
     ):
         ping(ours, replace(expected, port=actual.port))
     assert caught.value.fields[1] == "node 1 of cluster ours"
-    assert place.heard == []
+    assert host.heard == []
 
 
-def test_address_without_node_id_accepts_any_cluster_node(plain_place: SharedHost) -> None:
-    place = plain_place
-    ours, foreign = place.node("ours", 2), place.node("theirs")
-    with place.serving(foreign) as actual, place.serving(ours) as expected:
+def test_address_without_node_id_accepts_any_cluster_node(plain_host: SharedHost) -> None:
+    host = plain_host
+    ours, foreign = host.node("ours", 2), host.node("theirs")
+    with host.serving(foreign) as actual, host.serving(ours) as expected:
         ping(ours, Address("127.0.0.1", expected.port, cluster="ours"))
         with pytest.raises(WrongNode) as caught:
             ping(ours, Address("127.0.0.1", actual.port, cluster="ours"))
     assert caught.value.fields[1] == "a node of cluster ours"
-    assert place.heard == ["ours-2"]
+    assert host.heard == ["ours-2"]
 
 
-def test_other_protocol_on_port_raises_wrong_node(place: SharedHost) -> None:
-    ours = place.node("ours")
+def test_other_protocol_on_port_raises_wrong_node(host: SharedHost) -> None:
+    ours = host.node("ours")
     with (
-        place.serving(ours) as expected,
+        host.serving(ours) as expected,
         server(lambda sock: sock.sendall(b"HTTP/1.1 400 \r\n" * 9)) as web,
         pytest.raises(WrongNode, match=r"HTTP|TLS"),
     ):
@@ -182,14 +182,14 @@ class FirstReleaseWire(FrameWire):
         return Ok()
 
 
-def test_first_release_node_is_trusted_only_over_tcp(plain_place: SharedHost) -> None:
-    place = plain_place
-    ours, foreign = place.node("ours"), place.node("theirs")
+def test_first_release_node_is_trusted_only_over_tcp(plain_host: SharedHost) -> None:
+    host = plain_host
+    ours, foreign = host.node("ours"), host.node("theirs")
     for world in (ours, foreign):
         world.harness.wire = FirstReleaseWire()
-    with place.serving(foreign, place.path), place.serving(ours) as expected:
+    with host.serving(foreign, host.path), host.serving(ours) as expected:
         foreign.harness.cluster = "ours"  # The first release does not check the intended node.
         ping(ours, expected)
         with pytest.raises(BlockStoreError, match="refused"):
             ping(ours, replace(expected, port=1))
-    assert place.heard == ["ours-1"]
+    assert host.heard == ["ours-1"]

@@ -74,17 +74,17 @@ def pack(directory: Path, archive: Path) -> None:
 
 def main() -> None:
     commit = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], text=True, cwd=HERE).strip()
-    place = HERE / commit
-    place.mkdir()
+    release_dir = HERE / commit
+    release_dir.mkdir()
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch)
         for name, write in (("embedded", write_embedded), ("cluster", write_cluster)):
             manifest = write(directory / name)
-            (place / f"{name}.json").write_text(json.dumps(manifest, ensure_ascii=False, indent=0))
-            pack(directory / name, place / f"{name}.tar.xz")
+            (release_dir / f"{name}.json").write_text(json.dumps(manifest, ensure_ascii=False, indent=0))
+            pack(directory / name, release_dir / f"{name}.tar.xz")
         write_killed(directory / "embedded")
-        pack(directory / "embedded", place / "killed.tar.xz")
-    print(f"{place} is new; commit it.")
+        pack(directory / "embedded", release_dir / "killed.tar.xz")
+    print(f"{release_dir} is new; commit it.")
 
 
 if __name__ == "__main__":

@@ -26,16 +26,16 @@ def test_data_is_complete_somewhere_after_every_kill(
     kind: str, target: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(key_slots, "_COST", 2)
-    place = str(tmp_path / "repository")
+    location = str(tmp_path / "repository")
     if target == "s3":
         request.getfixturevalue("s3")
-        place = f"s3://backups/killed-archive-{kind}"
-    create(parse_repository_location(place), SECRET)
+        location = f"s3://backups/killed-archive-{kind}"
+    create(parse_repository_location(location), SECRET)
     context = multiprocessing.get_context("forkserver")  # It saves the imports of each attempt.
     context.set_forkserver_preload([__name__, "blockstore.api.shared_bridge", "blockstore.api.blocking"])
 
     def attempt(command: str, n_steps: int) -> bool:
-        arguments = tmp_path / "store", command, place, n_steps, dict(os.environ)
+        arguments = tmp_path / "store", command, location, n_steps, dict(os.environ)
         process = context.Process(target=run_until_killed, args=arguments)
         process.start()
         process.join()
@@ -43,5 +43,5 @@ def test_data_is_complete_somewhere_after_every_kill(
         assert code in (0, -signal.SIGKILL)
         return code != 0
 
-    counts = interrupt_every_step(lambda: blockstore.open(tmp_path / "store"), kind, place, attempt)
+    counts = interrupt_every_step(lambda: blockstore.open(tmp_path / "store"), kind, location, attempt)
     assert min(counts.values()) >= 7, counts

@@ -15,7 +15,7 @@ import pytest
 
 import blockstore
 from tests.support.mounts.exported import HeldMount
-from tests.support.mounts.fixtures import NUMBERS, MountProcess, home, mount, namespace, place, store
+from tests.support.mounts.fixtures import NUMBERS, MountProcess, home, mount, namespace, store, store_path
 from tests.support.mounts.sqlite_client import SqliteClient
 from tests.support.mounts.sqlite_fixtures import (
     MODES,
@@ -28,20 +28,20 @@ from tests.support.mounts.sqlite_fixtures import (
     read_numbers,
 )
 
-__all__ = ["connect", "held", "home", "mount", "namespace", "place", "store"]
+__all__ = ["connect", "held", "home", "mount", "namespace", "store", "store_path"]
 
 
 @pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)], ids=["default", "batches"])
 def test_random_connections_on_two_mounts_keep_every_commit(
     store: blockstore.Store,
-    place: str,
+    store_path: str,
     mount: Callable[..., MountProcess],
     connect: Connect,
     options: tuple[str, ...],
 ) -> None:
     name = f"databases{next(NUMBERS)}"
     store.create_file_tree(name)
-    mounts = [mount(place, name, *options) for _ in range(2)]
+    mounts = [mount(store_path, name, *options) for _ in range(2)]
     create_database(connect, mounts[0].directory / "db")
     acknowledged, uncertain, numbers = set[int](), set[int](), itertools.count()
 

@@ -74,10 +74,10 @@ def read_states(store: blockstore.Store, kind: str, name: str) -> list[tuple[str
     return [*((snapshot, read(volume.at(snapshot))) for snapshot in ("v1", "v2")), ("", read(volume))]
 
 
-def run_command(store: blockstore.Store, command: str, name: str, place: str) -> None:
+def run_command(store: blockstore.Store, command: str, name: str, location: str) -> None:
     """Archive, recall or forget the volume."""
     if command == "archive":
-        store.archive(name, place, key=SECRET)
+        store.archive(name, location, key=SECRET)
     elif command == "recall":
         store.recall(name, key=SECRET)
     else:
@@ -119,7 +119,7 @@ def check_and_finish(store: blockstore.Store, kind: str, name: str, expected: ob
 
 
 def interrupt_every_step(
-    open_store: Callable[[], Any], kind: str, place: str, attempt: Callable[[str, int], bool]
+    open_store: Callable[[], Any], kind: str, location: str, attempt: Callable[[str, int], bool]
 ) -> dict[str, int]:
     """Interrupt each command after each of its steps, resume it, and return the number of interruptions.
 
@@ -142,17 +142,17 @@ def interrupt_every_step(
                 if has_volume or command != "archive":
                     check_and_finish(store, kind, "cold", expected)
                 if (command == "archive" and has_volume) or (command == "forget" and states):
-                    run_command(store, command, "cold", place)
+                    run_command(store, command, "cold", location)
         if not pending:
             return counts
     raise AssertionError
 
 
-def run_until_killed(directory: Path, command: str, place: str, n_steps: int, env: dict[str, str]) -> None:
+def run_until_killed(directory: Path, command: str, location: str, n_steps: int, env: dict[str, str]) -> None:
     """Run a command on an embedded store, and kill this process after the given number of steps."""
     os.environ.update(env)
     with (
         blockstore.open(directory) as store,
         stopped_after(n_steps, lambda: os.kill(os.getpid(), signal.SIGKILL)),
     ):
-        run_command(store, command, "cold", place)
+        run_command(store, command, "cold", location)

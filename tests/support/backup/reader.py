@@ -112,14 +112,14 @@ class IndependentReader:
             end = int.from_bytes(listing.content[-8:], "little")
             packs, frames, _ = msgpack.unpackb(listing.frame(end))
             for _, offset, _ in frames:
-                for key, meta, size, _, places in msgpack.unpackb(listing.frame(offset)):
+                for key, meta, size, _, ranges in msgpack.unpackb(listing.frame(offset)):
                     if key not in seen and size >= 0:
-                        yield key, meta, partial(self.value, places, packs)
+                        yield key, meta, partial(self.value, ranges, packs)
                     seen.add(key)
 
-    def value(self, places, packs):
+    def value(self, ranges, packs):
         parts = []
-        for pack, offset, _, start, length in places:
+        for pack, offset, _, start, length in ranges:
             parts.append(self.open("packs", packs[pack][0]).frame(offset)[start : start + length])
         return b"".join(parts)
 

@@ -74,7 +74,7 @@ class S3Proxy(ThreadingHTTPServer):
     def settings(self) -> dict[str, str]:
         return self.real.settings(f"http://127.0.0.1:{self.server_address[1]}")
 
-    def place(self, path: str, patience: S3Retry | None = None) -> BucketStore:
+    def location(self, path: str, patience: S3Retry | None = None) -> BucketStore:
         return BucketStore(S3Connection(f"s3://backups/{path}", settings=self.settings(), retry=patience))
 
     def handle_error(self, request: object, client_address: object) -> None:

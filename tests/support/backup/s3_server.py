@@ -46,7 +46,7 @@ class SeaweedServer(NamedTuple):
             "AWS_METADATA_ENDPOINT": endpoint,
         }
 
-    def place(self, path: str, **overrides: str) -> RepositoryLocation:
+    def location(self, path: str, **overrides: str) -> RepositoryLocation:
         return parse_repository_location(f"s3://backups/{path}", settings={**self.settings(), **overrides})
 
     def put(self, key: str, content: bytes) -> None:

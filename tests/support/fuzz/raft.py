@@ -41,9 +41,9 @@ def _raft_segment() -> FuzzTarget:
         number, nonce = struct.unpack_from("<QQ", data, 16)
         for n, at in enumerate(range(32, min(len(data), 2_000) - 39, _BATCH_USED)):
             end = min(at + 40 + int.from_bytes(data[at + 8 : at + 12], "little"), at + _BATCH_USED)
-            place = crc32c(struct.pack("<QQQ", nonce, number, (2 + n) * 4096))
+            position_crc = crc32c(struct.pack("<QQQ", nonce, number, (2 + n) * 4096))
             checked = bytes(data[at + 8 : end]).ljust(end - at - 8, b"\0")
-            data[at + 4 : at + 8] = u32(crc32c(checked, place))
+            data[at + 4 : at + 8] = u32(crc32c(checked, position_crc))
 
     return FuzzTarget(decode, [packed], reseal)
 

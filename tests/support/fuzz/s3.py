@@ -114,13 +114,15 @@ def _policy(data: bytes) -> object:
     return statements
 
 
-def _place(data: bytes) -> object:
+def _web_path(data: bytes) -> object:
     path, _, query = data.partition(b"?")
     return parse_web_path(path, parse_query(query.decode("latin-1")))
 
 
 S3 = {
-    "page-place": FuzzTarget(_place, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS),
+    "page-place": FuzzTarget(
+        _web_path, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS
+    ),
     "quota": FuzzTarget(decode_quota, [encode_quota(1 << 40, 1_000, is_tree=False) or b""]),
     "upload": FuzzTarget(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
     "upload-id": FuzzTarget(

@@ -225,7 +225,7 @@ def _config() -> FuzzTarget:
     )
 
 
-def _place() -> FuzzTarget:
+def _object_address() -> FuzzTarget:
     def decode(data: bytes) -> object:
         text = _text(data)
         _call_allowing_errors(parse_writable_address, text)
@@ -363,7 +363,7 @@ TEXTS = {
     "names": _names(),
     "location": _location(),
     "config": _config(),
-    "place": _place(),
+    "place": _object_address(),
     "moment": _moment(),
     "schedule": _schedule(),
     "tree": _tree(),

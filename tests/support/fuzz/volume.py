@@ -25,7 +25,7 @@ from tests.support.fuzz.values import values_of
 
 CHUNK = ChunkId(VolumeId(7), 8, 9)
 
-_PLACE = crc32c(struct.pack("<QQQQ", *CHUNK, 128))
+_POSITION_CRC = crc32c(struct.pack("<QQQQ", *CHUNK, 128))
 
 
 def _journal() -> FuzzTarget:
@@ -51,7 +51,7 @@ def _journal() -> FuzzTarget:
     def reseal(data: bytearray) -> None:
         if len(data) >= 64:
             data[60:64] = u32(crc32c(bytes(data[64 : 64 + int.from_bytes(data[36:40], "little")])))
-            data[56:60] = u32(crc32c(bytes(data[:56]), _PLACE))
+            data[56:60] = u32(crc32c(bytes(data[:56]), _POSITION_CRC))
 
     return FuzzTarget(decode, corpus, reseal)
 

@@ -44,7 +44,7 @@ class HeldMount:
     child closes them, which is a request. A separate keeper process therefore starts the servers.
     """
 
-    def __init__(self, place: str, tree: str, directory: Path, *options: str) -> None:
+    def __init__(self, store_path: str, tree: str, directory: Path, *options: str) -> None:
         self.path, self.state = directory / "mount", directory / "state"
         self.path.mkdir(parents=True, exist_ok=True)
         self.arguments = [
@@ -52,7 +52,7 @@ class HeldMount:
             tree,
             str(self.path),
             "--store",
-            place,
+            store_path,
             "--export",
             str(self.state),
             *options,

@@ -92,7 +92,7 @@ def mount(namespace: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory: pytest.TempPathFactory) -> str:
+def store_path(tmp_path_factory: pytest.TempPathFactory) -> str:
     """The location of a store with a file tree named `home`."""
     location = str(tmp_path_factory.mktemp("mounts") / "store")
     with blockstore.open(location) as store:
@@ -101,14 +101,14 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def home(place: str, mount: Callable[..., MountProcess]) -> MountProcess:
+def home(store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
     """The mounted tree. The mount process serves the store, because this process could deadlock on itself."""
-    return mount(place, "home")
+    return mount(store_path, "home")
 
 
 @pytest.fixture(scope="module")
-def store(home: MountProcess, place: str) -> Iterator[blockstore.Store]:
-    with blockstore.open(place) as opened:
+def store(home: MountProcess, store_path: str) -> Iterator[blockstore.Store]:
+    with blockstore.open(store_path) as opened:
         yield opened
 
 

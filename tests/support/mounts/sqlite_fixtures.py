@@ -53,11 +53,11 @@ def read_numbers(connect: Connect, path: Path) -> list[int]:
 
 @pytest.fixture
 def held(
-    store: blockstore.Store, place: str, tmp_path: Path, options: tuple[str, ...]
+    store: blockstore.Store, store_path: str, tmp_path: Path, options: tuple[str, ...]
 ) -> Iterator[HeldMount]:
     name = f"databases{next(NUMBERS)}"
     store.create_file_tree(name)
-    held = HeldMount(place, name, tmp_path, *options)
+    held = HeldMount(store_path, name, tmp_path, *options)
     try:
         held.start()
         yield held

@@ -28,10 +28,10 @@ NEW = os.O_RDWR | os.O_CREAT
 class Scene(HeldMount):
     """A held mount of a new tree, and the files that a test has opened in it."""
 
-    def __init__(self, store: blockstore.Store, place: str, directory: Path, *options: str) -> None:
+    def __init__(self, store: blockstore.Store, store_path: str, directory: Path, *options: str) -> None:
         self.name = f"held{next(NUMBERS)}"
         self.tree = store.create_file_tree(self.name)
-        super().__init__(place, self.name, directory, *options)
+        super().__init__(store_path, self.name, directory, *options)
         self.files: list[int] = []
         self.pool = ThreadPoolExecutor(2)
 
@@ -60,11 +60,11 @@ class Scene(HeldMount):
 
 
 @pytest.fixture
-def begin(store: blockstore.Store, place: str, tmp_path: Path) -> Iterator[Callable[..., Scene]]:
+def begin(store: blockstore.Store, store_path: str, tmp_path: Path) -> Iterator[Callable[..., Scene]]:
     scenes: list[Scene] = []
 
     def begin_scene(*options: str, fault: str = "") -> Scene:
-        scenes.append(Scene(store, place, tmp_path / str(len(scenes)), *options))
+        scenes.append(Scene(store, store_path, tmp_path / str(len(scenes)), *options))
         scenes[-1].start(fault)
         return scenes[-1]
 

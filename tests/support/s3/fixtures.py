@@ -14,13 +14,13 @@ NUMBERS = itertools.count(1)
 
 
 @pytest.fixture(scope="module")
-def place(tmp_path_factory):
+def store_path(tmp_path_factory):
     return tmp_path_factory.mktemp("s3") / "store"
 
 
 @pytest.fixture(scope="module")
-def store(place):
-    with blockstore.open(place) as opened:
+def store(store_path):
+    with blockstore.open(store_path) as opened:
         yield opened
 
 
@@ -30,8 +30,8 @@ def key(store):
 
 
 @pytest.fixture(scope="module")
-def port(store, place):
-    with harness.gateway(place) as gateway_port:
+def port(store, store_path):
+    with harness.gateway(store_path) as gateway_port:
         yield gateway_port
 
 

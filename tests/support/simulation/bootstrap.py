@@ -75,8 +75,8 @@ def make_machines(
         )
         if layout:
             records[node_key(entry.node)] = replace(record, level=LEVEL, machine=layout[entry.node - 1])
-        for place in entry.disks:
-            records[disk_key(place.disk)] = DiskRecord(place.disk, entry.node, GiB)
+        for location in entry.disks:
+            records[disk_key(location.disk)] = DiskRecord(location.disk, entry.node, GiB)
     state = ControlState()
     state.apply(
         Transaction(
@@ -94,8 +94,8 @@ def make_machines(
         machine = world.machine(
             f"node {entry.node}", node=entry.node, address=Address(entry.host, entry.port)
         )
-        for place in entry.disks:
-            format_disk(machine.disk(place.directory), place.disk, CLUSTER_ID)
+        for location in entry.disks:
+            format_disk(machine.disk(location.directory), location.disk, CLUSTER_ID)
         bootstrap_joined(machine.disk(CONTROL), image, machine.fork())
         write_members(machine.disk(CONTROL), state)
         made.append((machine, entry))

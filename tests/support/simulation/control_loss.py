@@ -48,8 +48,8 @@ def _recover(nodes: Sequence[SimNode], n_here: int) -> RecoveryResult:
     found_nodes = list[NodeRecoveryReport]()
     for one in nodes:
         facts, disks = one.node_file, list[SimDisk]()
-        for place in facts.disks:
-            disks.append(one.machine.disk(place.directory))
+        for location in facts.disks:
+            disks.append(one.machine.disk(location.directory))
             disks[-1].power_on()
         at = (facts.host, facts.port, facts.bus_port)
         record = NodeRecord(facts.node, 0, *at, "", "", b"", facts.zone, "", machine=one.machine_name)

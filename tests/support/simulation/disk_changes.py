@@ -67,12 +67,14 @@ class DiskCluster(SimCluster):
     def __init__(self, world: SimulatedWorld, nursery: trio.Nursery, n_disks: int) -> None:
         super().__init__(world, nursery, 3, n_disks=n_disks)
         self.on_write: Callable[[SimNode, str], None] = lambda _, __: None
-        self.places = {
+        self.locations = {
             location.disk: (sim_node, location.directory)
             for sim_node in self.nodes
             for location in sim_node.node_file.disks
         }
-        self.devices = {disk: node.machine.disk(directory) for disk, (node, directory) in self.places.items()}
+        self.devices = {
+            disk: node.machine.disk(directory) for disk, (node, directory) in self.locations.items()
+        }
         self.mount_points: list[SimDisk] = []
         """The directories that unmounted disks have exposed. They must stay empty."""
 
@@ -96,7 +98,7 @@ class DiskCluster(SimCluster):
                 sim_node.node = None
 
     def node_of(self, disk: int) -> SimNode:
-        return self.places[DiskId(disk)][0]
+        return self.locations[DiskId(disk)][0]
 
     def daemon_of(self, disk: int) -> StorageNode:
         node = self.node_of(disk).node
@@ -105,14 +107,14 @@ class DiskCluster(SimCluster):
 
     def unmount(self, disk: int) -> SimDisk:
         """Fail the disk's open files, and return the empty directory that appears at its path."""
-        (sim_node, directory), device = self.places[DiskId(disk)], self.devices[DiskId(disk)]
+        (sim_node, directory), device = self.locations[DiskId(disk)], self.devices[DiskId(disk)]
         sim_node.machine.disks[f"unmounted {disk}"] = sim_node.machine.disks.pop(directory)
         device.is_unplugged = True
         self.mount_points.append(sim_node.machine.disk(directory))
         return self.mount_points[-1]
 
     def mount(self, disk: int) -> None:
-        sim_node, directory = self.places[DiskId(disk)]
+        sim_node, directory = self.locations[DiskId(disk)]
         sim_node.machine.disks[directory] = sim_node.machine.disks.pop(f"unmounted {disk}")
         self.devices[DiskId(disk)].is_unplugged = False
 

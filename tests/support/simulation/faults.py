@@ -77,7 +77,7 @@ class ClusterFaultInjector:
         )
         if plan.victim:
             victim = cluster.node(plan.victim)
-            watch.rotten_disks.update(place.disk for place in victim.node_file.disks)
+            watch.rotten_disks.update(location.disk for location in victim.node_file.disks)
 
     async def run(self) -> None:
         """Inject all planned faults and wait until they have ended."""
@@ -245,8 +245,8 @@ class ClusterFaultInjector:
         """Restart a node with empty data disks."""
 
         def empty() -> None:
-            for place in sim_node.node_file.disks:
-                empty_disk(sim_node.machine.disk(place.directory))
+            for location in sim_node.node_file.disks:
+                empty_disk(sim_node.machine.disk(location.directory))
 
         self.n_wiped += await self._change_disks(
             sim_node, "is stopped, and gets new disks", empty, fault.hold
@@ -522,7 +522,7 @@ class ClusterFaultInjector:
         target = self._rotten_file(one)
         if target is not None:
             disk, name = target
-            offset = disk.random_place(name, self._rng)
+            offset = disk.random_offset(name, self._rng)
             self._log_fault(one, f"a bit flips at {offset} of {disk.path}/{name}")
             disk.flip(name, offset, 1 << self._rng.randrange(8))
 
@@ -530,7 +530,7 @@ class ClusterFaultInjector:
         target = self._rotten_file(one)
         if target is not None:
             disk, name = target
-            offset = disk.random_place(name, self._rng)
+            offset = disk.random_offset(name, self._rng)
             self._log_fault(one, f"the sector at {offset} of {disk.path}/{name} cannot be read any more")
             disk.make_unreadable(name, offset)
 
@@ -544,7 +544,7 @@ class ClusterFaultInjector:
         if fault.kind == "misdirected":
             folder = name.partition("/")[0]
             other = f"{folder}/{self._rng.choice(disk.names(folder))}"
-            to = other, disk.random_place(other, self._rng) // SECTOR_BYTES * SECTOR_BYTES
+            to = other, disk.random_offset(other, self._rng) // SECTOR_BYTES * SECTOR_BYTES
         self._log_fault(
             one, f"a write to {disk.path}/{name} will go {f'to {to[0]} at {to[1]}' if to else 'nowhere'}"
         )

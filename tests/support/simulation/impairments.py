@@ -38,7 +38,7 @@ async def impaired(victim: SimNode, fault: str) -> AsyncGenerator[None]:
     """Keep the fault active until the block exits."""
     machine, rules = victim.machine, victim.machine.world.packet_filter
     data, control = (
-        [machine.disk(place.directory) for place in victim.node_file.disks],
+        [machine.disk(location.directory) for location in victim.node_file.disks],
         [machine.disk(CONTROL)],
     )
     hung = {"hung disk": data + control, "hung data disk": data, "hung control disk": control}

@@ -108,7 +108,7 @@ class OutageInjector:
         """Return the members of each volume's open journal chunk."""
         cluster = self._cluster
         views = max((node.control for node in cluster.running), key=lambda control: control.revision).views
-        node_of_disk = {place.disk: node for node in cluster.nodes for place in node.node_file.disks}
+        node_of_disk = {location.disk: node for node in cluster.nodes for location in node.node_file.disks}
         return {
             entry.chunk: [node_of_disk[disk] for disk in entry.disks if disk in node_of_disk]
             for volume in views.volumes()

@@ -214,19 +214,19 @@ class SafetyMonitor:
                     owner.serving.state.chunks.foreign.keys()
                     | owner.serving.checkpointer.foreign_placements().keys()
                 )
-            places = {
-                chunk: place
+            placements = {
+                chunk: placement
                 for owner in owners
-                for chunk, place in owner.serving.state.chunks.foreign.items()
+                for chunk, placement in owner.serving.state.chunks.foreign.items()
             }
             for chunk in sorted(referenced & self._retained_chunks.keys()):
                 needed = self._retained_chunks[chunk]
-                if chunk in places:
-                    needed.locations = _places(places[chunk].disks)
+                if chunk in placements:
+                    needed.locations = _shard_locations(placements[chunk].disks)
                 yield chunk, needed
 
 
-def _places(disks: tuple[DiskId, ...]) -> list[tuple[DiskId, int]]:
+def _shard_locations(disks: tuple[DiskId, ...]) -> list[tuple[DiskId, int]]:
     return [(disk, shard) for shard, disk in enumerate(disks) if disk]
 
 
@@ -235,7 +235,7 @@ def _chunks_of(table: ChunkTable) -> dict[ChunkId, _RequiredChunk]:
     return {
         chunk: _RequiredChunk(
             entry.placement.k,
-            _places(entry.placement.disks),
+            _shard_locations(entry.placement.disks),
             entry.committed if entry.length == OPEN else entry.length,
             entry.length == OPEN,
             entry.committed > 0 or entry.purpose != DATA,

@@ -90,7 +90,9 @@ class SlowDiskInjector:
 
     def _disk(self, sim_node: SimNode) -> DiskId:
         """Return the disk's current ID, which changes if it is replaced."""
-        return next(place.disk for place in sim_node.node_file.disks if place.directory == self._directory)
+        return next(
+            location.disk for location in sim_node.node_file.disks if location.directory == self._directory
+        )
 
     async def _wait_for_report(
         self, store: aio.Store, is_right: Callable[[set[int]], bool], seconds: float
@@ -123,14 +125,14 @@ class SlowDiskMonitor:
         """Record which disks are slow now. Call this frequently."""
         now = self._cluster.world.clock.now()
         for sim_node in self._cluster.nodes:
-            for place in sim_node.node_file.disks:
-                disk = sim_node.machine.disk(place.directory)
+            for location in sim_node.node_file.disks:
+                disk = sim_node.machine.disk(location.directory)
                 if disk.more_seconds or disk.is_stalled:
-                    began, last = self._slow_periods.get(place.disk, (now, now))
+                    began, last = self._slow_periods.get(location.disk, (now, now))
                     began = began if now - last < GAP_SECONDS else now
-                    self._slow_periods[place.disk] = began, now
+                    self._slow_periods[location.disk] = began, now
                     if now - began > HICCUP_SECONDS:
-                        self._slow_at[place.disk] = now
+                        self._slow_at[location.disk] = now
 
     def poll(self, running: Sequence[tuple[SimNode, StorageNode]]) -> None:
         """Record the disks' state and periodically check the next node's report."""

@@ -236,7 +236,7 @@ class SimDisk:
         self._faults.clear()
         self._strays.clear()
 
-    def random_place(self, name: str, rng: Random) -> int:
+    def random_offset(self, name: str, rng: Random) -> int:
         """Return a random offset in the file, within a written page if there is one."""
         content = self._files[name]
         pages = [page for page in content.cached if page * PAGE_BYTES < content.size]

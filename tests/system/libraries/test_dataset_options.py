@@ -228,12 +228,12 @@ def test_a_failed_transform_does_not_end_an_indexed_loop(snapshot):
 
 @pytest.mark.parametrize("how", ["fork", "spawn"])
 def test_a_mixture_yields_every_sample_once_across_ranks_workers_and_a_resume(snapshot, tree, how):
-    def create(**place):
+    def create(**rank_options):
         parts = [
             snapshot.dataset(group=GROUP, labels="directory", transform=len),
             tree.dataset(labels="directory", transform=len),
         ]
-        return blockstore.mix(parts, seed=7, **place)
+        return blockstore.mix(parts, seed=7, **rank_options)
 
     batches = []
     for rank in range(2):

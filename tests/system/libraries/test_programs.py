@@ -27,12 +27,12 @@ FRAME = pandas.DataFrame({"year": [2025, 2025, 2026], "n": [1, 2, 3]})
 @pytest.fixture(scope="module", params=["embedded", "cluster"])
 def options(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict]:
     """The fsspec storage options for the store."""
-    place = tmp_path_factory.mktemp("store")
+    directory = tmp_path_factory.mktemp("store")
     if request.param == "embedded":
-        yield {"store": str(place / "store")}
+        yield {"store": str(directory / "store")}
         fsspec.get_filesystem_class("blockstore").clear_instance_cache()
         return
-    with LocalCluster.create(place, 3, security="tls") as running:
+    with LocalCluster.create(directory, 3, security="tls") as running:
         yield {"store": running.location, "credentials": str(running.credentials)}
 
 

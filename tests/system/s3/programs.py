@@ -77,14 +77,14 @@ class S3ClientProgram:
         assert bool(done.returncode) == fails, f"{done.stdout[-2000:]}\n{done.stderr[-4000:]}"
         return done.stderr if fails else done.stdout
 
-    def send(self, folder: Path, place: str) -> None:
-        """Sync `folder` to `place`, which has the form BUCKET/FOLDER."""
+    def send(self, folder: Path, remote: str) -> None:
+        """Sync `folder` to `remote`, which has the form BUCKET/FOLDER."""
         raise NotImplementedError
 
-    def fetch(self, place: str, folder: Path) -> None:
+    def fetch(self, remote: str, folder: Path) -> None:
         raise NotImplementedError
 
-    def upload(self, file: Path, place: str) -> None:
+    def upload(self, file: Path, remote: str) -> None:
         """Upload a file by multipart upload, with sequential parts if the client allows."""
         raise NotImplementedError
 
@@ -94,16 +94,16 @@ class Aws(S3ClientProgram):
         trust = ["--ca-bundle", self.server.authority] if self.server.authority else []
         return [_installed_by_make("aws"), "--endpoint-url", self.server.endpoint, *trust]
 
-    def send(self, folder: Path, place: str) -> None:
-        self("s3", "sync", "--delete", "--only-show-errors", folder, f"s3://{place}")
+    def send(self, folder: Path, remote: str) -> None:
+        self("s3", "sync", "--delete", "--only-show-errors", folder, f"s3://{remote}")
 
-    def fetch(self, place: str, folder: Path) -> None:
-        self("s3", "sync", "--only-show-errors", f"s3://{place}", folder)
+    def fetch(self, remote: str, folder: Path) -> None:
+        self("s3", "sync", "--only-show-errors", f"s3://{remote}", folder)
 
-    def upload(self, file: Path, place: str) -> None:
+    def upload(self, file: Path, remote: str) -> None:
         (self.home / ".aws").mkdir(exist_ok=True)
         (self.home / ".aws" / "config").write_text("[default]\ns3 =\n  max_concurrent_requests = 1\n")
-        self("s3", "cp", "--only-show-errors", file, f"s3://{place}")
+        self("s3", "cp", "--only-show-errors", file, f"s3://{remote}")
 
 
 class Rclone(S3ClientProgram):
@@ -115,14 +115,14 @@ class Rclone(S3ClientProgram):
         trust = ["--ca-cert", self.server.authority] if self.server.authority else []
         return [_of_debian("rclone"), "--config", "rclone.conf", *trust]
 
-    def send(self, folder: Path, place: str) -> None:
-        self("sync", folder, f"store:{place}")
+    def send(self, folder: Path, remote: str) -> None:
+        self("sync", folder, f"store:{remote}")
 
-    def fetch(self, place: str, folder: Path) -> None:
-        self("sync", f"store:{place}", folder)
+    def fetch(self, remote: str, folder: Path) -> None:
+        self("sync", f"store:{remote}", folder)
 
-    def upload(self, file: Path, place: str) -> None:
-        self("copyto", "--s3-upload-cutoff=5M", "--s3-upload-concurrency=1", file, f"store:{place}")
+    def upload(self, file: Path, remote: str) -> None:
+        self("copyto", "--s3-upload-cutoff=5M", "--s3-upload-concurrency=1", file, f"store:{remote}")
 
 
 class S3cmd(S3ClientProgram):
@@ -135,15 +135,15 @@ class S3cmd(S3ClientProgram):
         trust = [f"--ca-certs={self.server.authority}"] if self.server.authority else []
         return [_of_debian("s3cmd"), *trust]
 
-    def send(self, folder: Path, place: str) -> None:
-        self("sync", "--delete-removed", f"{folder}/", f"s3://{place}/")
+    def send(self, folder: Path, remote: str) -> None:
+        self("sync", "--delete-removed", f"{folder}/", f"s3://{remote}/")
 
-    def fetch(self, place: str, folder: Path) -> None:
+    def fetch(self, remote: str, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
-        self("sync", f"s3://{place}/", f"{folder}/")
+        self("sync", f"s3://{remote}/", f"{folder}/")
 
-    def upload(self, file: Path, place: str) -> None:
-        self("put", "--multipart-chunk-size-mb=5", file, f"s3://{place}")
+    def upload(self, file: Path, remote: str) -> None:
+        self("put", "--multipart-chunk-size-mb=5", file, f"s3://{remote}")
 
 
 class Restic(S3ClientProgram):
@@ -154,21 +154,21 @@ class Restic(S3ClientProgram):
         trust = ["--cacert", self.server.authority] if self.server.authority else []
         return [_of_debian("restic"), "--no-cache", *trust]
 
-    def at(self, place: str) -> str:
-        return f"--repo=s3:{self.server.endpoint}/{place}"
+    def at(self, remote: str) -> str:
+        return f"--repo=s3:{self.server.endpoint}/{remote}"
 
 
 class S3ClientScript(S3ClientProgram):
     """A library, used by a program in `scripts/`."""
 
-    def send(self, folder: Path, place: str) -> None:
-        self("send", folder, place)
+    def send(self, folder: Path, remote: str) -> None:
+        self("send", folder, remote)
 
-    def fetch(self, place: str, folder: Path) -> None:
-        self("fetch", place, folder)
+    def fetch(self, remote: str, folder: Path) -> None:
+        self("fetch", remote, folder)
 
-    def upload(self, file: Path, place: str) -> None:
-        self("upload", file, place)
+    def upload(self, file: Path, remote: str) -> None:
+        self("upload", file, remote)
 
     def trust(self, variable: str) -> None:
         if self.server.authority:

@@ -147,8 +147,8 @@ async def test_plan_keeps_enough_machines_for_the_policies(fake, four):
 
 
 async def test_plan_lists_backups_that_lose_their_node(fake, four):
-    def to(place, node):
-        return m.BackupScheduleView(place, "24h", "UTC", 0, 1.0, NodeId(node), 2.0, "")
+    def to(repository, node):
+        return m.BackupScheduleView(repository, "24h", "UTC", 0, 1.0, NodeId(node), 2.0, "")
 
     fake.backup_schedules = (to("/mnt/a", 4), to("/mnt/b", 1), to("s3://c", 0))
     assert (await four.plan_node("remove", 4)).backups == ("/mnt/a",)

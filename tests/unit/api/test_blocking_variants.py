@@ -283,7 +283,7 @@ def test_samples_forward_timeout(heard, monkeypatch):
 
 def test_static_and_runtime_exports_agree():
     source = ast.parse(Path(blockstore.__file__).read_text())
-    places = {
+    modules = {
         alias.name: item.module
         for item in ast.walk(source)
         if isinstance(item, ast.ImportFrom)
@@ -294,4 +294,4 @@ def test_static_and_runtime_exports_agree():
         if inspect.ismodule(result):
             assert result.__name__ == f"blockstore.{name}"
         else:
-            assert result is getattr(importlib.import_module(places[name]), name)
+            assert result is getattr(importlib.import_module(modules[name]), name)

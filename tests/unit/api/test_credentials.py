@@ -72,9 +72,9 @@ async def test_existing_file_is_not_overwritten(own, tmp_path):
     path.write_text("mine")
     dangling.symlink_to(tmp_path / "nowhere")
     async with opened_store(credentials=own) as (_, store):
-        for place in (path, dangling):
-            with pytest.raises(AlreadyExists, match=place.name):
-                await store.create_credential("alice", "read", place)
+        for target in (path, dangling):
+            with pytest.raises(AlreadyExists, match=target.name):
+                await store.create_credential("alice", "read", target)
         assert await store.credentials() == []
     assert path.read_text() == "mine"
 

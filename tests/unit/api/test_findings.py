@@ -89,20 +89,20 @@ def test_free_space_thresholds(free: int, verdict: str) -> None:
 
 
 def test_every_disk_is_checked() -> None:
-    places = [
+    locations = [
         DiskDirectoryInfo("/a", 90 * GiB, 100 * GiB),
         DiskDirectoryInfo("/b", error="it is not mounted"),
         DiskDirectoryInfo("/c", 90 * GiB, 100 * GiB, can_write_directly=False),
         DiskDirectoryInfo("/d", 0, 100 * GiB, can_write_directly=False),
     ]
-    result = list(check_disks(places))
+    result = list(check_disks(locations))
     assert [(entry.check, entry.verdict) for entry in result] == [
         ("free-space", "ok"), ("disk", "problem"), ("free-space", "ok"), ("free-space", "problem"),
         ("direct-writes", "advice"),
     ]  # fmt: skip
     assert "/b: it is not mounted" in result[1].what
     assert "/c, /d" in result[4].what
-    assert [entry.check for entry in check_disks(places[:1])] == ["free-space", "direct-writes"]
+    assert [entry.check for entry in check_disks(locations[:1])] == ["free-space", "direct-writes"]
     assert list(check_disks([])) == []
 
 

@@ -22,12 +22,12 @@ from blockstore.errors import InvalidRequest
 def test_embedded_store_is_refused_under_monkey_patching(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: str, ask: str, patched: set[str]
 ) -> None:
-    place = tmp_path / "store"
+    store_path = tmp_path / "store"
     with monkeypatch.context() as imported:
         imported.setitem(sys.modules, module, SimpleNamespace(**{ask: patched.__contains__}))  # type: ignore[misc]
         library = module.partition(".")[0]
         with pytest.raises(InvalidRequest, match=rf"{library} .*blockstore\.connect"):
-            blockstore.open(place)
-        assert not place.exists()
+            blockstore.open(store_path)
+        assert not store_path.exists()
         imported.setitem(sys.modules, module, SimpleNamespace(**{ask: lambda name: False}))
-        blockstore.open(place).close()
+        blockstore.open(store_path).close()

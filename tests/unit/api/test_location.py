@@ -110,17 +110,17 @@ def test_a_misspelled_variable_is_named(environment: dict[str, str]) -> None:
 
 
 def test_store_is_created_only_in_empty_directory(tmp_path: Path) -> None:
-    place = [tmp_path / "new"]
-    find_directories(place, create=True)
+    paths = [tmp_path / "new"]
+    find_directories(paths, create=True)
     with pytest.raises(NotAStore, match="not exist"):
-        find_directories(place, create=False)
+        find_directories(paths, create=False)
     (tmp_path / "new" / "lost+found").mkdir(parents=True)  # the root of a new file system
-    find_directories(place, create=True)
+    find_directories(paths, create=True)
     with pytest.raises(NotAStore, match="no store files"):
-        find_directories(place, create=False)
+        find_directories(paths, create=False)
     (tmp_path / "new" / "thesis.tex").touch()
     with pytest.raises(NotAStore, match=r"thesis\.tex"):
-        find_directories(place, create=True)
+        find_directories(paths, create=True)
     with pytest.raises(NotAStore, match="not a directory"):
         find_directories([tmp_path / "new" / "thesis.tex"], create=True)
 

@@ -36,8 +36,8 @@ def replace_after(fake, bucket, monkeypatch):
                 if left[0] == -1:
                     volume = fake.volumes[bucket.name]
                     chunks = {extent.chunk for extent in volume.keys[b"x"][-1].extents}
-                    for place in [place for place in fake.fragments if place[1] in chunks]:
-                        del fake.fragments[place]
+                    for fragment in [fragment for fragment in fake.fragments if fragment[1] in chunks]:
+                        del fake.fragments[fragment]
                     volume.sequence += 1
                     volume.keys[b"x"].append(version_of(new, volume.sequence, volume.keys[b"x"][-1].meta))
             return answer(message, payload)

@@ -11,8 +11,10 @@ SEED = 3
 def images_after(numbers: list[int]) -> list[bytes]:
     images = [bytearray(2 * SPAN_BYTES) for _ in POLICIES]
     for number in numbers:
-        place = range_of(number)
-        images[place.device][place.offset : place.offset + place.length] = value_of(SEED, number)
+        byte_range = range_of(number)
+        images[byte_range.device][byte_range.offset : byte_range.offset + byte_range.length] = value_of(
+            SEED, number
+        )
     return [bytes(image) for image in images]
 
 

@@ -133,9 +133,9 @@ async def test_repair_combines_intact_parts_of_damaged_sources(
     async with repair_cluster(8, k, m) as cluster:
         extents, chunk, length = await cluster.write_sealed()
         disks = cluster.placements[chunk].disks
-        for place, disk in enumerate(disks):
+        for index, disk in enumerate(disks):
             for name in cluster.disks[disk].names("fragments"):
-                cluster.disks[disk].flip(f"fragments/{name}", DATA_START + place * 32 * KiB + 17)
+                cluster.disks[disk].flip(f"fragments/{name}", DATA_START + index * 32 * KiB + 17)
         sources = (0, *disks[1:])
         assert isinstance(await cluster.repair(cluster.request(chunk, length, 0, 8, sources)), Ok)
         assert cluster.shells[8].stats().n_damaged == 0
@@ -150,9 +150,9 @@ async def test_repair_uses_damaged_sources_if_one_is_offline(
     async with repair_cluster(8, k, m) as cluster:
         extents, chunk, length = await cluster.write_sealed()
         disks = cluster.placements[chunk].disks
-        for place, disk in enumerate(disks[1:3]):
+        for index, disk in enumerate(disks[1:3]):
             for name in cluster.disks[disk].names("fragments"):
-                cluster.disks[disk].flip(f"fragments/{name}", DATA_START + place * 32 * KiB + 17)
+                cluster.disks[disk].flip(f"fragments/{name}", DATA_START + index * 32 * KiB + 17)
         cluster.cut_off = {int(disks[-1])}  # the last to be asked
         assert isinstance(await cluster.repair(cluster.request(chunk, length, 0, 8, (0, *disks[1:]))), Ok)
         cluster.cut_off = set(disks) - set(disks[3 : 2 + k])  # The read now needs the rebuilt fragment.

@@ -14,7 +14,7 @@ from blockstore_cli.address import (
 
 
 @pytest.mark.parametrize(
-    ("text", "place"),
+    ("text", "address"),
     [
         ("photos", ObjectAddress("photos")),
         ("photos:", ObjectAddress("photos")),
@@ -27,8 +27,8 @@ from blockstore_cli.address import (
         ),  # only the first colon counts: names hold any text
     ],
 )
-def test_address_parses_into_bucket_snapshot_and_name(text: str, place: ObjectAddress) -> None:
-    assert parse_object_address(text) == place
+def test_address_parses_into_bucket_snapshot_and_name(text: str, address: ObjectAddress) -> None:
+    assert parse_object_address(text) == address
 
 
 @pytest.mark.parametrize("text", ["", ":name", "@snapshot:name", "photos@:name"])

@@ -157,7 +157,7 @@ def sparse_file(path: Path, size: int, *data: tuple[int, bytes]) -> None:
 
 @pytest.mark.parametrize("offset", [0, 5, 64 * KiB, 100_001])
 @pytest.mark.parametrize(
-    ("size", "places"),
+    ("size", "data_offsets"),
     [
         (300 * KiB, []),  # a hole, and nothing else
         (300 * KiB, [0]),  # ends in a hole
@@ -168,11 +168,16 @@ def sparse_file(path: Path, size: int, *data: tuple[int, bytes]) -> None:
 )
 @pytest.mark.parametrize("buffering", [4 * KiB, 128 * KiB])  # depends on the file system and on Python
 def test_holes_of_a_file_become_zeros_where_they_belong(
-    buffering: int, size: int, places: list[int], offset: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    buffering: int,
+    size: int,
+    data_offsets: list[int],
+    offset: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(stable_file, "TICK_NS", -1)
     monkeypatch.setattr(stable_file, "COARSE_TICK_NS", -1)
-    sparse_file(tmp_path / "in", size, *((at, b"data") for at in places))
+    sparse_file(tmp_path / "in", size, *((at, b"data") for at in data_offsets))
     content = (tmp_path / "in").read_bytes()
     image = bytearray(b"former" * 100 * KiB)
     expected = image[:offset] + content + image[offset + size :]
@@ -190,7 +195,7 @@ def test_holes_of_a_file_become_zeros_where_they_belong(
     with (tmp_path / "in").open("rb", buffering) as file:
         assert copy_data(file, write, write_zeroes, offset, 32 * KiB) == size
     assert image == expected
-    assert sum(written) <= 64 * KiB * len(places), "holes are not read"
+    assert sum(written) <= 64 * KiB * len(data_offsets), "holes are not read"
 
 
 @pytest.mark.parametrize("reason", [errno.EINVAL, errno.ENOTSUP])

@@ -73,16 +73,16 @@ def _root(k: int, disks: tuple[int, ...]) -> bytes:
         (2, (1, 0, 3), "disk 3"),
     ],
 )
-@pytest.mark.parametrize("place", ["checkpoint", "journal"])
+@pytest.mark.parametrize("chunk_kind", ["checkpoint", "journal"])
 def test_data_only_on_missing_disks_raises_objection(
-    place: str, k: int, disks: tuple[int, ...], waits_for: str
+    chunk_kind: str, k: int, disks: tuple[int, ...], waits_for: str
 ) -> None:
     """Only disk 1 is available. A 0 marks a copy that was never written."""
-    if place == "journal" and k > 1:
+    if chunk_kind == "journal" and k > 1:
         return  # it is replicated
     source = cluster("photos")
     record = record_of(source, "photos")
-    if place == "journal":
+    if chunk_kind == "journal":
         record = replace(record, journal=(JournalChunk(chunk(1), tuple(map(DiskId, disks)), 70),))
     else:
         record = replace(record, root=_root(k, disks))

@@ -64,9 +64,9 @@ def test_supplied_secret_is_stored_only_encrypted() -> None:
 def test_sealed_secret_is_stable_and_opens_only_in_its_record() -> None:
     sealed = seal_secret(GRANT_KEY, "app", "s3:a", "minioadmin")
     assert sealed.hex() == "d58d68a4abbce36da9ce201b5d66dfea1ae0c9b73767bfdf98ca"
-    for place in ((bytes(32), "app", "s3:a"), (GRANT_KEY, "other", "s3:a"), (GRANT_KEY, "app", "s3:b")):
+    for context in ((bytes(32), "app", "s3:a"), (GRANT_KEY, "other", "s3:a"), (GRANT_KEY, "app", "s3:b")):
         with pytest.raises(Corrupt):
-            unseal_secret(*place, sealed)
+            unseal_secret(*context, sealed)
 
 
 @pytest.mark.parametrize(

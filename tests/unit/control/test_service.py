@@ -253,7 +253,7 @@ async def test_placement_follows_zone_changes(autojump_clock: MockClock) -> None
     async with sim_cluster(4) as cluster:
         control = cluster.machines[1].running
 
-        async def place(*zones: str) -> None:
+        async def assign_zones(*zones: str) -> None:
             for node, zone in enumerate(zones, 1):
                 await cluster.ask(1, ChangeZone(NodeId(node), (zone,), cluster.request()))
 
@@ -265,12 +265,12 @@ async def test_placement_follows_zone_changes(autojump_clock: MockClock) -> None
             zones = [{node.zone for disk in group if (node := nodes[disk])} for group in policy.groups]
             return all(len(pages) == 2 for pages in zones)
 
-        await place("a", "a", "b", "b")
+        await assign_zones("a", "a", "b", "b")
         await cluster.ask(
             1, CreateVolume("v", "bucket", "replicated(2,domain=zone)", False, cluster.request())
         )
         assert spreads_over_zones()
-        await place("a", "b", "a", "b")
+        await assign_zones("a", "b", "a", "b")
         await cluster.until(spreads_over_zones)
 
 

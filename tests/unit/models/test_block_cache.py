@@ -19,7 +19,7 @@ from blockstore.models.block_cache import (
 PLACEMENTS = {ChunkId(VolumeId(1), 1, number): Placement(1, 0, (DiskId(1),)) for number in range(50)}
 
 
-def place(number: int, length: int = BLOCK_BYTES) -> tuple[Extent, ...]:
+def make_extents(number: int, length: int = BLOCK_BYTES) -> tuple[Extent, ...]:
     return (Extent(ChunkId(VolumeId(1), 1, number % 50), number, length, length, number),)
 
 
@@ -43,32 +43,32 @@ def learn(
 
 def test_cached_locations_are_returned_as_runs() -> None:
     cache = BlockLocationCache()
-    base = place(7, SPAN_BYTES)
+    base = make_extents(7, SPAN_BYTES)
     assert cache.find(part_of(3, 0, 1)) is None
-    learn(cache, 3, base, {1: place(1), 2: ZEROED, 3: ZEROED}, all_of_it=True)
+    learn(cache, 3, base, {1: make_extents(1), 2: ZEROED, 3: ZEROED}, all_of_it=True)
     runs = cache.find(part_of(3, 0, 6))
     assert runs is not None
     assert [(run.length // BLOCK_BYTES, run.start, run.extents) for run in runs] == [
         (1, 0, base),
-        (1, 0, place(1)),
+        (1, 0, make_extents(1)),
         (2, 0, ZEROED),
         (2, 4 * BLOCK_BYTES, base),
     ]
     cut = cache.find(SpanRange(3, BLOCK_BYTES + 5, BLOCK_BYTES + 9, 0))
     assert cut is not None
-    assert [(run.length, run.start, run.extents) for run in cut] == [(4, 5, place(1))]
+    assert [(run.length, run.start, run.extents) for run in cut] == [(4, 5, make_extents(1))]
     learn(cache, 4, base, {}, all_of_it=True)
     assert cache.find(part_of(4, 2, 9)) == [ReadSegment(7 * BLOCK_BYTES, 2 * BLOCK_BYTES, base, PLACEMENTS)]
 
 
 def test_partially_cached_span_misses_on_other_blocks() -> None:
     cache = BlockLocationCache()
-    learn(cache, 3, KeyState.ABSENT, {1: place(1), 2: KeyState.ABSENT}, all_of_it=False)
+    learn(cache, 3, KeyState.ABSENT, {1: make_extents(1), 2: KeyState.ABSENT}, all_of_it=False)
     assert cache.find(part_of(3, 1, 3)) is not None
     assert cache.find(part_of(3, 1, 4)) is None
     assert cache.block_keys(3) is None
     assert [cache.note_miss(3) for _ in range(MISSES_MAX)] == [False] * (MISSES_MAX - 1) + [True]
-    learn(cache, 3, KeyState.ABSENT, {1: place(1)}, all_of_it=True)
+    learn(cache, 3, KeyState.ABSENT, {1: make_extents(1)}, all_of_it=True)
     assert cache.block_keys(3) == [1]
     assert not cache.note_miss(3)
 
@@ -79,8 +79,15 @@ def test_write_during_load_overrides_loaded_state() -> None:
     cache.note_written(3, None, {1: KeyState.LOCATION_UNKNOWN})
     cache.note_written(4, KeyState.LOCATION_UNKNOWN, {})
     cache.note_written(4, None, {2: ZEROED})
-    cache.learn(load, 3, place(7, SPAN_BYTES), {1: place(1), 2: place(2)}, PLACEMENTS, is_complete=True)
-    cache.learn(load, 4, place(8, SPAN_BYTES), {1: place(1)}, PLACEMENTS, is_complete=True)
+    cache.learn(
+        load,
+        3,
+        make_extents(7, SPAN_BYTES),
+        {1: make_extents(1), 2: make_extents(2)},
+        PLACEMENTS,
+        is_complete=True,
+    )
+    cache.learn(load, 4, make_extents(8, SPAN_BYTES), {1: make_extents(1)}, PLACEMENTS, is_complete=True)
     cache.end(load)
     assert cache.find(part_of(3, 1, 2)) is None  # the new location must be fetched from the owner
     assert cache.find(part_of(3, 2, 3)) is not None
@@ -100,7 +107,13 @@ def test_load_started_before_clear_is_discarded() -> None:
 def test_least_recently_used_spans_are_evicted() -> None:
     cache = BlockLocationCache(entries_max=100)
     for span in range(10):
-        learn(cache, span, KeyState.ABSENT, {number: place(number) for number in range(9)}, all_of_it=True)
+        learn(
+            cache,
+            span,
+            KeyState.ABSENT,
+            {number: make_extents(number) for number in range(9)},
+            all_of_it=True,
+        )
     assert cache.n_entries == 100
     assert cache.find(part_of(0, 0, 1)) is not None
     learn(cache, 10, KeyState.ABSENT, {}, all_of_it=True)
@@ -140,7 +153,7 @@ def test_random_history_matches_model() -> None:
             )
             cache.end(load)
         elif chosen < 0.6:
-            new: BlockLocation = KeyState.ABSENT if rng.random() < 0.3 else place(number, SPAN_BYTES)
+            new: BlockLocation = KeyState.ABSENT if rng.random() < 0.3 else make_extents(number, SPAN_BYTES)
             truth[span] = (new, {})
             cache.note_written(
                 span, KeyState.ABSENT if new is KeyState.ABSENT else KeyState.LOCATION_UNKNOWN, {}
@@ -149,7 +162,7 @@ def test_random_history_matches_model() -> None:
             cache.clear()
         else:
             block = rng.randrange(n_blocks)
-            state: BlockLocation = rng.choice((ZEROED, place(number), KeyState.ABSENT))
+            state: BlockLocation = rng.choice((ZEROED, make_extents(number), KeyState.ABSENT))
             truth[span] = (base, {**blocks, block: state})
             cache.note_written(
                 span,

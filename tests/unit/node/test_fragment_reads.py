@@ -119,8 +119,8 @@ def test_locate_returns_the_slot_path(filled: DiskHarness) -> None:
     filled.shell.reads.locate(chunk(), results.append)
     filled.shell.reads.locate(chunk(9), results.append)
     filled.disk.settle()
-    place = next(item for item in results if isinstance(item, FragmentLocation))
-    assert PurePath(place.path).name == PurePath(file_of(filled, chunk())).name == f"{place.slot:08d}"
+    location = next(item for item in results if isinstance(item, FragmentLocation))
+    assert PurePath(location.path).name == PurePath(file_of(filled, chunk())).name == f"{location.slot:08d}"
     assert any(isinstance(item, NotFound) for item in results)
 
 

@@ -133,5 +133,5 @@ def test_unreadable_slot_is_freed_after_all_confirm(node: FragmentServerHarness)
 
 def test_client_can_locate_a_fragment(node: FragmentServerHarness) -> None:
     node.append(ONE, DATA)
-    (place,) = node.ask(LocateFragment(ONE, A), role="read").answers
-    assert isinstance(place, FragmentLocation)
+    (location,) = node.ask(LocateFragment(ONE, A), role="read").answers
+    assert isinstance(location, FragmentLocation)

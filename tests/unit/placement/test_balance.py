@@ -20,16 +20,16 @@ from blockstore.placement.topology import TopologyDisk
 from tests.unit.control.cluster_state import ControlStateHarness
 
 
-def place(disk: int, node: int = 0, machine: str = "", zone: str = "", gib: float = 100) -> TopologyDisk:
+def make_disk(disk: int, node: int = 0, machine: str = "", zone: str = "", gib: float = 100) -> TopologyDisk:
     return TopologyDisk(DiskId(disk), NodeId(node or disk), (zone,), round(gib * GiB), machine=machine)
 
 
 def load(disk: int, used_gib: float, gib: float = 100) -> DiskLoad:
-    return DiskLoad(place(disk, gib=gib), round(used_gib * GiB))
+    return DiskLoad(make_disk(disk, gib=gib), round(used_gib * GiB))
 
 
 def by_disk(*loads: DiskLoad) -> dict[DiskId, DiskLoad]:
-    return {entry.place.disk: entry for entry in loads}
+    return {entry.disk_info.disk: entry for entry in loads}
 
 
 def test_small_differences_are_tolerated() -> None:
@@ -51,17 +51,19 @@ def test_target_needs_space() -> None:
 
 
 def test_move_never_narrows_the_spread() -> None:
-    source, others = place(1, machine="a", zone="x"), [place(2, machine="b", zone="y")]
-    assert keeps_spread(source, place(3, machine="c", zone="z"), others)
-    assert keeps_spread(source, place(3, node=1, machine="a", zone="x"), others)
-    assert not keeps_spread(source, place(3, machine="c", zone="y"), others)
-    assert not keeps_spread(place(1, machine="a"), place(3, machine="b"), [place(2, machine="b")])
-    assert not keeps_spread(place(1, machine="a"), place(3, node=2, machine="a"), [place(2, machine="a")])
+    source, others = make_disk(1, machine="a", zone="x"), [make_disk(2, machine="b", zone="y")]
+    assert keeps_spread(source, make_disk(3, machine="c", zone="z"), others)
+    assert keeps_spread(source, make_disk(3, node=1, machine="a", zone="x"), others)
+    assert not keeps_spread(source, make_disk(3, machine="c", zone="y"), others)
+    assert not keeps_spread(make_disk(1, machine="a"), make_disk(3, machine="b"), [make_disk(2, machine="b")])
+    assert not keeps_spread(
+        make_disk(1, machine="a"), make_disk(3, node=2, machine="a"), [make_disk(2, machine="a")]
+    )
 
 
 def test_odd_fragment_may_change_its_machine() -> None:
-    others = [place(2, machine="a"), place(3, machine="b")]
-    assert keeps_spread(place(1, machine="a"), place(4, machine="b"), others)
+    others = [make_disk(2, machine="a"), make_disk(3, machine="b")]
+    assert keeps_spread(make_disk(1, machine="a"), make_disk(4, machine="b"), others)
 
 
 def test_disks_of_one_file_system_are_equally_full() -> None:

@@ -52,8 +52,8 @@ def test_golden_a_table_is_the_same_on_every_machine_and_release(
 
 
 def test_racks_of_one_name_in_two_halls_are_two_zones() -> None:
-    places = [("hall-1", "rack-1"), ("hall-1", "rack-2"), ("hall-2", "rack-1")]
-    disks = [TopologyDisk(DiskId(number), NodeId(number), zone, TiB) for number, zone in enumerate(places, 1)]
+    zones = [("hall-1", "rack-1"), ("hall-1", "rack-2"), ("hall-2", "rack-1")]
+    disks = [TopologyDisk(DiskId(number), NodeId(number), zone, TiB) for number, zone in enumerate(zones, 1)]
     [group] = groups(Topology(disks), Policy.parse("replicated(3,domain=zone)"), 1)
     assert set(group) == {1, 2, 3}
 

@@ -48,14 +48,14 @@ def test_every_decoder_is_fuzzed() -> None:
     unfuzzed = list[str]()
     for package in (ROOT / "blockstore", ROOT / "cli" / "blockstore_cli"):
         for path in sorted(package.rglob("*.py")):
-            place = path.relative_to(package).as_posix()
+            relative_path = path.relative_to(package).as_posix()
             for name in outline(path).functions:
                 if not name.lstrip("_").startswith(_VERBS):
                     continue
-                if {place, f"{place}:{name}"} & _FUZZED_ELSEWHERE.keys():
+                if {relative_path, f"{relative_path}:{name}"} & _FUZZED_ELSEWHERE.keys():
                     continue
                 if (str(path), name) not in called:
-                    unfuzzed.append(f"{place}:{name}")
+                    unfuzzed.append(f"{relative_path}:{name}")
     assert_no_offenders(unfuzzed, "give each a Decoder in tests/support/fuzz, or say here why it needs none")
 
 

@@ -110,7 +110,7 @@ class Bench:
         if self.shell.load_missing(BlocksMissing(ranges), self.held[name], on_there):
             on_there(None)
 
-    def place_of(self, block: int) -> object:
+    def extents_of(self, block: int) -> object:
         """Return the extents of a block."""
         return self.run.extents_of(block, block + 1)[0]
 
@@ -201,7 +201,7 @@ async def test_unavailable_block_fails_only_its_own_request() -> None:
     async with running() as bench:
         bench.prefetch("first", 0)
         await bench.nodes.asked.wait()
-        bench.nodes.error, bench.nodes.failing_extents = Unavailable("nobody has it"), bench.place_of(3)
+        bench.nodes.error, bench.nodes.failing_extents = Unavailable("nobody has it"), bench.extents_of(3)
         for name, block in (("sound", 1), ("hurt", 3), ("last", 2)):
             bench.prefetch(name, block)
         bench.nodes.answers.set()

@@ -66,28 +66,28 @@ def test_load_spreads() -> None:
 
 
 def test_failed_disk_is_avoided_temporarily_unless_needed() -> None:
-    places = ChunkAllocator(VolumeId(1), 3, random.Random(1))
+    allocator = ChunkAllocator(VolumeId(1), 3, random.Random(1))
     live = disks(1, 2, 3, 4)
-    places.avoid(DiskId(1), 0.0)
+    allocator.avoid(DiskId(1), 0.0)
     for _ in range(10):
-        assert places.choose(POLICY, GROUPS, live, (), 1.0).disks == GROUPS[1]
-    chosen = {places.choose(POLICY, GROUPS, live, (), AVOID_SECONDS + 1.0).disks for _ in range(50)}
+        assert allocator.choose(POLICY, GROUPS, live, (), 1.0).disks == GROUPS[1]
+    chosen = {allocator.choose(POLICY, GROUPS, live, (), AVOID_SECONDS + 1.0).disks for _ in range(50)}
     assert chosen == set(GROUPS[:2])
-    places.avoid(DiskId(2), 0.0)
-    assert places.choose(POLICY, GROUPS[:1], live, (), 1.0).disks == GROUPS[0], "one is not enough"
+    allocator.avoid(DiskId(2), 0.0)
+    assert allocator.choose(POLICY, GROUPS[:1], live, (), 1.0).disks == GROUPS[0], "one is not enough"
 
 
 def test_disks_avoided_by_one_client_remain_available_to_others() -> None:
-    places = ChunkAllocator(VolumeId(1), 3, random.Random(1))
+    allocator = ChunkAllocator(VolumeId(1), 3, random.Random(1))
     live = disks(1, 2, 3, 4)
     for _ in range(10):
-        assert places.choose(POLICY, GROUPS, live, (), 0.0, disks(1)).disks == GROUPS[1]
-    assert {places.choose(POLICY, GROUPS, live, (), 0.0).disks for _ in range(50)} == set(GROUPS[:2])
+        assert allocator.choose(POLICY, GROUPS, live, (), 0.0, disks(1)).disks == GROUPS[1]
+    assert {allocator.choose(POLICY, GROUPS, live, (), 0.0).disks for _ in range(50)} == set(GROUPS[:2])
 
 
 def test_chunk_ids_count_up_under_the_epoch() -> None:
-    places = ChunkAllocator(VolumeId(1), 3, random.Random(1))
-    assert [places.next_chunk() for _ in range(2)] == [(1, 3, 1), (1, 3, 2)]
+    allocator = ChunkAllocator(VolumeId(1), 3, random.Random(1))
+    assert [allocator.next_chunk() for _ in range(2)] == [(1, 3, 1), (1, 3, 2)]
 
 
 def test_free_space_requires_a_write_set() -> None:

@@ -14,7 +14,7 @@ from tests.unit.volume.test_repair import chunk, table
 VOLUME, BASE = VolumeId(1), VolumeId(2)
 
 
-def place(*disks: int) -> Placement:
+def make_placement(*disks: int) -> Placement:
     return Placement(1, len(disks) - 1, tuple(map(DiskId, disks)))
 
 
@@ -79,7 +79,7 @@ def test_new_chunk_table_invalidates_cached_result() -> None:
 
 def test_clone_reports_chunks_of_deleted_parent() -> None:
     chunks = table(c1=(1, 2, 3))
-    chunks.foreign[ChunkId(BASE, 1, 1)] = place(2, 3)
+    chunks.foreign[ChunkId(BASE, 1, 1)] = make_placement(2, 3)
     assert report_tolerance(FaultToleranceCache(), ChunkHealth(chunks, frozenset())).nodes == 2, (
         "the parent's owner reports it"
     )
@@ -87,7 +87,7 @@ def test_clone_reports_chunks_of_deleted_parent() -> None:
         report_tolerance(FaultToleranceCache(), ChunkHealth(chunks, frozenset(), frozenset({BASE}))).nodes
         == 1
     )
-    runs = frozenset({place(4)})
+    runs = frozenset({make_placement(4)})
     tolerance = report_tolerance(
         FaultToleranceCache(), ChunkHealth(chunks, frozenset(), frozenset({BASE}), runs)
     )
@@ -103,7 +103,7 @@ def test_cached_result_matches_fresh_computation() -> None:
         match rng.randrange(6):
             case 0 | 1:
                 entry = ChunkEntry(
-                    place(*rng.sample(range(1, 6), rng.randint(1, 3))), 100, DATA, SessionId(1)
+                    make_placement(*rng.sample(range(1, 6), rng.randint(1, 3))), 100, DATA, SessionId(1)
                 )
                 chunks.open_chunk(chunk(number), entry)
             case 2:
@@ -113,7 +113,7 @@ def test_cached_result_matches_fresh_computation() -> None:
             case 4:
                 chunks.drop(chunk_id)
             case _:
-                chunks.foreign[foreign] = place(*rng.sample(range(1, 6), 2))
+                chunks.foreign[foreign] = make_placement(*rng.sample(range(1, 6), 2))
                 chunks.set_fragment_disk(foreign, 0, DiskId(rng.randint(1, 5)))
         chunks.set_faulty(chunk_id, 0, is_faulty=rng.random() < 0.2)
         doubtful = frozenset({DiskId(1)}) if rng.random() < 0.2 else frozenset[DiskId]()

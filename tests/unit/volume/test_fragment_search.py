@@ -50,17 +50,17 @@ def nodes() -> Nodes:
     return Nodes()
 
 
-def place(*disks: int) -> Placement:
+def make_placement(*disks: int) -> Placement:
     return Placement(1, len(disks) - 1, tuple(map(DiskId, disks)))
 
 
 async def test_moved_fragments_are_located_and_missing_ones_unchanged(
     nodes: Nodes, autojump_clock: trio.testing.MockClock
 ) -> None:
-    placements = {A: place(1, 2), B: place(2, 3)}
+    placements = {A: make_placement(1, 2), B: make_placement(2, 3)}
     nodes.has = {1: [(A, 0)], 4: [(A, 1), (B, 1)]}
-    assert await locate_chunks(nodes.world, placements) == {A: place(1, 4), B: place(2, 4)}
-    assert placements == {A: place(1, 2), B: place(2, 3)}
+    assert await locate_chunks(nodes.world, placements) == {A: make_placement(1, 4), B: make_placement(2, 4)}
+    assert placements == {A: make_placement(1, 2), B: make_placement(2, 3)}
     nodes.control.live.discard(NodeId(4))
     assert await locate_chunks(nodes.world, placements) == placements
 
@@ -82,9 +82,9 @@ async def test_takeover_loads_a_checkpoint_whose_chunks_have_moved(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
     """A parent moved the manifest and a run of its clone while the clone had no owner."""
-    run = RunInfo((), {B: place(2)}, size=10, sequence=1, n_keys=1, index_at=0)
+    run = RunInfo((), {B: make_placement(2)}, size=10, sequence=1, n_keys=1, index_at=0)
     manifest = encode_manifest(A.volume, CheckpointManifest(1, A, 0, (run,), (), (), ()))
-    root = CheckpointRoot(1, 1, len(manifest), (), {A: place(1)}, A, 0, A.volume)
+    root = CheckpointRoot(1, 1, len(manifest), (), {A: make_placement(1)}, A, 0, A.volume)
     nodes.has = {3: [(A, 0)], 4: [(B, 0)]}
 
     def check_readable(target: CheckpointRoot | RunInfo) -> None:
@@ -103,5 +103,5 @@ async def test_takeover_loads_a_checkpoint_whose_chunks_have_moved(
     monkeypatch.setattr(takeover_driver, "_read_tail", read_manifest)
     monkeypatch.setattr(takeover_driver, "load_run", load_run)
     loaded_root, [loaded_run] = await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
-    assert loaded_root.placements == {A: place(3)}
-    assert loaded_run.placements == {B: place(4)}
+    assert loaded_root.placements == {A: make_placement(3)}
+    assert loaded_run.placements == {B: make_placement(4)}

@@ -68,12 +68,12 @@ def test_a_join_that_is_refused_changes_nothing(size, sources, more, error) -> N
 
 def spread(n_extents: int, in_a_chunk: int) -> Keys:
     """Create key `a` with `n_extents` extents of 4 MiB in a parent's chunks."""
-    keys, place = Keys(), Placement(4, 2, tuple(map(DiskId, range(300, 306))))
+    keys, placement = Keys(), Placement(4, 2, tuple(map(DiskId, range(300, 306))))
     extents = tuple(
         Extent(ChunkId(VolumeId(6), 300, 1_000 + index // in_a_chunk), 4 * MiB, 4 * MiB, MiB, 0xFFFFFFFF)
         for index in range(n_extents)
     )
-    keys.state.chunks.foreign = {extent.chunk: place for extent in extents}
+    keys.state.chunks.foreign = {extent.chunk: placement for extent in extents}
     keys.state.map.put(b"a", StoredVersion(2, b"", n_extents * 4 * MiB, 0, extents), 0)
     return keys
 

@@ -51,13 +51,13 @@ class Disks:
                 return
             assert isinstance(message, AppendFragment)
             if outcome is None:
-                place = disk, message.chunk
-                assert self.lengths.get(place, 0) == message.offset
+                fragment = disk, message.chunk
+                assert self.lengths.get(fragment, 0) == message.offset
                 if message.create is not None:
                     self.capacities[message.chunk] = message.create.capacity
-                self.lengths[place] = message.offset + sum(map(len, payload))
+                self.lengths[fragment] = message.offset + sum(map(len, payload))
                 outcome = RpcResponse(
-                    FragmentAppended(self.lengths[place]), Payload(memoryview(b""), lambda: None)
+                    FragmentAppended(self.lengths[fragment]), Payload(memoryview(b""), lambda: None)
                 )
             trio.lowlevel.current_trio_token().run_sync_soon(then, outcome)
 

@@ -87,7 +87,7 @@ def scan_and_explain(chunks: ChunkTable) -> object:
 
 def plan_rebalance(chunks: ChunkTable) -> object:
     disks = {DiskId(n): TopologyDisk(DiskId(n), NodeId(n), (), 1 << 40) for n in range(1, 6)}
-    loads = {disk: DiskLoad(place, 1 << 39 if disk == 1 else 0) for disk, place in disks.items()}
+    loads = {disk: DiskLoad(disk_info, 1 << 39 if disk == 1 else 0) for disk, disk_info in disks.items()}
     assert RebalanceRound(chunks, disks, loads, (), random.Random(1)).is_possible
     return None
 

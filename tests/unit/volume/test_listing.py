@@ -84,14 +84,14 @@ def test_a_listing_of_one_page_retains_nothing(bench: Bench) -> None:
 
 def test_listing_includes_locations_on_request(bench: Bench) -> None:
     bench.put(b"a", 0)
-    without, with_places = (
+    without, with_extents = (
         list_keys(ListKeys(with_extents=include), bench.state, 0.0) for include in (False, True)
     )
     assert without.placements == {}
     assert not any(entry.extents for entry in without.entries)
-    assert [sum(extent.length for extent in entry.extents) for entry in with_places.entries] == [
+    assert [sum(extent.length for extent in entry.extents) for entry in with_extents.entries] == [
         entry.size for entry in without.entries
     ]
-    assert set(with_places.placements) == {
-        extent.chunk for entry in with_places.entries for extent in entry.extents
+    assert set(with_extents.placements) == {
+        extent.chunk for entry in with_extents.entries for extent in entry.extents
     }

@@ -48,8 +48,8 @@ class Bench:
     def __init__(self) -> None:
         self.state = VolumeState(VOLUME, VersionedMap(0))
         self.journal = Journal(SessionId(1), 1, {})
-        places = ChunkAllocator(VOLUME, 1, random.Random(1))
-        self.owner = OwnerCore(self.state, self.journal, places, 1, 0.0, lambda chunk, offset, value: None)
+        allocator = ChunkAllocator(VOLUME, 1, random.Random(1))
+        self.owner = OwnerCore(self.state, self.journal, allocator, 1, 0.0, lambda chunk, offset, value: None)
         self.journal.start_chunk(ChunkId(VOLUME, 1, 1), PLACEMENT, 100_000)
         self.results: list[Result | BlockStoreError] = []
         self.now = 0.0

@@ -24,8 +24,8 @@ from tests.unit.volume.test_repair import VOLUME, chunk, table
 class Nodes:
     """Fake nodes: disk n is at address n, and silent disks do not respond."""
 
-    def __init__(self, **places: tuple[int, ...]) -> None:
-        self.table = table(**places)
+    def __init__(self, **disks_by_chunk: tuple[int, ...]) -> None:
+        self.table = table(**disks_by_chunk)
         self.repairs = RepairPlanner(VOLUME, self.table)
         self.differing: dict[ChunkId, tuple[int, ...]] = {}
         self.silent = set[int]()

@@ -46,8 +46,8 @@ class Cluster:
         counts = Counter(disk for disks in self.placements() for disk in disks)
         used = {disk: counts[disk] * FRAGMENT_BYTES for disk in self.disks}
         return {
-            disk: DiskLoad(place, used[disk], is_full=place.capacity - used[disk] < 80 * MiB)
-            for disk, place in self.disks.items()
+            disk: DiskLoad(disk_info, used[disk], is_full=disk_info.capacity - used[disk] < 80 * MiB)
+            for disk, disk_info in self.disks.items()
         }
 
     def spread(self, *disks: int) -> float:

@@ -19,10 +19,10 @@ def chunk(number: int, epoch: int = 1) -> ChunkId:
     return ChunkId(VOLUME, epoch, number)
 
 
-def table(**places: tuple[int, ...]) -> ChunkTable:
+def table(**disks_by_chunk: tuple[int, ...]) -> ChunkTable:
     """Build a table from disk tuples: `c1` is sealed, `o1` is open and `j1` is an open journal."""
     chunks = ChunkTable()
-    for name, disks in places.items():
+    for name, disks in disks_by_chunk.items():
         entry = ChunkEntry(
             Placement(1, len(disks) - 1, tuple(map(DiskId, disks))),
             64 * KiB,

@@ -64,9 +64,9 @@ class SampleJournal:
                 batch = build_batch(sequence + 1, entries)
                 at = len(content)
                 content += encode_header(batch, chunk, at, SESSION) + batch.body
-                places = [at + offset for offset in batch.value_offsets]
+                offsets = [at + offset for offset in batch.value_offsets]
                 records = [record for record, _ in entries]
-                self.batches.append((chunk, len(content), list(zip(records, places, strict=True))))
+                self.batches.append((chunk, len(content), list(zip(records, offsets, strict=True))))
                 sequence += len(entries)
             self.chunks[chunk] = content
 

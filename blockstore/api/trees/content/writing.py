@@ -110,7 +110,7 @@ class FileWriteCache:
 
 async def write_runs(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     runs: Iterable[tuple[int, bytes | bytearray]],
     now: int,
     timeout: TimeLimit,
@@ -129,7 +129,7 @@ async def write_runs(
     is_done = False
     try:
         while pending:
-            if not await run_unless_conflict(_write_some(session, place, pending, now, timeout, cache)):
+            if not await run_unless_conflict(_write_some(session, file, pending, now, timeout, cache)):
                 return False
         is_done = True
     finally:
@@ -141,7 +141,7 @@ async def write_runs(
 
 async def append(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     data: bytes,
     now: int,
     timeout: TimeLimit,
@@ -152,14 +152,14 @@ async def append(
     Return the new size, or None after a conflict.
     """
     cache.is_alone = True
-    size = (await _load_state(session, place, {}, timeout, cache)).inode.size
-    check_size(size + len(data), place.path)
-    return size + len(data) if await write_runs(session, place, [(size, data)], now, timeout, cache) else None
+    size = (await _load_state(session, file, {}, timeout, cache)).inode.size
+    check_size(size + len(data), file.path)
+    return size + len(data) if await write_runs(session, file, [(size, data)], now, timeout, cache) else None
 
 
 async def _write_some(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     pending: dict[int, list[SpanWrite]],
     now: int,
     timeout: TimeLimit,
@@ -167,18 +167,18 @@ async def _write_some(
 ) -> None:
     """Commit one batch. If the quota refuses a batch that starts inside the file, repeat it in place."""
     try:
-        await _write_batch(session, place, pending, now, timeout, cache)
+        await _write_batch(session, file, pending, now, timeout, cache)
     except QuotaExceeded:
         span, parts = next(iter(pending.items()))
         start = span * SPAN_BYTES + min(at for at, _ in parts)
-        if place.in_place or cache.home is None or start >= cache.home.inode.size:
+        if file.in_place or cache.home is None or start >= cache.home.inode.size:
             raise
-        await _write_batch(session, place._replace(in_place=True), pending, now, timeout, cache)
+        await _write_batch(session, file._replace(in_place=True), pending, now, timeout, cache)
 
 
 async def _write_batch(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     pending: dict[int, list[SpanWrite]],
     now: int,
     timeout: TimeLimit,
@@ -186,14 +186,14 @@ async def _write_batch(
 ) -> None:
     """Commit as many pending spans as fit in one change, and remove them from `pending`."""
     batch = {span: pending[span] for span in list(pending)[:SPANS_PLANNED_MAX]}
-    home = await _load_state(session, place, batch, timeout, cache)
-    may_have_blocks = place.may_have_blocks or home.inode.has_blocks
+    home = await _load_state(session, file, batch, timeout, cache)
+    may_have_blocks = file.may_have_blocks or home.inode.has_blocks
     plans = [
         tree_blocks.plan_span(home.inode, span, parts, cache.heads[span], may_have_blocks=may_have_blocks)
         for span, parts in batch.items()
     ]
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
-    if place.in_place:
+    if file.in_place:
         plans = await plan_in_place(session, home, plans, timeout, may_have_blocks=may_have_blocks)
     previous: dict[SpanSlice, bytes] = {}
     to_read: list[SpanSlice] = []
@@ -207,7 +207,7 @@ async def _write_batch(
     if to_read:
         previous |= await read_previous(session, home, cache.heads, to_read, timeout)
     written = tree_blocks.write(home, plans, previous, now, is_exclusive=cache.is_alone)
-    written.change.bounds += place.guards
+    written.change.bounds += file.guards
     cache.note(await commit(session, written.change, timeout), written, plans)
     for plan in plans:
         del pending[plan.span]
@@ -215,7 +215,7 @@ async def _write_batch(
 
 async def _load_state(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     spans: Mapping[int, Sequence[SpanWrite]],
     timeout: TimeLimit,
     cache: FileWriteCache,
@@ -224,9 +224,9 @@ async def _load_state(
 
     Raises `OSError` with `ESTALE` if the file is not at its expected location.
     """
-    if cache.home is not None and cache.home.key != place.home:
+    if cache.home is not None and cache.home.key != file.home:
         cache.forget()
-    number = place.ino  # The data number usually equals the inode number.
+    number = file.ino  # The data number usually equals the inode number.
     while True:
         home = cache.home
         if home is not None:
@@ -236,12 +236,12 @@ async def _load_state(
         missing = [span for span in spans if span not in cache.heads]
         if home is not None and not missing:
             return home
-        keys = [span_key(number, span) for span in missing] + [place.home] * (home is None)
+        keys = [span_key(number, span) for span in missing] + [file.home] * (home is None)
         results = await session.look_up_many(
             keys, [(0, 0)] * len(keys), 0, timeout, len(keys), want_meta=True
         )
         if home is None:
-            cache.home = decode_home(place, results.pop())
+            cache.home = decode_home(file, results.pop())
             if cache.home.inode.data != number:
                 continue
         for span, result in zip(missing, results, strict=True):
@@ -257,12 +257,12 @@ def _assume_heads(inode: Inode, spans: Mapping[int, Sequence[SpanWrite]], cache:
                 cache.heads.setdefault(span, SpanHead(ANY))
 
 
-def decode_home(place: OpenFileLocation, looked: FetchedVersion | None) -> InodeLocation:
+def decode_home(file: OpenFileLocation, looked: FetchedVersion | None) -> InodeLocation:
     """Decode the lookup result for a home key. Raise `ESTALE` if the key does not hold the open file."""
-    inode = None if looked is None else decode_inode(looked.meta, place.path)
-    if looked is None or inode is None or not is_stored_at(inode, place.ino, place.home):
-        refuse(errno.ESTALE, place.path)
-    return InodeLocation(place.home, inode, looked.sequence)
+    inode = None if looked is None else decode_inode(looked.meta, file.path)
+    if looked is None or inode is None or not is_stored_at(inode, file.ino, file.home):
+        refuse(errno.ESTALE, file.path)
+    return InodeLocation(file.home, inode, looked.sequence)
 
 
 def decode_head(span: int, entry: FetchedVersion | Entry | None) -> SpanHead:
@@ -276,42 +276,42 @@ def decode_head(span: int, entry: FetchedVersion | Entry | None) -> SpanHead:
 
 
 async def truncate_file(
-    session: VolumeSession, place: OpenFileLocation, size: int, now: int, timeout: TimeLimit
+    session: VolumeSession, file: OpenFileLocation, size: int, now: int, timeout: TimeLimit
 ) -> bool:
     """Set the file's size. Return False after a conflict.
 
     Spans are deleted from the end backwards, so the file is consistent after every commit.
     """
     try:
-        return await run_unless_conflict(_truncate(session, place, size, now, timeout))
+        return await run_unless_conflict(_truncate(session, file, size, now, timeout))
     except QuotaExceeded:  # Rewriting the last span would have filled its holes.
-        place = place._replace(in_place=True)
-        return await run_unless_conflict(_truncate(session, place, size, now, timeout))
+        file = file._replace(in_place=True)
+        return await run_unless_conflict(_truncate(session, file, size, now, timeout))
 
 
 async def extend_file(
-    session: VolumeSession, place: OpenFileLocation, size: int, now: int, timeout: TimeLimit
+    session: VolumeSession, file: OpenFileLocation, size: int, now: int, timeout: TimeLimit
 ) -> bool:
     """Make the file at least `size` bytes long. Return False after a conflict."""
-    [looked] = await session.look_up_many([place.home], [(0, 0)], 0, timeout, 1, want_meta=True)
-    home, change = decode_home(place, looked), TreeTransaction(bounds=[*place.guards])
+    [looked] = await session.look_up_many([file.home], [(0, 0)], 0, timeout, 1, want_meta=True)
+    home, change = decode_home(file, looked), TreeTransaction(bounds=[*file.guards])
     change.take(home.key, home.key, (), home.sequence, _resized(home.inode, size, now))
     return size <= home.inode.size or bool(await try_commit(session, change, timeout))
 
 
 async def _truncate(
-    session: VolumeSession, place: OpenFileLocation, size: int, now: int, timeout: TimeLimit
+    session: VolumeSession, file: OpenFileLocation, size: int, now: int, timeout: TimeLimit
 ) -> None:
     """Make one attempt to shrink or extend a file to `size` bytes."""
     [looked] = await session.look_up_many(
-        [place.home], [(0, min(size, SPAN_BYTES))], 0, timeout, 1, want_meta=True
+        [file.home], [(0, min(size, SPAN_BYTES))], 0, timeout, 1, want_meta=True
     )
-    home = decode_home(place, looked)
+    home = decode_home(file, looked)
     if size < home.inode.size and home.inode.has_parts:
-        await _truncate_spans(session, place, home, size, now, timeout)
+        await _truncate_spans(session, file, home, size, now, timeout)
         return
     assert looked is not None
-    change, new = TreeTransaction(bounds=[*place.guards]), _resized(home.inode, size, now)
+    change, new = TreeTransaction(bounds=[*file.guards]), _resized(home.inode, size, now)
     if size < home.inode.size:
         change.put(home.key, new, await fetch_value(session, looked, timeout), home.sequence)
     else:
@@ -328,7 +328,7 @@ def _resized(inode: Inode, size: int, now: int) -> Inode:
 
 async def _truncate_spans(
     session: VolumeSession,
-    place: OpenFileLocation,
+    file: OpenFileLocation,
     home: InodeLocation,
     size: int,
     now: int,
@@ -342,13 +342,13 @@ async def _truncate_spans(
     last, offset = divmod(size, SPAN_BYTES)
     heads = await _list_heads(session, home.inode.data, last, timeout)
     last_head = heads.pop(last, SpanHead()) if offset or not last else SpanHead()
-    change = TreeTransaction(bounds=[*place.guards])
+    change = TreeTransaction(bounds=[*file.guards])
     for span in sorted(heads, reverse=True):
         if len(change.mutations) + heads[span].bits.bit_count() > tree_blocks.CHANGE_KEYS_MAX:
             shrunk = _resized(home.inode, min(home.inode.size, (span + 1) * SPAN_BYTES), now)
             change.take(home.key, home.key, (), home.sequence, shrunk)
             home = InodeLocation(home.key, shrunk, await commit(session, change, timeout))
-            change = TreeTransaction(bounds=[*place.guards])
+            change = TreeTransaction(bounds=[*file.guards])
         tree_blocks.drop_span(change, home.inode.data, span, heads[span])
     new = _resized(home.inode, size, now)
     if not last or last_head.sequence != ABSENT:
@@ -358,7 +358,7 @@ async def _truncate_spans(
             if offset
             else {piece: b""}
         )
-        if place.in_place:
+        if file.in_place:
             old = await fetch_layout(session, home, last, last_head, timeout)
             layout = tree_blocks.find_layout(old, (), may_have_blocks=True)
             tree_blocks.put_in_place(change, new, last, last_head, previous[piece], layout)
@@ -390,7 +390,7 @@ async def _list_heads(
 
 
 async def punch_hole(
-    session: VolumeSession, place: OpenFileLocation, start: int, end: int, now: int, timeout: TimeLimit
+    session: VolumeSession, file: OpenFileLocation, start: int, end: int, now: int, timeout: TimeLimit
 ) -> bool:
     """Zero the range [start, end), which must lie within the file. Return False after a conflict.
 
@@ -401,18 +401,18 @@ async def punch_hole(
     if first <= last:
         edges = [(start, first * SPAN_BYTES), (last * SPAN_BYTES, end)]
     runs = [(low, ZEROS[: high - low]) for low, high in edges if low < high]
-    if runs and not await write_runs(session, place, runs, now, timeout):
+    if runs and not await write_runs(session, file, runs, now, timeout):
         return False
     if first >= last:
         return True
-    [looked] = await session.look_up_many([place.home], [(0, 0)], 0, timeout, 1, want_meta=True)
-    number = decode_home(place, looked).inode.data
+    [looked] = await session.look_up_many([file.home], [(0, 0)], 0, timeout, 1, want_meta=True)
+    number = decode_home(file, looked).inode.data
     heads = list((await _list_heads(session, number, first, timeout, last)).items())
     while heads:
-        change = TreeTransaction(bounds=[*place.guards, (place.home, DATA, number, number)])
+        change = TreeTransaction(bounds=[*file.guards, (file.home, DATA, number, number)])
         while heads and len(change.mutations) + heads[-1][1].bits.bit_count() < tree_blocks.CHANGE_KEYS_MAX:
             tree_blocks.drop_span(change, number, *heads.pop())
-        change.take(place.home, place.home, ((MTIME, SET, now), (CTIME, SET, now), (WRITES, ADD, 1)))
+        change.take(file.home, file.home, ((MTIME, SET, now), (CTIME, SET, now), (WRITES, ADD, 1)))
         if not await try_commit(session, change, timeout):
             return False
     return True

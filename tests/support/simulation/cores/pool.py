@@ -59,8 +59,8 @@ def run_here(
             outcome.reports.append(run(seed))
         except Exception as error:
             where = traceback.extract_tb(error.__traceback__)[-1]
-            place = f"{os.path.basename(where.filename)}:{where.lineno}"
-            outcome.failures.append((seed, f"{type(error).__name__} at {place}: {error}"))
+            location = f"{os.path.basename(where.filename)}:{where.lineno}"
+            outcome.failures.append((seed, f"{type(error).__name__} at {location}: {error}"))
     return outcome
 
 

@@ -9,14 +9,14 @@ from boto3.s3.transfer import TransferConfig
 s3 = boto3.client("s3")
 
 
-def send(folder, place):
+def send(folder, remote):
     for path in Path(folder).rglob("*"):
         if path.is_file():
-            s3.upload_file(path, *f"{place}/{path.relative_to(folder)}".split("/", 1))
+            s3.upload_file(path, *f"{remote}/{path.relative_to(folder)}".split("/", 1))
 
 
-def fetch(place, folder):
-    bucket, prefix = f"{place}/".split("/", 1)
+def fetch(remote, folder):
+    bucket, prefix = f"{remote}/".split("/", 1)
     pages = s3.get_paginator("list_objects_v2").paginate(
         Bucket=bucket, Prefix=prefix, PaginationConfig={"PageSize": 3}
     )
@@ -26,8 +26,8 @@ def fetch(place, folder):
         s3.download_file(bucket, name, path)
 
 
-def upload(file, place):
-    s3.upload_file(file, *place.split("/", 1), Config=TransferConfig(max_concurrency=1))
+def upload(file, remote):
+    s3.upload_file(file, *remote.split("/", 1), Config=TransferConfig(max_concurrency=1))
 
 
 globals()[sys.argv[1]](*sys.argv[2:])

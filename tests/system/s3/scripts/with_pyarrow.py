@@ -21,21 +21,21 @@ fs = pyarrow.fs.S3FileSystem(
 )
 
 
-def send(folder, place):
-    pyarrow.fs.copy_files(folder, place, destination_filesystem=fs)
+def send(folder, remote):
+    pyarrow.fs.copy_files(folder, remote, destination_filesystem=fs)
 
 
-def fetch(place, folder):
-    for info in fs.get_file_info(pyarrow.fs.FileSelector(place, recursive=True)):
+def fetch(remote, folder):
+    for info in fs.get_file_info(pyarrow.fs.FileSelector(remote, recursive=True)):
         if info.is_file:
-            path = Path(folder, info.path.removeprefix(f"{place}/"))
+            path = Path(folder, info.path.removeprefix(f"{remote}/"))
             path.parent.mkdir(parents=True, exist_ok=True)
             with fs.open_input_stream(info.path, compression=None) as source:
                 path.write_bytes(source.read())
 
 
-def upload(file, place):
-    with open(file, "rb") as source, fs.open_output_stream(place) as target:
+def upload(file, remote):
+    with open(file, "rb") as source, fs.open_output_stream(remote) as target:
         shutil.copyfileobj(source, target)
 
 

@@ -8,16 +8,16 @@ import s3fs
 fs = s3fs.S3FileSystem()
 
 
-def send(folder, place):
-    fs.put(f"{folder}/", f"{place}/", recursive=True)
+def send(folder, remote):
+    fs.put(f"{folder}/", f"{remote}/", recursive=True)
 
 
-def fetch(place, folder):
-    fs.get(f"{place}/", f"{folder}/", recursive=True)
+def fetch(remote, folder):
+    fs.get(f"{remote}/", f"{folder}/", recursive=True)
 
 
-def upload(file, place):
-    with open(file, "rb") as source, fs.open(place, "wb", block_size=5 << 20) as target:
+def upload(file, remote):
+    with open(file, "rb") as source, fs.open(remote, "wb", block_size=5 << 20) as target:
         shutil.copyfileobj(source, target)
 
 
