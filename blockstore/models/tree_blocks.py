@@ -227,7 +227,7 @@ class PreparedWrite(NamedTuple):
 
 
 def write(
-    home: InodeLocation,
+    location: InodeLocation,
     plans: Sequence[SpanPlan],
     previous: Mapping[SpanSlice, bytes],
     now: int,
@@ -239,7 +239,7 @@ def write(
     With `is_exclusive`, the transaction requires the inode to be unchanged. Otherwise it does so only where
     necessary, and the resulting inode may differ from the returned one.
     """
-    key, inode, sequence = home
+    key, inode, sequence = location
     data_id = inode.data
     end = max(plan.span * SPAN_BYTES + max(at + len(data) for at, data in plan.parts) for plan in plans)
     new = inode._replace(

@@ -40,8 +40,8 @@ class MachineLayout:
             return None
         unit: Domain = "node" if domain == "machine" else domain
         room = sorted((len({disk.unit(unit) for disk in disks}) for disks in machines), reverse=True)
-        homes = [{disk.unit("machine") for disk in disks} for disks in topology.domains(domain).values()]
-        n_left = min(sum(home != {disks[0].unit("machine")} for home in homes) for disks in machines)
+        by_domain = [{disk.unit("machine") for disk in disks} for disks in topology.domains(domain).values()]
+        n_left = min(sum(units != {disks[0].unit("machine")} for units in by_domain) for disks in machines)
         capacity = max(sum(disk.capacity for disk in disks) for disks in machines)
         return cls(tuple(room), n_left, assumed_bytes(capacity))
 

@@ -49,7 +49,7 @@ class InodeState(NamedTuple):
 
     inode: Inode
     crc: int
-    home: bytes
+    storage_key: bytes
 
 
 class DirectoryEntryName(NamedTuple):
@@ -209,8 +209,8 @@ class _TreeDiff:
         """Return, for each pair, whether attributes or content differ. Equal content is proven."""
         changed = [not _have_equal_attributes(old, new) for old, new in pairs]
         files = [i for i, (old, _) in enumerate(pairs) if not changed[i] and not old.inode.is_directory]
-        homes = [(pairs[i][0].home, pairs[i][1].home) for i in files]
-        for i, is_equal in zip(files, await self._compare(homes), strict=True):
+        storage_keys = [(pairs[i][0].storage_key, pairs[i][1].storage_key) for i in files]
+        for i, is_equal in zip(files, await self._compare(storage_keys), strict=True):
             old, new = pairs[i]
             changed[i] = not (is_equal and await self._have_equal_parts(old.inode, new.inode))
         return changed

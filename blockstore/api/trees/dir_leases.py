@@ -73,13 +73,15 @@ async def recall_leases(
         The lease holder, or 0, that was found for each directory on which the change depends.
     """
     expected = {key: mount for key, field, mount, _ in change.bounds if field == WRITES}
-    homes, holders = list(expected), dict[int, int]()
-    results = await session.look_up_many(homes, [(0, 0)] * len(homes), 0, timeout, 250, want_meta=True)
-    for home, looked in zip(homes, results, strict=True):
+    storage_keys, holders = list(expected), dict[int, int]()
+    results = await session.look_up_many(
+        storage_keys, [(0, 0)] * len(storage_keys), 0, timeout, 250, want_meta=True
+    )
+    for storage_key, looked in zip(storage_keys, results, strict=True):
         if looked is not None:
             inode = decode_inode(looked.meta, "a directory")
             holders[inode.ino] = inode.writes
-            if inode.writes == own != expected[home]:
+            if inode.writes == own != expected[storage_key]:
                 await release_leases(session, own, [inode.ino], timeout)
             elif inode.writes not in (0, own):
                 await recall_lease(session, volume, inode.ino, inode.writes, timeout)
@@ -91,13 +93,13 @@ async def recall_lease(
 ) -> None:
     """Ask `mount` to release its lease on `directory`, and wait until the lease is gone."""
     caller = session.cluster.caller
-    home, lock = inode_key(directory), lock_prefix(MOUNTS) + mount.to_bytes(8, "big")
+    storage_key, lock = inode_key(directory), lock_prefix(MOUNTS) + mount.to_bytes(8, "big")
     waiter = LockWaiter(session, HeldLock(directory, mount, ""), b"")
     until, requested_at = caller.now() + seconds(timeout), float("-inf")
     backoff = Backoff(0.005, PAUSE_SECONDS_MAX)
     while True:
         directory_entry, locked = await session.look_up_many(
-            [home, lock], [(0, 0), (0, OWNER.size)], 0, timeout, 2, want_meta=True
+            [storage_key, lock], [(0, 0), (0, OWNER.size)], 0, timeout, 2, want_meta=True
         )
         if directory_entry is None or decode_inode(directory_entry.meta, "a directory").writes != mount:
             return
@@ -144,9 +146,9 @@ async def release_leases(
     for first in range(0, len(directories), DIRECTORIES_PER_COMMIT):
         batch = directories[first : first + DIRECTORIES_PER_COMMIT]
         change = TreeTransaction()
-        for home in map(inode_key, batch):
-            change.bounds.append((home, WRITES, mount, mount))
-            change.take(home, home, ((WRITES, SET, 0),))
+        for storage_key in map(inode_key, batch):
+            change.bounds.append((storage_key, WRITES, mount, mount))
+            change.take(storage_key, storage_key, ((WRITES, SET, 0),))
         if not await try_commit(session, change, timeout) and len(batch) > 1:
             for directory in batch:  # One directory was deleted or is no longer leased.
                 await release_leases(session, mount, [directory], timeout)

@@ -60,7 +60,7 @@ class TreeFile(HidesNames):
         return self._tree.session
 
     async def _relocate(self, timeout: TimeLimit) -> None:
-        """Locate the file's home key after a rename, link or unlink. Raise `ESTALE` if the file is gone."""
+        """Find the file's storage key after a rename, link or unlink. Raise `ESTALE` if the file is gone."""
         moved = self._tree.names.moved.get(self.ino)
         for key in (*(() if moved is None else (moved,)), inode_key(self.ino), orphan_key(self.ino)):
             [result] = await self._session.look_up_many(
@@ -84,13 +84,13 @@ class TreeFile(HidesNames):
     async def _read(self, start: int, end: int, timeout: TimeLimit) -> tuple[Inode, bytes]:
         """Return the inode and a byte range, relocating a moved file or raising ESTALE."""
         for _ in range(3):
-            result = await self._read_home(start, end, timeout)
+            result = await self._read_stored(start, end, timeout)
             if result is not None and is_stored_at(result[0], self.ino, self.home):
                 return result
             await self._relocate(timeout)
         return refuse(errno.ESTALE, self.path)
 
-    async def _read_home(self, start: int, end: int, timeout: TimeLimit) -> tuple[Inode, bytes] | None:
+    async def _read_stored(self, start: int, end: int, timeout: TimeLimit) -> tuple[Inode, bytes] | None:
         """Read the inode and a byte range at the last known key, retrying on concurrent changes."""
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             with suppress(PreconditionFailed):  # The file changed during the read.

@@ -41,7 +41,7 @@ class WalkResult(NamedTuple):
     """A resolved path and the data that was fetched with it."""
 
     spot: ResolvedPath
-    looked: FetchedVersion | None  # The home key's entry, with the requested byte range.
+    looked: FetchedVersion | None  # The storage key's entry, with the requested byte range.
 
 
 class PathWalker:
@@ -212,24 +212,24 @@ class PathWalker:
             refuse(errno.ENOTDIR, path)
         if data not in ((0, 0), self._ranges[key]):
             looked = await self._look_up_key(key, data) or looked
-        inode, home, home_entry = decode_inode(looked.meta, path), key, looked
+        inode, storage_key, stored_entry = decode_inode(looked.meta, path), key, looked
         if inode.is_elsewhere:
-            home = inode_key(inode.ino)
-            inode_entry = await self._look_up_key(home, data)
+            storage_key = inode_key(inode.ino)
+            inode_entry = await self._look_up_key(storage_key, data)
             if inode_entry is None:
                 refuse(errno.ENOENT, path)
-            inode, home_entry = decode_inode(inode_entry.meta, path), inode_entry
+            inode, stored_entry = decode_inode(inode_entry.meta, path), inode_entry
         spot = ResolvedPath(
-            path, chain, through, directory, name, looked.sequence, inode, home, home_entry.sequence
+            path, chain, through, directory, name, looked.sequence, inode, storage_key, stored_entry.sequence
         )
-        return WalkResult(spot, home_entry)
+        return WalkResult(spot, stored_entry)
 
     async def _finish_at_directory(self, path: str, steps: list[WalkStep]) -> WalkResult:
         """Check search permissions and build the result for a path that ends at a directory."""
         inode, sequence = await self._inode(steps[-1].ino, path)
-        home = inode_key(inode.ino)
+        storage_key = inode_key(inode.ino)
         if len(steps) == 1:
-            root = ResolvedPath(path, (), (ROOT,), inode, b"", sequence, inode, home, sequence)
+            root = ResolvedPath(path, (), (ROOT,), inode, b"", sequence, inode, storage_key, sequence)
             return WalkResult(root, None)
         ancestors, last = steps[:-1], steps[-1]
         directory = Inode(ancestors[-1].ino, stat.S_IFDIR)
@@ -240,6 +240,14 @@ class PathWalker:
                 check_access((await self._inode(step.ino, path))[0], self._user, SEARCH, path)
         through = tuple(step.ino for step in ancestors)
         spot = ResolvedPath(
-            path, self._chain(ancestors), through, directory, last.name, last.sequence, inode, home, sequence
+            path,
+            self._chain(ancestors),
+            through,
+            directory,
+            last.name,
+            last.sequence,
+            inode,
+            storage_key,
+            sequence,
         )
         return WalkResult(spot, None)

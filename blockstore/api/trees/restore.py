@@ -153,11 +153,11 @@ class PathRestore:
         for entry in entries:
             name = entry.key[len(prefix) :]
             path = f"{target}/{os.fsdecode(name)}"
-            inode, home = decode_inode(entry.meta, path), entry.key
+            inode, storage_key = decode_inode(entry.meta, path), entry.key
             if inode.is_elsewhere:
-                home = inode_key(inode.ino)
+                storage_key = inode_key(inode.ino)
                 [looked] = await self._live.session.look_up_many(
-                    [home], [(0, 0)], self._at, self._timeout, 1, want_meta=True
+                    [storage_key], [(0, 0)], self._at, self._timeout, 1, want_meta=True
                 )
                 assert looked is not None, "a snapshot has what it names"
                 inode = decode_inode(looked.meta, path)
@@ -166,7 +166,7 @@ class PathRestore:
             elif self._hard_link_paths.setdefault(inode.ino, path) != path:
                 links.append((self._hard_link_paths[inode.ino], path))
             else:
-                files.append((name, inode, home))
+                files.append((name, inode, storage_key))
         await self._files(folder, files)
         for first, path in links:
             await make_hard_link(self._live, first, path, self._timeout)
@@ -179,14 +179,14 @@ class PathRestore:
         if not files:
             return
         change, now = TreeTransaction(), time.time_ns()
-        for name, inode, home in files:
+        for name, inode, storage_key in files:
             number = await allocate_number(self._live, self._timeout)
             if inode.has_parts:
                 await copy_parts(self._live.session, inode.data, number, self._at, self._timeout)
             numbers = ((INO, SET, number), (DATA, SET, number), (LINKS, SET, 1), (CTIME, SET, now))
             key = entry_key(folder, name)
             change.mutations[key] = KeyMutation(
-                key, expected=ABSENT, source=home, at=self._at, numbers=numbers
+                key, expected=ABSENT, source=storage_key, at=self._at, numbers=numbers
             )
         change.touch(folder, now, len(files))
         await commit_with_recall(self._live.session, self._live.view.volume, change, self._timeout)

@@ -1,8 +1,8 @@
 """Committing changes to a tree's keys, and reading, copying and deleting their values.
 
-The first MiB of a file is the value of its home key. Each later span has its own key, and a missing key reads
-as zeros. Values too large for the journal are written directly to chunks, as in buckets. The `content/`
-package builds file reads and writes on these functions.
+The first MiB of a file is the value of its storage key, which also holds its inode. Each later span has its
+own key, and a missing key reads as zeros. Values too large for the journal are written directly to chunks, as
+in buckets. The `content/` package builds file reads and writes on these functions.
 """
 
 from __future__ import annotations
@@ -120,9 +120,9 @@ async def fetch_value(
 # --- Files
 
 
-def is_stored_at(inode: Inode, ino: int, home: bytes) -> bool:
-    """Return True if the key `home` holds the inode `ino` itself, not another file or only a link to it."""
-    return inode.ino == ino and not (inode.is_elsewhere and home.startswith(b"e"))
+def is_stored_at(inode: Inode, ino: int, storage_key: bytes) -> bool:
+    """Return True if `storage_key` holds the inode `ino` itself, not another file or only a link to it."""
+    return inode.ino == ino and not (inode.is_elsewhere and storage_key.startswith(b"e"))
 
 
 def check_size(end: int, path: str) -> None:
@@ -136,8 +136,8 @@ async def write_spans(
 ) -> None:
     """Stage the spans of `content` under the unreferenced data number `data`.
 
-    If `at` is 0, the first span is skipped, because it belongs in the home key. Otherwise `content` starts at
-    file offset `at`, which is a multiple of 1 MiB.
+    If `at` is 0, the first span is skipped, because it belongs in the storage key. Otherwise `content` starts
+    at file offset `at`, which is a multiple of 1 MiB.
     """
     starts = range(0 if at else SPAN_BYTES, len(content), SPAN_BYTES)
     for first in range(0, len(starts), SPANS_PER_REQUEST):

@@ -111,9 +111,11 @@ class PendingNode:
         The node's owner is the user who owns its directory. Files that root creates in the disks later
         inherit that owner (`file_creation.py`).
         """
-        home = self.node.path.absolute()
+        node_path = self.node.path.absolute()
         for path in dict.fromkeys((*self._created, *self.disks)):
-            if not path.absolute().is_relative_to(home) and not home.is_relative_to(path.absolute()):
+            if not path.absolute().is_relative_to(node_path) and not node_path.is_relative_to(
+                path.absolute()
+            ):
                 chown_directory(path, self.node.path)
 
     def capacities(self) -> tuple[int, ...]:

@@ -82,8 +82,13 @@ def name_disk(disk: int, node: int, cluster: str) -> str:
 
 def read_machine_disks(node_directory: Path) -> Iterator[tuple[str, Path]]:
     """Yield the name and the real path of each disk of the nodes that can be found on this machine."""
-    home = Path(os.path.realpath(node_directory))
-    candidates = (home, *_list_entries(home), *_list_entries(home.parent), *_read_running_nodes())
+    node_path = Path(os.path.realpath(node_directory))
+    candidates = (
+        node_path,
+        *_list_entries(node_path),
+        *_list_entries(node_path.parent),
+        *_read_running_nodes(),
+    )
     for candidate in dict.fromkeys(candidates):
         directory = NodeDirectory(candidate)
         with suppress(BlockStoreError, OSError):

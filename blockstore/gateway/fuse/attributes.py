@@ -126,26 +126,26 @@ class AttributeHandlers:
         updated: list[VersionedInode] = []
 
         async def judge(refresh: bool) -> TreeTransaction:
-            seen = None if refresh else self._state.access.find_cached_inode(node.home)
-            if seen is None or not is_stored_at(seen.inode, node.ino, node.home):
+            seen = None if refresh else self._state.access.find_cached_inode(node.storage_key)
+            if seen is None or not is_stored_at(seen.inode, node.ino, node.storage_key):
                 await self._state.inode(node)
-                [seen] = await self._state.access.fetch([node.home])
+                [seen] = await self._state.access.fetch([node.storage_key])
             if seen is None or seen.inode.ino != node.ino:
                 refuse(errno.ESTALE, "it")
-            return build(node.home, seen)
+            return build(node.storage_key, seen)
 
-        def build(home: bytes, seen: VersionedInode) -> TreeTransaction:
+        def build(storage_key: bytes, seen: VersionedInode) -> TreeTransaction:
             new = transform(seen.inode)
             updated[:] = [VersionedInode(new, 0)]
             if may_batch and new.is_directory and new.xattrs == seen.inode.xattrs:
-                return _update_directory(home, seen.inode, new)
+                return _update_directory(storage_key, seen.inode, new)
             change = TreeTransaction()
-            change.take(home, home, (), seen.sequence, new)
+            change.take(storage_key, storage_key, (), seen.sequence, new)
             return change
 
         # A flush in progress changes the file's version without updating the cache.
         may_batch = self._state.access.stored_by_fsync and not (node.file and node.file.busy.locked())
-        intent = ChangeIntent(node.home, node.ino, build)
+        intent = ChangeIntent(node.storage_key, node.ino, build)
         sequence = await self._state.access.change(judge, may_batch=may_batch, intent=intent)
         if node.file is not None:
             node.file.adopt(VersionedInode(updated[0].inode, sequence))
@@ -221,8 +221,8 @@ class AttributeHandlers:
 
     async def _lacks_xattr(self, node: FuseNode, name: str) -> bool:
         """Return True if the owner confirms it. This saves `cp -a` a commit for each directory."""
-        [seen] = await self._state.access.fetch([node.home])
-        if seen is None or not is_stored_at(seen.inode, node.ino, node.home):
+        [seen] = await self._state.access.fetch([node.storage_key])
+        if seen is None or not is_stored_at(seen.inode, node.ino, node.storage_key):
             return False
         return name not in seen.inode.xattrs
 
@@ -313,14 +313,14 @@ def _with_updates(inode: Inode, now: int, updates: dict[str, Any]) -> Inode:
     return rules.with_attributes(inode, rules.SUPERUSER, now, "it", **updates)
 
 
-def _update_directory(home: bytes, old: Inode, new: Inode) -> TreeTransaction:
+def _update_directory(storage_key: bytes, old: Inode, new: Inode) -> TreeTransaction:
     """Return a change of a directory's attributes that does not conflict with changes of its entries."""
     before, after = old[:12], new[:12]
     change = TreeTransaction(
-        bounds=[(home, field, before[field], before[field]) for field in (MODE, UID, GID)]
+        bounds=[(storage_key, field, before[field], before[field]) for field in (MODE, UID, GID)]
     )
     fields = [field for field in (MODE, UID, GID, ATIME, MTIME, CTIME) if after[field] != before[field]]
-    change.take(home, home, tuple((field, SET, after[field]) for field in fields))
+    change.take(storage_key, storage_key, tuple((field, SET, after[field]) for field in fields))
     return change
 
 

@@ -38,7 +38,7 @@ class MountBackgroundTasks:
             await trio.sleep(1.0)
             now = self._state.access.now()
             for file in list(self._state.files):
-                if now - file.dirty_since <= WRITE_BACK_SECONDS or file.node.home.startswith(b"g"):
+                if now - file.dirty_since <= WRITE_BACK_SECONDS or file.node.storage_key.startswith(b"g"):
                     continue
                 try:
                     await file.flush()
@@ -61,7 +61,7 @@ class MountBackgroundTasks:
         """
         failed: Exception | None = None
         for file in list(self._state.files):
-            if not file.node.home.startswith(b"g"):
+            if not file.node.storage_key.startswith(b"g"):
                 try:
                     await file.flush()
                 except (OSError, BlockStoreError) as error:
@@ -76,7 +76,7 @@ class MountBackgroundTasks:
         while True:
             with suppress(OSError, BlockStoreError):
                 for file in list(self._state.files):
-                    if file.node.home.startswith(b"g"):
+                    if file.node.storage_key.startswith(b"g"):
                         await renew_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
                 await reclaim_expired_orphans(self._state.tree.session, TIMEOUT_SECONDS)
             await trio.sleep(ORPHAN_RENEWAL_SECONDS)
@@ -85,7 +85,7 @@ class MountBackgroundTasks:
         """Release directory leases and delete unlinked files. All files must be closed and flushed."""
         await self.lease_driver.end()
         for file in self._state.files:
-            if file.node.home.startswith(b"g") and not file.node.is_unlinked_elsewhere:
+            if file.node.storage_key.startswith(b"g") and not file.node.is_unlinked_elsewhere:
                 with suppress(BlockStoreError):  # otherwise another mount deletes it after a week
                     await reclaim_orphan(self._state.tree.session, file.node.ino, TIMEOUT_SECONDS)
 
@@ -127,11 +127,11 @@ class MountBackgroundTasks:
     def _note_changed(self, changed: Mapping[bytes, int], names: Container[bytes], *, is_all: bool) -> None:
         """Queue for refresh the modified files that are open here or that the kernel has cached."""
         for file in self._state.files:
-            last = changed.get(file.node.home, 0) if is_all else ANY_SEQUENCE
+            last = changed.get(file.node.storage_key, 0) if is_all else ANY_SEQUENCE
             if last > file.version or (file.has_stale_pages and file.is_shared):
                 self._changed[file.node] = max(last, self._changed.get(file.node, 0))
         if self._state.is_alone:
-            self._changed |= {node: ANY_SEQUENCE for node in self._state.nodes if node.home in names}
+            self._changed |= {node: ANY_SEQUENCE for node in self._state.nodes if node.storage_key in names}
         if self._changed:
             self._has_changed.set()
 

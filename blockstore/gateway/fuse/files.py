@@ -130,7 +130,11 @@ class FileHandlers:
         """Handle RELEASE inline if it needs no I/O, and otherwise return None."""
         number, *_ = p.RELEASE_IN.unpack_from(r.body)
         file = self._state.handle(number).file
-        if file.busy.locked() or self._locks.has_locks_through(number) or file.node.home.startswith(b"g"):
+        if (
+            file.busy.locked()
+            or self._locks.has_locks_through(number)
+            or file.node.storage_key.startswith(b"g")
+        ):
             return None
         if not file.is_clean:
             if file.n_open > 1 or not isinstance(file.reported_error, NoSpace):
@@ -163,7 +167,7 @@ class FileHandlers:
         """Handle OPEN by fetching the file's current version and allocating a handle."""
         flags, _ = p.OPEN_IN.unpack_from(r.body)
         node = self._state.nodes.find(r.node)
-        return await self._open_node(node, await self._choose_flags(r.pid, flags, node.home), r.pid)
+        return await self._open_node(node, await self._choose_flags(r.pid, flags, node.storage_key), r.pid)
 
     async def _choose_flags(self, pid: int, flags: int, name: bytes) -> int:
         """Return the flags of a new handle, which is synchronous if other machines write with it."""
@@ -200,7 +204,7 @@ class FileHandlers:
         self, node: FuseNode, flags: int, pid: int, *, with_data: bool
     ) -> tuple[FetchedVersion, VersionedInode]:
         """Fetch the file's current version, or raise ESTALE to make the kernel repeat the lookup."""
-        await node.access.wait_until_stored(node.home)
+        await node.access.wait_until_stored(node.storage_key)
         result, is_live = None, not node.access.at
         if flags & os.O_ACCMODE == os.O_RDONLY and is_live:
             result = await self._state.small_files.find(node)
@@ -208,7 +212,7 @@ class FileHandlers:
         if result is None:
             refuse(errno.ESTALE, "it")
         if is_live:
-            await self._state.cached_lookups.verify(pid, node.ino, node.home)
+            await self._state.cached_lookups.verify(pid, node.ino, node.storage_key)
         return result
 
     def _finish_open(self, node: FuseNode, file: OpenFile[FuseNode], flags: int) -> bytes:
@@ -269,7 +273,7 @@ class FileHandlers:
             return None
         if not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
             refuse(errno.ESTALE, "it")
-        node = nodes.note(access, entry.inode, entry.home)
+        node = nodes.note(access, entry.inode, entry.storage_key)
         try:
             self._state.cached_lookups.forget(r.pid, node.ino)
             opened = await self._open_node(node, flags, r.pid)
@@ -329,7 +333,7 @@ class FileHandlers:
                 )  # fmt: skip
                 change = TreeTransaction(orphans=[existing] if existing.has_parts else [])
                 change.put(spot.inode_key, created[0], content, spot.version)
-                node.ino, node.home = existing.ino, spot.inode_key
+                node.ino, node.storage_key = existing.ino, spot.inode_key
                 return change
 
             sequence = await access.change(judge, lambda: file.guards, may_batch=not is_refused)
@@ -409,7 +413,7 @@ class FileHandlers:
         file = handle.file
         # An unlinked file ends with the mount, so it is worth storing only for a server's successor.
         is_for_successor = r.op == FuseOp.FSYNC and self._state.export is not None
-        must_store = is_for_successor or not file.node.home.startswith(b"g")
+        must_store = is_for_successor or not file.node.storage_key.startswith(b"g")
         will_commit = must_store and not file.is_clean and not file.busy.locked()
         if must_store and (not file.is_clean or file.busy.locked()):
             try:
@@ -460,7 +464,7 @@ class FileHandlers:
         assert isinstance(handle, FuseFileHandle)
         file, node, has_locks = handle.file, handle.node, self._locks.has_locks_through(number)
         file.n_open -= 1
-        has_name = not node.home.startswith(b"g")
+        has_name = not node.storage_key.startswith(b"g")
         is_dirty = has_name and not file.is_clean
         if is_dirty and not file.n_open and isinstance(file.reported_error, NoSpace):
             self._state.lost_writes.mark_stale(node)  # the last close has failed, as in `release_now`

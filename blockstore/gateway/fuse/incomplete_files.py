@@ -26,7 +26,7 @@ class LossMark(NamedTuple):
         is_reported: An fsync has failed because of this loss.
     """
 
-    home: bytes
+    storage_key: bytes
     start: int = 0
     end: int = UNKNOWN_END
     is_missing: bool = False
@@ -51,7 +51,7 @@ class IncompleteFiles:
                 is_reported=mark.is_reported and earlier.is_reported,
             )  # fmt: skip
         if mark.is_missing:
-            self.note_name_used(mark.home)
+            self.note_name_used(mark.storage_key)
         self._put(ino, mark)
         self.marks.move_to_end(ino)
         if len(self.marks) > self._marks_max:
@@ -61,10 +61,10 @@ class IncompleteFiles:
         if ino in self.marks:
             self._put(ino, None)
 
-    def forget_home(self, ino: int) -> None:
+    def forget_storage_key(self, ino: int) -> None:
         """Stop holding a file against its directory. The file itself stays marked, wherever it is."""
         if (mark := self.marks.get(ino)) is not None:
-            self._put(ino, mark._replace(home=b"", is_missing=False))
+            self._put(ino, mark._replace(storage_key=b"", is_missing=False))
 
     def note_name_used(self, key: bytes, *, continued_by: int | None = None) -> None:
         """Record that a new file has this entry key, and so replaces one whose creation was lost.
@@ -75,7 +75,7 @@ class IncompleteFiles:
         if (lost := self.missing.get(key)) is not None:
             if continued_by is not None:
                 self.add(continued_by, LossMark(key))
-            self.forget_home(lost)
+            self.forget_storage_key(lost)
 
     def note_reported(self, ino: int) -> None:
         if (mark := self.marks.get(ino)) is not None:
@@ -97,11 +97,11 @@ class IncompleteFiles:
 
     def _put(self, ino: int, mark: LossMark | None) -> None:
         if (earlier := self.marks.get(ino)) is not None and earlier.is_missing:
-            del self.missing[earlier.home]
+            del self.missing[earlier.storage_key]
         if mark is None:
             del self.marks[ino]
         else:
             self.marks[ino] = mark
             if mark.is_missing:
-                self.missing[mark.home] = ino
+                self.missing[mark.storage_key] = ino
         self.on_change(ino, mark)

@@ -117,7 +117,7 @@ class ListingHandlers:
                 await node.access.reveal_deferred(node.ino)
                 listing.deferred = self._state.deferred_in(node.ino)
                 listing.names += [
-                    (name, file.inode, file.node.home) for name, file in listing.deferred.items()
+                    (name, file.inode, file.node.storage_key) for name, file in listing.deferred.items()
                 ]
         if node.is_snapshot_list:
             listing.names += await self._snapshots.list_entries(node)
@@ -180,7 +180,7 @@ class ListingHandlers:
         if not node.access.at:
             self._state.small_files.note_listing(page)
         end = next_key.removeprefix(directory_prefix(node.ino)) if next_key else None
-        unstored = {name: (name, file.inode, file.node.home) for name, file in deferred.items()}
+        unstored = {name: (name, file.inode, file.node.storage_key) for name, file in deferred.items()}
         return cookies.merge_page({entry[0]: entry for entry in page}, unstored, start, end), end
 
     async def _search_name(self, node: FuseNode, cookie: int) -> bytes | None:
@@ -220,14 +220,14 @@ class ListingHandlers:
 
         The kernel counts the latter as a lookup, so the entry must be sent.
         """
-        name, inode, home = entry
-        if not home:
+        name, inode, storage_key = entry
+        if not storage_key:
             plain = p.encode_dirent(name, inode.ino, inode.mode, cookie)
             return p.encode_negative_entry(0) + plain if with_attributes else plain
         if not with_attributes:
             number = self._state.nodes.number_of(parent.access, inode, parent.via)
             return p.encode_dirent(name, number, inode.mode, cookie)
-        node = self._state.nodes.note(parent.access, inode, home, parent.via)
+        node = self._state.nodes.note(parent.access, inode, storage_key, parent.via)
         plain, nanoseconds = p.encode_dirent(name, node.id, inode.mode, cookie), ATTRIBUTE_CACHE_NANOSECONDS
         if parent.access is self._state.access and node.file is not None:
             inode, nanoseconds = node.file.inode, 0

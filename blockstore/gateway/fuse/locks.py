@@ -347,7 +347,7 @@ class LockHandlers:
 
     async def _store(self, node: FuseNode) -> None:
         """Flush the node's buffered writes unless the file is unlinked, and store all pending changes."""
-        if node.file is not None and not node.home.startswith(b"g"):
+        if node.file is not None and not node.storage_key.startswith(b"g"):
             await node.file.flush()
         await self._state.access.store_pending()
 

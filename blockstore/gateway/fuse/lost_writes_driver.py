@@ -32,9 +32,9 @@ def find_errno(error: Exception) -> int:
 
 def format_node_path(node: FuseNode) -> str:
     """Return a file's path in the tree, or its inode number if it has no single name."""
-    if not node.home.startswith(b"e"):
+    if not node.storage_key.startswith(b"e"):
         return f"<inode {node.ino}>"
-    return format_path(node.home, node.access.inode_cache.directory_entries)
+    return format_path(node.storage_key, node.access.inode_cache.directory_entries)
 
 
 class LostWrites:

@@ -73,8 +73,8 @@ class NamespaceHandlers:
             created[:] = [inode._replace(size=len(value))]
             change = rules.create(spot, rules.SUPERUSER, created[0], value, now)
             if should_lease and not refresh:
-                home = inode_key(parent.ino)
-                change.take(home, home, ((WRITES, SET, leases.mount),))
+                storage_key = inode_key(parent.ino)
+                change.take(storage_key, storage_key, ((WRITES, SET, leases.mount),))
                 folders[:] = [spot.directory._replace(writes=leases.mount)]
                 leases.begin_acquire(parent.ino)
             elif should_lease:
@@ -143,30 +143,36 @@ class NamespaceHandlers:
 
         async def judge(refresh: bool) -> TreeTransaction:
             source = await self._resolve_node(node)
-            await check_file_complete(self._state, node.ino, node.home)
+            await check_file_complete(self._state, node.ino, node.storage_key)
             target = await self._state.access.resolve(parent.ino, name, refresh=refresh, is_new=True)
             return rules.link(source, target, rules.SUPERUSER, time.time_ns())
 
         await self._state.access.change(judge)
         self._state.nodes.moved(node.ino, inode_key(node.ino))
-        [seen] = await self._state.access.fetch([node.home])
+        [seen] = await self._state.access.fetch([node.storage_key])
         if seen is None:
             refuse(errno.ESTALE, "it")
         if node.file is not None:
             node.file.adopt(seen)
-        return self._state.entry(self._state.access, ResolvedEntry(seen.inode, node.home, seen.sequence, 0))
+        return self._state.entry(
+            self._state.access, ResolvedEntry(seen.inode, node.storage_key, seen.sequence, 0)
+        )
 
     async def _resolve_node(self, node: FuseNode) -> ResolvedPath:
         """Fetch a node's current inode and location, as the source of a hard link."""
         await self._state.inode(node)
-        [seen] = await self._state.access.fetch([node.home])
+        [seen] = await self._state.access.fetch([node.storage_key])
         if seen is None or seen.inode.ino != node.ino:
             refuse(errno.ESTALE, "it")
-        directory, name = int.from_bytes(node.home[1:9], "big"), node.home[9:]
-        if not node.home.startswith(b"e"):
-            return ResolvedPath("it", (), (), Inode(0, 0), b"", 0, seen.inode, node.home, seen.sequence)
+        directory, name = int.from_bytes(node.storage_key[1:9], "big"), node.storage_key[9:]
+        if not node.storage_key.startswith(b"e"):
+            return ResolvedPath(
+                "it", (), (), Inode(0, 0), b"", 0, seen.inode, node.storage_key, seen.sequence
+            )
         folder = Inode(directory, stat.S_IFDIR)
-        return ResolvedPath("it", (), (), folder, name, seen.sequence, seen.inode, node.home, seen.sequence)
+        return ResolvedPath(
+            "it", (), (), folder, name, seen.sequence, seen.inode, node.storage_key, seen.sequence
+        )
 
     def _is_open(self, spot: ResolvedPath) -> bool:
         """Return True if this mount has the resolved file open."""

@@ -34,20 +34,20 @@ async def check_directory_complete(mounted: MountState, directory: int) -> None:
     failing = {file.node.ino: file for file in mounted.files if file.reported_error and not file.is_clean}
     if not failing and not mounted.incomplete.marks:
         return
-    homes = {ino: file.node.home for ino, file in failing.items()}
-    for ino, key in (await _fetch_files_below(mounted, directory, homes)).items():
+    storage_keys = {ino: file.node.storage_key for ino, file in failing.items()}
+    for ino, key in (await _fetch_files_below(mounted, directory, storage_keys)).items():
         if failing[ino] in mounted.files:  # otherwise RELEASE has dealt with it meanwhile
             with suppress(OSError, BlockStoreError):
                 await failing[ino].flush()
             if not failing[ino].is_clean:
                 await _refuse_file(access, ino, key)
-    homes = {ino: _find_home(mounted, ino) for ino in mounted.incomplete.marks}
-    below = await _fetch_files_below(mounted, directory, homes)
+    storage_keys = {ino: _find_storage_key(mounted, ino) for ino in mounted.incomplete.marks}
+    below = await _fetch_files_below(mounted, directory, storage_keys)
     for (ino, key), seen in zip(below.items(), await access.fetch(list(below.values())), strict=True):
         if mounted.incomplete.missing.get(key) == ino if seen is None else seen.inode.ino == ino:
             await check_file_complete(mounted, ino, key)
         else:  # it was removed, replaced or moved
-            mounted.incomplete.forget_home(ino)
+            mounted.incomplete.forget_storage_key(ino)
 
 
 async def report_missing_files(mounted: MountState, directory: int, *, is_data_only: bool) -> None:
@@ -58,12 +58,12 @@ async def report_missing_files(mounted: MountState, directory: int, *, is_data_o
     and ignores its result.
     """
     incomplete = mounted.incomplete
-    homes = {
+    storage_keys = {
         ino: key
         for key, ino in incomplete.missing.items()
         if not is_data_only or (_parent_of(key) == directory and not incomplete.marks[ino].is_reported)
     }
-    if keys := await _fetch_files_below(mounted, directory, homes):
+    if keys := await _fetch_files_below(mounted, directory, storage_keys):
         entries = await mounted.access.fetch(list(keys.values()))
         if absent := [ino for ino, seen in zip(keys, entries, strict=True) if seen is None]:
             for ino in absent:
@@ -78,26 +78,26 @@ def _parent_of(key: bytes) -> int:
     return int.from_bytes(key[1:9], "big")
 
 
-def _find_home(mounted: MountState, ino: int) -> bytes:
+def _find_storage_key(mounted: MountState, ino: int) -> bytes:
     """Return a marked file's key. Its node knows better if it was looked up after another client moved it."""
     node, mark = mounted.nodes.find_file(ino), mounted.incomplete.marks[ino]
-    return mark.home if node is None else node.home
+    return mark.storage_key if node is None else node.storage_key
 
 
 async def _fetch_files_below(
-    mounted: MountState, directory: int, homes: Mapping[int, bytes]
+    mounted: MountState, directory: int, storage_keys: Mapping[int, bytes]
 ) -> dict[int, bytes]:
-    """Return the entry keys of those files in `homes` that belong below `directory`, by inode number."""
+    """Return the entry keys of the files in `storage_keys` that belong below `directory`, by inode number."""
     access = mounted.access
-    entries = {ino: home for ino, home in homes.items() if home.startswith(b"e")}
+    entries = {ino: storage_key for ino, storage_key in storage_keys.items() if storage_key.startswith(b"e")}
     parents = await _fetch_parents(access, map(_parent_of, entries.values()))
     below: dict[int, bytes] = {}
     for ino, key in entries.items():
         if _parent_of(key) != ROOT and _parent_of(key) not in parents:
-            mounted.incomplete.forget_home(ino)  # its directory was removed
+            mounted.incomplete.forget_storage_key(ino)  # its directory was removed
         elif directory in _list_ancestors(key, parents):
             below[ino] = key
-    linked = [ino for ino, home in homes.items() if home == inode_key(ino)]
+    linked = [ino for ino, storage_key in storage_keys.items() if storage_key == inode_key(ino)]
     inodes = await access.fetch([inode_key(ino) for ino in linked]) if linked else []
     if existing := {seen.inode.ino for seen in inodes if seen is not None}:
         below |= await _search_subtree(access, directory, existing)

@@ -28,29 +28,33 @@ class RenamedFiles:
     async def follow(self, changes: WatchResponse, *, has_remote_changes: bool) -> None:
         """Update the keys of the open files that a report of the owner concerns."""
         keys = {key for key, _ in changes.keys if key.startswith(b"e")} if has_remote_changes else set()
-        if nodes := [file.node for file in self._state.files if file.node.home in keys]:
+        if nodes := [file.node for file in self._state.files if file.node.storage_key in keys]:
             with suppress(BlockStoreError):
                 await self._search(nodes, changes)
         self._sequence = changes.sequence
 
     async def locate(self, node: InodeHandle) -> bytes | None:
         """Return the key of an open file whose rename may not have been reported yet, or None."""
-        if node.file is None or not node.home.startswith(b"e"):
+        if node.file is None or not node.storage_key.startswith(b"e"):
             return None
         is_found = await self._search([node], await self._fetch_changes(self._sequence))
-        return node.home if is_found else None
+        return node.storage_key if is_found else None
 
     async def _search(self, nodes: Iterable[InodeHandle], changes: WatchResponse) -> bool:
         """Look for the files at their keys and in the changed entries. Return True if all were found."""
         missing = {node.ino: node for node in nodes}
         for _ in range(SEARCHES_MAX):
-            homes = {ino: node.home for ino, node in missing.items()}
-            keys = sorted({*homes.values(), *(key for key, _ in changes.keys if key.startswith(b"e"))})
+            storage_keys = {ino: node.storage_key for ino, node in missing.items()}
+            keys = sorted({*storage_keys.values(), *(key for key, _ in changes.keys if key.startswith(b"e"))})
             for key, seen in zip(keys, await self._state.access.fetch(keys), strict=True):
                 if seen is not None and (node := missing.pop(seen.inode.ino, None)) is not None:
-                    is_untouched = node.home == homes[node.ino]  # this mount may have renamed it since
+                    is_untouched = (
+                        node.storage_key == storage_keys[node.ino]
+                    )  # this mount may have renamed it since
                     if is_untouched:
-                        node.home = key if is_stored_at(seen.inode, node.ino, key) else inode_key(node.ino)
+                        node.storage_key = (
+                            key if is_stored_at(seen.inode, node.ino, key) else inode_key(node.ino)
+                        )
             if not missing or not (changes := await self._fetch_changes(changes.sequence)).keys:
                 break
         return not missing

@@ -71,7 +71,7 @@ class SeekAndCopyHandlers:
         source, file = self._state.handle(source_handle).file, self._state.handle(target_handle).file
         self._state.writable(file.node.id)
         if not source.node.access.at:
-            await check_file_complete(self._state, source.node.ino, source.node.home)
+            await check_file_complete(self._state, source.node.ino, source.node.storage_key)
         await source.flush()
         await file.flush()
         end = min(start + length, source.inode.size, start + SPANS_MAX * SPAN_BYTES)
@@ -121,9 +121,9 @@ class SeekAndCopyHandlers:
         change = TreeTransaction(bounds=[*file.guards])
         new = file.extend_inode(target_state.inode, end)
         new = new._replace(has_blocks=new.has_blocks or source_state.inode.has_blocks)
-        value = source.node.home if not first else file.node.home
-        change.take(file.node.home, value, (), target_state.sequence, new)
-        change.conditions[source.node.home] = source_state.sequence
+        value = source.node.storage_key if not first else file.node.storage_key
+        change.take(file.node.storage_key, value, (), target_state.sequence, new)
+        change.conditions[source.node.storage_key] = source_state.sequence
         if not await self._state.access.try_change(change):
             refuse(errno.EOPNOTSUPP, "it")
         await file.reload()

@@ -94,7 +94,7 @@ async def finish_mount(mounted: MountState, background: MountBackgroundTasks, lo
         await background.flush_all()
     except (OSError, BlockStoreError) as error:
         for unstored in mounted.files:
-            if not unstored.is_clean and not unstored.node.home.startswith(b"g"):
+            if not unstored.is_clean and not unstored.node.storage_key.startswith(b"g"):
                 mounted.lost_writes.record(unstored.node, error, is_reported=False)
         if batches.failure is None:
             raise Unavailable(f"Some buffered writes could not be stored: {error}") from error

@@ -146,8 +146,10 @@ class MountState:
             return node.removed_inode
         if node.file is not None:
             return node.file.inode
-        seen = node.access.find_cached_inode(node.home)
-        return seen.inode if seen is not None and is_stored_at(seen.inode, node.ino, node.home) else None
+        seen = node.access.find_cached_inode(node.storage_key)
+        return (
+            seen.inode if seen is not None and is_stored_at(seen.inode, node.ino, node.storage_key) else None
+        )
 
     def attributes(self, node: FuseNode, inode: Inode) -> bytes:
         """Encode an attribute reply with the time for which the kernel may cache it."""
@@ -156,7 +158,7 @@ class MountState:
 
     def entry(self, access: TreeAccess, resolved: ResolvedEntry, via: SnapshotRoot | None = None) -> bytes:
         """Count a kernel lookup of a directory entry and encode the reply."""
-        node = self.nodes.note(access, resolved.inode, resolved.home, via)
+        node = self.nodes.note(access, resolved.inode, resolved.storage_key, via)
         inode, nanoseconds = resolved.inode, ATTRIBUTE_CACHE_NANOSECONDS
         if node.file is not None:
             inode, nanoseconds = node.file.inode, 0
@@ -234,8 +236,8 @@ class MountState:
 
         The kernel does not try again, and tells only the next close, which may be that of a duplicate.
         """
-        self.incomplete.add(file.node.ino, LossMark(file.node.home, start, start + n_bytes))
-        self.wal_indexes.note_loss(file.node.home)
+        self.incomplete.add(file.node.ino, LossMark(file.node.storage_key, start, start + n_bytes))
+        self.wal_indexes.note_loss(file.node.storage_key)
         writers = self.find_writers(file)
         if not writers or not all(handle.error_code for handle in writers):
             self.lost_writes.record(file.node, error, is_reported=False)
@@ -246,12 +248,12 @@ class MountState:
     def mark_incomplete(self, file: OpenFile[FuseNode]) -> None:
         """Mark a file whose buffered changes are about to be discarded."""
         node, is_missing = file.node, file.deferred_create is not None
-        self.wal_indexes.note_loss(node.home)
+        self.wal_indexes.note_loss(node.storage_key)
         start, end = (None if is_missing else file.changed_range) or (0, UNKNOWN_END)
         is_reported = file.reported_error is not None and file.fsync_error is not None
-        self.incomplete.add(node.ino, LossMark(node.home, start, end, is_missing, is_reported))
+        self.incomplete.add(node.ino, LossMark(node.storage_key, start, end, is_missing, is_reported))
         if is_missing and is_reported:  # its writer knows, and has no file to remove
-            self.incomplete.forget_home(node.ino)
+            self.incomplete.forget_storage_key(node.ino)
 
     async def discard_changes(self, file: OpenFile[FuseNode], error: Exception) -> None:
         """Discard the buffered writes that `error` kept from being stored, and the kernel's cached pages.
@@ -302,7 +304,7 @@ class MountState:
         async def be_born(inode: Inode, content: bytes, *, is_refused: bool = False) -> tuple[Inode, int]:
             async def judge(refresh: bool) -> TreeTransaction:
                 change = TreeTransaction()
-                change.put(node.home, inode, content)
+                change.put(node.storage_key, inode, content)
                 return change
 
             return inode, await access.change(judge)

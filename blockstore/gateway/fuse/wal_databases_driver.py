@@ -51,7 +51,7 @@ class WalDatabases:
     def is_index(self, ino: int) -> bool:
         """Return True if the file is an index. SQLite unlinks an index before it unlocks it."""
         node = self._state.nodes.find_file(ino)
-        return ino in self.companions or (node is not None and is_index_key(node.home))
+        return ino in self.companions or (node is not None and is_index_key(node.storage_key))
 
     def is_index_lock(self, ino: int, start: int, end: int) -> bool:
         return (start, end) == INDEX_LOCK_RANGE and self.is_index(ino)
@@ -65,14 +65,14 @@ class WalDatabases:
         node, known = self._state.nodes.find_file(ino), self.companions.get(ino, ())
         if node is None:
             return []
-        homes = [node.home + LOG_SUFFIX]
-        if is_index_key(node.home):
-            database = node.home.removesuffix(INDEX_SUFFIX)
-            homes = [database, database + LOG_SUFFIX]
+        storage_keys = [node.storage_key + LOG_SUFFIX]
+        if is_index_key(node.storage_key):
+            database = node.storage_key.removesuffix(INDEX_SUFFIX)
+            storage_keys = [database, database + LOG_SUFFIX]
         return [
             file
             for file in self._state.files
-            if (file.node.home in homes or file.node.ino in known) and not file.node.access.at
+            if (file.node.storage_key in storage_keys or file.node.ino in known) and not file.node.access.at
         ]
 
     def note_index_locks(self, ino: int, *, is_locked: bool) -> set[int]:
@@ -103,7 +103,7 @@ class WalDatabases:
         """
         for file in self.find_companions(ino):
             try:
-                if not file.node.home.startswith(b"g"):
+                if not file.node.storage_key.startswith(b"g"):
                     await file.flush()
             except (OSError, BlockStoreError) as error:
                 if is_last:

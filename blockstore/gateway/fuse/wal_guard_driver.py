@@ -54,7 +54,7 @@ class WalGuard:
                 return build_invalid_index(start, n_bytes)
         for number in _find_used_nodes(r):
             node = self._state.nodes.find_file(number)
-            if node is None or node.access.at or not self._indexes.is_invalid_file(node.home):
+            if node is None or node.access.at or not self._indexes.is_invalid_file(node.storage_key):
                 continue
             if r.op == FuseOp.WRITE:
                 handle, start, n_bytes, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
@@ -85,7 +85,7 @@ class WalGuard:
         assert isinstance(reply, bytes)
         number = p.OPEN_OUT.unpack_from(reply, len(reply) - p.OPEN_OUT.size)[0]
         handle = self._state.handle(number)
-        if is_index_key(handle.node.home) and not handle.node.access.at:
+        if is_index_key(handle.node.storage_key) and not handle.node.access.at:
             self._note_open_index(number, handle)
         return reply
 
@@ -100,10 +100,14 @@ class WalGuard:
 
     def _note_open_index(self, number: int, handle: FuseFileHandle) -> None:
         """Track a handle. The first connection repairs the index and the log, which ends their marks."""
-        database = handle.node.home.removesuffix(INDEX_SUFFIX)
+        database = handle.node.storage_key.removesuffix(INDEX_SUFFIX)
         if self._state.incomplete.marks and database not in self._indexes.databases.values():
             for file in self._state.files:
-                if file.node.home == database + LOG_SUFFIX and not file.node.access.at and handle.is_writable:
+                if (
+                    file.node.storage_key == database + LOG_SUFFIX
+                    and not file.node.access.at
+                    and handle.is_writable
+                ):
                     self._state.incomplete.forget(file.node.ino)
                     self._state.incomplete.forget(handle.node.ino)
         self._indexes.note_open(number, database)

@@ -17,13 +17,13 @@ INDEX_SUFFIX, LOG_SUFFIX = b"-shm", b"-wal"
 INDEX_HEADER_BYTES = 136
 
 
-def is_index_key(home: bytes) -> bool:
-    return home.startswith(b"e") and home.endswith(INDEX_SUFFIX)
+def is_index_key(storage_key: bytes) -> bool:
+    return storage_key.startswith(b"e") and storage_key.endswith(INDEX_SUFFIX)
 
 
-def _list_databases(home: bytes) -> set[bytes]:
+def _list_databases(storage_key: bytes) -> set[bytes]:
     """Return the keys of the databases of which a file may be a part."""
-    return {home, home.removesuffix(INDEX_SUFFIX), home.removesuffix(LOG_SUFFIX)}
+    return {storage_key, storage_key.removesuffix(INDEX_SUFFIX), storage_key.removesuffix(LOG_SUFFIX)}
 
 
 def build_invalid_index(start: int, n_bytes: int) -> bytes:
@@ -55,9 +55,9 @@ class WalIndexes:
         if database in self.invalid and database not in self.databases.values():
             self.invalid.remove(database)
 
-    def note_loss(self, home: bytes) -> None:
+    def note_loss(self, storage_key: bytes) -> None:
         """Record that a file has lost acknowledged writes."""
-        self._invalidate(_list_databases(home).intersection(self.databases.values()))
+        self._invalidate(_list_databases(storage_key).intersection(self.databases.values()))
 
     def note_unknown_loss(self) -> None:
         """Record that any file may have lost acknowledged writes."""
@@ -69,9 +69,9 @@ class WalIndexes:
             for notify in self.on_invalid:
                 notify(database)
 
-    def is_invalid_file(self, home: bytes) -> bool:
+    def is_invalid_file(self, storage_key: bytes) -> bool:
         """Return True if the file is an invalid database, or its log or index."""
-        return not self.invalid.isdisjoint(_list_databases(home))
+        return not self.invalid.isdisjoint(_list_databases(storage_key))
 
     def is_invalid_handle(self, handle: int) -> bool:
         """Return True if this is a handle of an invalid database's index."""

@@ -31,9 +31,9 @@ _PENDING: Final = ("writer", "unwatched", "fence")
 
 def state_directory(address: str) -> Path:
     """Return the default state directory for the gateway at this socket path or address."""
-    home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
+    state_home = os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state"
     return (
-        Path(home)
+        Path(state_home)
         / "blockstore"
         / "nbd"
         / f"{quote(address, safe='')[-180:]}-{crc32c(os.fsencode(address)):08x}"

@@ -37,9 +37,11 @@ class ClassRules:
         """Return the shards that must move to another class."""
         if not self._has_current_layout(placement, is_metadata):
             return ()
-        home = self._home(is_metadata)
+        preferred = self._preferred_class(is_metadata)
         return tuple(
-            shard for shard, disk in enumerate(placement.disks) if self.classes.get(disk, home) != home
+            shard
+            for shard, disk in enumerate(placement.disks)
+            if self.classes.get(disk, preferred) != preferred
         )
 
     def target_classes(self, entry: ChunkEntry, *, is_optional: bool) -> tuple[str, ...]:
@@ -49,11 +51,11 @@ class ClassRules:
         conversion does not block repair. It never goes to a class that the chunk neither uses nor belongs on.
         `is_optional` means that the fragment is safe where it is.
         """
-        home = self._home(entry.is_metadata)
+        preferred = self._preferred_class(entry.is_metadata)
         current = sorted({self.classes[disk] for disk in entry.placement.disks if disk in self.classes})
         if not self._has_current_layout(entry.placement, entry.is_metadata):
-            return tuple(dict.fromkeys((*current, home)))
-        return (home,) if is_optional else tuple(dict.fromkeys((home, *current)))
+            return tuple(dict.fromkeys((*current, preferred)))
+        return (preferred,) if is_optional else tuple(dict.fromkeys((preferred, *current)))
 
     def misplaced_bytes(self, table: ChunkTable) -> int:
         """Return the bytes, without redundancy, that still have to move to another class."""
@@ -65,7 +67,7 @@ class ClassRules:
             n_bytes += -(-moving_bytes * placement.k // len(placement.disks))
         return n_bytes
 
-    def _home(self, is_metadata: bool) -> str:
+    def _preferred_class(self, is_metadata: bool) -> str:
         return "" if is_metadata else self.policy.disk_class
 
     def _has_current_layout(self, placement: Placement, is_metadata: bool) -> bool:

@@ -41,9 +41,9 @@ def find_preferred_owner(
             local_bytes[node] += n_bytes
     if not local_bytes:
         return None
-    home = max(local_bytes, key=lambda node: (local_bytes[node], node == me, -node))
-    if home == me or local_bytes[home] < max(
+    preferred = max(local_bytes, key=lambda node: (local_bytes[node], node == me, -node))
+    if preferred == me or local_bytes[preferred] < max(
         LEAD_RATIO_MIN * local_bytes[me], local_bytes[me] + LEAD_BYTES_MIN
     ):
         return None
-    return home
+    return preferred

@@ -476,16 +476,18 @@ class RepairDriver:
 
         Requiring two consecutive checks avoids failing back to a node that keeps crashing.
         """
-        home = None
+        preferred = None
         if self._policy.k == 1:
             node_of_disk, me = self._services.control.views.node_of_disk, self._services.me
             owners = self._services.control.eligible_owners()
             eligible_disks = {disk for disk in eligible_disks if node_of_disk(disk) in owners}
-            home = find_preferred_owner(self._table.small_value_bytes(), eligible_disks, node_of_disk, me)
-        if home is not None and home == self._better_owner:
-            await self._hand_over_to(home)
-        self._better_owner = home
-        return home is not None
+            preferred = find_preferred_owner(
+                self._table.small_value_bytes(), eligible_disks, node_of_disk, me
+            )
+        if preferred is not None and preferred == self._better_owner:
+            await self._hand_over_to(preferred)
+        self._better_owner = preferred
+        return preferred is not None
 
     def _free_bytes_by_disk(self, seen: DiskStates, *, poor_too: bool = False) -> Mapping[DiskId, int]:
         """Return the free bytes of each disk that can accept fragments."""

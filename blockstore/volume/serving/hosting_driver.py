@@ -543,20 +543,20 @@ class VolumeHost:
         if owner.better_owner is not None:
             await self._fail_back(record.volume, owner.better_owner)
 
-    async def _fail_back(self, volume: VolumeId, home: NodeId) -> None:
-        """Assign the volume to `home` after its owner has stopped. On failure, the volume stays here."""
+    async def _fail_back(self, volume: VolumeId, preferred: NodeId) -> None:
+        """Assign the volume to `preferred` after its owner has stopped. On failure, the volume stays here."""
         control, me = self._services.control, self._services.me
         record = control.views.volume(volume)
-        if record is None or record.owner != me or home not in control.eligible_owners():
+        if record is None or record.owner != me or preferred not in control.eligible_owners():
             return
         try:
-            await self._assign_owners((OwnerChange(volume, me, home, record.epoch + 1),))
+            await self._assign_owners((OwnerChange(volume, me, preferred, record.epoch + 1),))
         except BlockStoreError as error:
-            log.warning("failback_failed volume=%d node=%d why=%s", volume, home, error)
+            log.warning("failback_failed volume=%d node=%d why=%s", volume, preferred, error)
             return
         control.event(
             "owner",
-            f"Volume {volume} is moving back to node {home}, which has a replica of most of its data.",
+            f"Volume {volume} is moving back to node {preferred}, which has a replica of most of its data.",
         )
         await trio.sleep_forever()  # Canceled when the local replica shows the new owner.
 

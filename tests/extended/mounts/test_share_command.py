@@ -32,11 +32,11 @@ def read_identity(mounted: MountProcess) -> str:
 
 
 @pytest.fixture(scope="module")
-def home(store_path: str, mount) -> MountProcess:
+def home_mount(store_path: str, mount) -> MountProcess:
     return mount(store_path, "home", "--allow-other")
 
 
-def test_a_subdirectory_is_found_through_a_symbolic_link(home, here: Path, tmp_path: Path) -> None:
+def test_a_subdirectory_is_found_through_a_symbolic_link(home_mount, here: Path, tmp_path: Path) -> None:
     (tmp_path / "link").symlink_to(here)
     report = share("smb", tmp_path / "link")
     assert (report["tree"], report["name"], report["directory"]) == ("home", here.name, str(here))
@@ -52,8 +52,8 @@ def test_only_live_directories_of_a_tree_are_shared(store, here: Path, tmp_path:
         assert share("smb", path)["error"] == "InvalidRequest"
 
 
-def test_missing_mount_options_are_named(home, store_path: str, mount) -> None:
-    assert "--export" in share(*NFS, home.directory)["next_step"]
+def test_missing_mount_options_are_named(home_mount, store_path: str, mount) -> None:
+    assert "--export" in share(*NFS, home_mount.directory)["next_step"]
     assert "--allow-other" in share("smb", mount(store_path, "home").directory)["next_step"]
 
 
@@ -68,7 +68,7 @@ def test_an_exported_snapshot_is_read_only(store, store_path: str, mount, tmp_pa
 
 
 def test_identity_is_that_of_the_tree_or_snapshot(
-    home, store, store_path: str, mount, tmp_path: Path
+    home_mount, store, store_path: str, mount, tmp_path: Path
 ) -> None:
     def identify(location: str, tree: str, *options: str) -> str:
         mounted = mount(location, tree, "--allow-other", *options)
@@ -76,11 +76,11 @@ def test_identity_is_that_of_the_tree_or_snapshot(
         mounted.end()
         return identity
 
-    assert identify(store_path, "home") == read_identity(home)
+    assert identify(store_path, "home") == read_identity(home_mount)
     store.file_tree("home").snapshot("base")
     store.file_tree("home").clone("base", "copy")
     identities = [
-        read_identity(home),
+        read_identity(home_mount),
         identify(store_path, "home", "--at", "base"),
         identify(store_path, "copy"),
     ]
@@ -93,7 +93,7 @@ def test_identity_is_that_of_the_tree_or_snapshot(
 
 
 def test_a_frozen_or_dead_mount_is_refused(
-    home, store_path: str, mount, monkeypatch: pytest.MonkeyPatch
+    home_mount, store_path: str, mount, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mounted = mount(store_path, "home", "--allow-other", "--read-only")
     mounted.process.send_signal(signal.SIGSTOP)

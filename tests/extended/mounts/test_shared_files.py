@@ -45,8 +45,8 @@ def released_roots(store, store_path, mount):
 
 
 @pytest.fixture(scope="module")
-def current_roots(home, store_path, mount):
-    return [home.directory, mount(store_path, "home").directory]
+def current_roots(home_mount, store_path, mount):
+    return [home_mount.directory, mount(store_path, "home").directory]
 
 
 @pytest.mark.parametrize("fault", OPERATIONS_BY_FAULT)

@@ -16,10 +16,10 @@ import pytest
 import blockstore
 from blockstore.gateway.fuse.mounting import unmount
 from tests.api.trees import test_random
-from tests.support.mounts.fixtures import MountProcess, home, mount, namespace, store, store_path
+from tests.support.mounts.fixtures import MountProcess, home_mount, mount, namespace, store, store_path
 from tests.support.trees.local_tree import RealTree
 
-__all__ = ["home", "mount", "namespace", "store", "store_path"]
+__all__ = ["home_mount", "mount", "namespace", "store", "store_path"]
 
 WITHOUT_TIMER = "tests.integration.mounts.without_batch_timer"
 

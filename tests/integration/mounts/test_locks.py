@@ -24,11 +24,11 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 @pytest.fixture(scope="module")
 def two(
-    store: blockstore.Store, home: MountProcess, store_path: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, home_mount: MountProcess, store_path: str, mount: Callable[..., MountProcess]
 ) -> tuple[Path, Path]:
     second = mount(store_path, "home")
-    (home.directory / "locks").mkdir()
-    return home.directory / "locks", second.directory / "locks"
+    (home_mount.directory / "locks").mkdir()
+    return home_mount.directory / "locks", second.directory / "locks"
 
 
 def assert_would_block(work, *arguments) -> None:
@@ -154,14 +154,16 @@ def test_sqlite_with_writers_on_two_mounts(two: tuple[Path, Path]) -> None:
 
 
 @contextmanager
-def store_paused(home: MountProcess) -> Iterator[None]:
+def store_paused(home_mount: MountProcess) -> Iterator[None]:
     """Make the store unresponsive by stopping the process that serves it."""
-    home.process.send_signal(signal.SIGSTOP)
+    home_mount.process.send_signal(signal.SIGSTOP)
     try:
-        os.waitid(os.P_PID, home.process.pid, os.WSTOPPED | os.WNOWAIT)  # Its threads run on for a moment.
+        os.waitid(
+            os.P_PID, home_mount.process.pid, os.WSTOPPED | os.WNOWAIT
+        )  # Its threads run on for a moment.
         yield
     finally:
-        home.process.send_signal(signal.SIGCONT)
+        home_mount.process.send_signal(signal.SIGCONT)
 
 
 @contextmanager
@@ -207,17 +209,19 @@ def resume(process: subprocess.Popen) -> None:
     process.stdin.flush()
 
 
-def test_blocked_process_is_killable_after_other_signals(home: MountProcess, two: tuple[Path, Path]) -> None:
+def test_blocked_process_is_killable_after_other_signals(
+    home_mount: MountProcess, two: tuple[Path, Path]
+) -> None:
     (two[0] / "size").write_bytes(bytes(7))
-    with program(STAT_SCRIPT, two[1] / "size") as looks, store_paused(home):
+    with program(STAT_SCRIPT, two[1] / "size") as looks, store_paused(home_mount):
         resume(looks)
         wait_until(lambda: is_alarm_pending(looks))
         looks.kill()
         assert looks.wait(LIMIT_SECONDS) == -signal.SIGKILL
 
 
-def test_killed_process_does_not_wait_for_flush(home: MountProcess, two: tuple[Path, Path]) -> None:
-    with program(WRITE_SCRIPT, two[1] / "h") as writes, store_paused(home):
+def test_killed_process_does_not_wait_for_flush(home_mount: MountProcess, two: tuple[Path, Path]) -> None:
+    with program(WRITE_SCRIPT, two[1] / "h") as writes, store_paused(home_mount):
         writes.kill()
         assert writes.wait(LIMIT_SECONDS) == -signal.SIGKILL
     wait_until(lambda: (two[1] / "h").read_bytes() == b"2")
@@ -232,7 +236,7 @@ fcntl.flock(file, fcntl.LOCK_EX)
 """
 
 
-def test_killed_waiter_never_acquires_lock(home: MountProcess, two: tuple[Path, Path]) -> None:
+def test_killed_waiter_never_acquires_lock(home_mount: MountProcess, two: tuple[Path, Path]) -> None:
     """Covers waiting for another lock holder and waiting for the store."""
     (two[0] / "wanted").touch()
     with (two[0] / "wanted").open("r+b") as first, (two[1] / "wanted").open("r+b") as second:
@@ -244,7 +248,7 @@ def test_killed_waiter_never_acquires_lock(home: MountProcess, two: tuple[Path, 
         fcntl.flock(first, fcntl.LOCK_UN)
         fcntl.flock(second, fcntl.LOCK_EX)
         fcntl.flock(second, fcntl.LOCK_UN)
-        with program(LOCK_SCRIPT, two[1] / "wanted") as locks, store_paused(home):
+        with program(LOCK_SCRIPT, two[1] / "wanted") as locks, store_paused(home_mount):
             resume(locks)
             wait_until(lambda: waits_in_kernel(locks))
             locks.kill()
@@ -261,11 +265,11 @@ open(sys.argv[1], "rb")
 
 
 def test_killed_opener_leaves_no_open_handle(
-    store: blockstore.Store, home: MountProcess, two: tuple[Path, Path]
+    store: blockstore.Store, home_mount: MountProcess, two: tuple[Path, Path]
 ) -> None:
     """The mount must close the handle that it opened, or the unlinked file would never be freed."""
     (two[1] / "opened").touch()
-    with program(OPEN_SCRIPT, two[1] / "opened") as opens, store_paused(home):
+    with program(OPEN_SCRIPT, two[1] / "opened") as opens, store_paused(home_mount):
         resume(opens)
         wait_until(lambda: waits_in_kernel(opens))
         opens.kill()
@@ -274,21 +278,21 @@ def test_killed_opener_leaves_no_open_handle(
     wait_until(lambda: store.file_tree("home").check() == ([], 0))
 
 
-def test_timer_signal_does_not_fail_blocked_call(home: MountProcess, two: tuple[Path, Path]) -> None:
+def test_timer_signal_does_not_fail_blocked_call(home_mount: MountProcess, two: tuple[Path, Path]) -> None:
     (two[0] / "size").write_bytes(bytes(7))
     with program(STAT_SCRIPT, two[1] / "size") as looks:
-        with store_paused(home):
+        with store_paused(home_mount):
             resume(looks)
             wait_until(lambda: is_alarm_pending(looks))
         assert looks.stdout.read() == "7\n"
 
 
 def test_mount_exits_while_store_is_unreachable(
-    home: MountProcess, mount: Callable[..., MountProcess], store_path: str
+    home_mount: MountProcess, mount: Callable[..., MountProcess], store_path: str
 ) -> None:
     mounted = mount(store_path, "home")
     (mounted.directory / "kept").mkdir()
-    with store_paused(home):
+    with store_paused(home_mount):
         assert mounted.end(signal.SIGINT) in (0, 130)
 
 

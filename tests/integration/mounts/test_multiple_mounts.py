@@ -29,12 +29,12 @@ from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 @pytest.fixture(scope="module")
 def two(
-    store: blockstore.Store, home: MountProcess, store_path: str, mount: Callable[..., MountProcess]
+    store: blockstore.Store, home_mount: MountProcess, store_path: str, mount: Callable[..., MountProcess]
 ) -> tuple[Path, Path]:
     """The same directory through two mounts."""
     mount_b = mount(store_path, "home")
-    (home.directory / "both").mkdir()
-    return home.directory / "both", mount_b.directory / "both"
+    (home_mount.directory / "both").mkdir()
+    return home_mount.directory / "both", mount_b.directory / "both"
 
 
 def test_close_to_open_consistency(two: tuple[Path, Path]) -> None:
@@ -364,7 +364,7 @@ def test_clone_does_not_wait_for_the_mounts_of_its_source(
 
 
 def test_mount_helper_accepts_fstab_options(
-    store: blockstore.Store, store_path: str, home: MountProcess, tmp_path: Path
+    store: blockstore.Store, store_path: str, home_mount: MountProcess, tmp_path: Path
 ) -> None:
     (tmp_path / "Jörgs Bücher").mkdir()
     (tmp_path / "m").symlink_to(tmp_path / "Jörgs Bücher")
@@ -373,7 +373,7 @@ def test_mount_helper_accepts_fstab_options(
     command = [sys.executable, "-c", code, "home", str(tmp_path / "m"), "-o", options]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
     assert (result.returncode, "mounted" in result.stdout) == (0, True), result.stderr
-    (home.directory / "fstab").write_text("1")
+    (home_mount.directory / "fstab").write_text("1")
     assert (tmp_path / "m" / "fstab").read_text() == "1"
     assert subprocess.run([*command[:-1], "remount,ro,noexec,user_id=0"], check=False).returncode == 0
     [line] = [

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 from blockstore.ids import GiB, KiB, MiB
-from tests.support.mounts.fixtures import home, mount, namespace, store, store_path
+from tests.support.mounts.fixtures import home_mount, mount, namespace, store, store_path
 from tests.support.waiting import wait_for
 
-__all__ = ["home", "mount", "namespace", "store", "store_path"]
+__all__ = ["home_mount", "mount", "namespace", "store", "store_path"]
 
 QUOTA = 3 * MiB
 CONTENT = random.Random(1).randbytes(2 * QUOTA)
@@ -96,11 +96,11 @@ def test_data_is_not_batched_near_the_quota(store, store_path, mount) -> None:
     assert tree.read("next") == bytes(2 * KiB)
 
 
-def test_running_mount_follows_the_quota(store, home) -> None:
-    tree, path = store.file_tree("home"), home.directory / "file"
+def test_running_mount_follows_the_quota(store, home_mount) -> None:
+    tree, path = store.file_tree("home"), home_mount.directory / "file"
     path.write_bytes(CONTENT[: 8 * KiB])
     tree.set_quota(bytes=4 * KiB)
-    wait_for(lambda: space(home.directory), lambda result: result == (4 * KiB, 0))
+    wait_for(lambda: space(home_mount.directory), lambda result: result == (4 * KiB, 0))
     with path.open("r+b", buffering=0) as file:
         file.write(b"x" * 8 * KiB)  # an overwrite needs no space
         with pytest.raises(OSError, match="No space"):
@@ -108,9 +108,9 @@ def test_running_mount_follows_the_quota(store, home) -> None:
     assert tree.read("file") == b"x" * 8 * KiB
 
     tree.set_quota(bytes=1_000_000 * GiB)
-    assert space(home.directory)[0] < 1_000_000 * GiB  # the store has less
+    assert space(home_mount.directory)[0] < 1_000_000 * GiB  # the store has less
     tree.set_quota()
-    (home.directory / "more").write_bytes(CONTENT)
+    (home_mount.directory / "more").write_bytes(CONTENT)
 
 
 def test_refused_write_into_a_hole_is_dropped(store, store_path, mount) -> None:

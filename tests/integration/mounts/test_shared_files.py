@@ -14,8 +14,8 @@ from tests.support.seeds import seeds
 from tests.support.waiting import wait_until
 
 
-def test_mounts_agree_with_a_local_directory(home, store_path, mount, tmp_path) -> None:
-    roots = [home.directory, mount(store_path, "home").directory]
+def test_mounts_agree_with_a_local_directory(home_mount, store_path, mount, tmp_path) -> None:
+    roots = [home_mount.directory, mount(store_path, "home").directory]
     for seed in seeds(4):
         SharedFiles(roots, tmp_path / str(seed), seed).run(100)
 

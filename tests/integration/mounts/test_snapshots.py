@@ -14,7 +14,7 @@ from tests.support.mounts.fixtures import MountProcess
 
 
 def test_file_is_restored_by_copying_from_snapshots_directory(
-    store: blockstore.Store, home: MountProcess, here: Path
+    store: blockstore.Store, home_mount: MountProcess, here: Path
 ) -> None:
     (here / "docs").mkdir()
     (here / "docs" / "f").write_text("then")

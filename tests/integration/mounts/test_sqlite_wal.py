@@ -36,7 +36,7 @@ __all__ = ["connect", "held"]
 
 
 @pytest.fixture(scope="module")
-def second(home: MountProcess, store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
+def second(home_mount: MountProcess, store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
     return mount(store_path, "home")
 
 

@@ -55,7 +55,7 @@ class ExportedMount:
             if error.errno != errno.ESTALE:
                 raise
             return None
-        name = self.nodes.find(number).home[9:].decode()
+        name = self.nodes.find(number).storage_key[9:].decode()
         await self.forget(number)
         return name
 
@@ -121,10 +121,10 @@ def test_reported_changes_need_no_scan(tmp_path: Path) -> None:
             await tree.rename("f00", "renamed")
             await tree.unlink("f01")
             await trio.sleep(1.0)
-            assert mount.nodes.ledger.read_home(numbers["f00"]) == entry_key(ROOT, b"renamed")
-            assert mount.nodes.ledger.read_home(numbers["f01"]) is None
+            assert mount.nodes.ledger.read_storage_key(numbers["f00"]) == entry_key(ROOT, b"renamed")
+            assert mount.nodes.ledger.read_storage_key(numbers["f01"]) is None
             assert await mount.find_name(numbers["f01"]) is None
-            assert mount.nodes.ledger.read_home(numbers["f02"]) is None  # not even a part of a scan
+            assert mount.nodes.ledger.read_storage_key(numbers["f02"]) is None  # not even a part of a scan
 
     with_export(tmp_path, work)
 
@@ -162,10 +162,10 @@ def test_a_cancelled_search_leaves_the_scan_usable(tmp_path: Path) -> None:
     async def work(mount, tree, numbers) -> None:
         async with running(lambda: mount.find_name(12_345)):
             await async_wait_until(
-                lambda: mount.nodes.ledger.read_home(numbers["f00"]) is not None, poll_seconds=1e-05
+                lambda: mount.nodes.ledger.read_storage_key(numbers["f00"]) is not None, poll_seconds=1e-05
             )
         await trio.sleep(1.0)
-        assert mount.nodes.ledger.read_home(numbers["f19"]) is None
+        assert mount.nodes.ledger.read_storage_key(numbers["f19"]) is None
         assert await mount.find_name(numbers["f19"]) == "f19"
 
     with_export(tmp_path, work)

@@ -228,13 +228,13 @@ def test_a_volume_returns_to_the_node_that_has_its_values() -> None:
         small = bytes(2 * KiB)
         for number in range(300):  # some chunks, whose other copies are spread over all
             await case.bucket.put(f"small {number}", small, timeout=20.0)
-        home = (await case.bucket.facts(timeout=20.0))["owner"]
-        member = case.cluster.node(int(home))
+        first_owner = (await case.bucket.facts(timeout=20.0))["owner"]
+        member = case.cluster.node(int(first_owner))
         case.cluster.kill(member, power=False)
-        assert (await case.bucket.facts(timeout=20.0))["owner"] != home
+        assert (await case.bucket.facts(timeout=20.0))["owner"] != first_owner
         case.cluster.start(member)
         with trio.fail_after(SETTLED_SECONDS):
-            while (await case.bucket.facts(timeout=20.0))["owner"] != home:
+            while (await case.bucket.facts(timeout=20.0))["owner"] != first_owner:
                 await case.bucket.put("while it returns", b"", timeout=20.0)
         assert await case.has_all_values()
         assert await case.bucket.get("small 7", timeout=20.0) == small

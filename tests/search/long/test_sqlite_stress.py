@@ -15,7 +15,15 @@ import pytest
 
 import blockstore
 from tests.support.mounts.exported import HeldMount
-from tests.support.mounts.fixtures import NUMBERS, MountProcess, home, mount, namespace, store, store_path
+from tests.support.mounts.fixtures import (
+    NUMBERS,
+    MountProcess,
+    home_mount,
+    mount,
+    namespace,
+    store,
+    store_path,
+)
 from tests.support.mounts.sqlite_client import SqliteClient
 from tests.support.mounts.sqlite_fixtures import (
     MODES,
@@ -28,7 +36,7 @@ from tests.support.mounts.sqlite_fixtures import (
     read_numbers,
 )
 
-__all__ = ["connect", "held", "home", "mount", "namespace", "store", "store_path"]
+__all__ = ["connect", "held", "home_mount", "mount", "namespace", "store", "store_path"]
 
 
 @pytest.mark.parametrize("options", [(), ("--stored-by-fsync",)], ids=["default", "batches"])

@@ -101,21 +101,21 @@ def store_path(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.fixture(scope="module")
-def home(store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
+def home_mount(store_path: str, mount: Callable[..., MountProcess]) -> MountProcess:
     """The mounted tree. The mount process serves the store, because this process could deadlock on itself."""
     return mount(store_path, "home")
 
 
 @pytest.fixture(scope="module")
-def store(home: MountProcess, store_path: str) -> Iterator[blockstore.Store]:
+def store(home_mount: MountProcess, store_path: str) -> Iterator[blockstore.Store]:
     with blockstore.open(store_path) as opened:
         yield opened
 
 
 @pytest.fixture
-def here(home: MountProcess) -> Path:
+def here(home_mount: MountProcess) -> Path:
     """A new directory in the mounted tree."""
-    directory = home.directory / f"d{next(NUMBERS)}"
+    directory = home_mount.directory / f"d{next(NUMBERS)}"
     directory.mkdir()
     return directory
 

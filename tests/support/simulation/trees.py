@@ -152,26 +152,28 @@ async def content_of(tree: aio.FileTree, path: str) -> dict[str, bytes | None]:
 
 class SimTreeClient:
     def __init__(self, case: SimScenario, rng: random.Random, number: int) -> None:
-        self._case, self._rng, self._home = case, rng, f"/c{number}"
+        self._case, self._rng, self._directory = case, rng, f"/c{number}"
         self._model = PosixTreeModel()
         self._taken: list[tuple[str, dict[str, bytes | None]]] = []
         self.n_done = self.n_cut = 0
 
     async def run(self) -> None:
         self._tree = await self._case.store.file_tree("t", timeout=60.0)
-        await self._tree.mkdir(self._home, timeout=60.0)
+        await self._tree.mkdir(self._directory, timeout=60.0)
         for number in range(N_STEPS):
             if self._rng.random() < 0.25:
                 await self._disturb()
             elif self._rng.random() < 0.08:
-                name = f"{self._home[1:]}-{number}"
+                name = f"{self._directory[1:]}-{number}"
                 await self._tree.snapshot(name, timeout=60.0)
                 self._taken.append((name, self._model.content()))
             else:
                 await self._step()
-        assert await content_of(self._tree, self._home) == self._model.content()
+        assert await content_of(self._tree, self._directory) == self._model.content()
         for name, expected in self._taken:
-            assert await content_of(await self._tree.at(name, timeout=60.0), self._home) == expected, name
+            assert await content_of(await self._tree.at(name, timeout=60.0), self._directory) == expected, (
+                name
+            )
 
     def _path(self) -> str:
         return "/".join(self._rng.choice(NAMES) for _ in range(self._rng.choice([1, 1, 2, 3])))
@@ -201,7 +203,7 @@ class SimTreeClient:
             self._tree = await self._case.store.file_tree("t", timeout=60.0)
             await trio.sleep(2)  # Requests already sent may still take effect.
             self.n_cut += 1
-            found = await content_of(self._tree, self._home)
+            found = await content_of(self._tree, self._directory)
             assert found in (self._model.content(), after.content()), (name, args)
             if found == self._model.content():
                 return
@@ -210,7 +212,7 @@ class SimTreeClient:
 
     async def _execute(self, name: str, args: tuple[Any, ...]) -> None:
         tree = self._tree
-        paths = [f"{self._home}/{one}" if isinstance(one, str) else one for one in args]
+        paths = [f"{self._directory}/{one}" if isinstance(one, str) else one for one in args]
         if name == "append":
             file = await tree.open_file(paths[0], os.O_WRONLY | os.O_APPEND, timeout=60.0)
             try:

@@ -76,19 +76,19 @@ def test_write_conditions_follow_lease_state() -> None:
 
 
 def test_cached_directory_inode_tracks_changes() -> None:
-    home = inode_key(50)
+    storage_key = inode_key(50)
     for numbers, is_known in (((SIZE, 0, 1),), True), (((PARENT, 0, 9),), False):
         leases = keeping()
-        leases.note_change({home: KeyMutation(home, source=home, numbers=numbers)})
+        leases.note_change({storage_key: KeyMutation(storage_key, source=storage_key, numbers=numbers)})
         assert (leases.folder(50) is not None) == is_known
     leases.note_folder(FOLDER)
     assert leases.folder(50) == FOLDER
-    leases.note_remote_change(home)
+    leases.note_remote_change(storage_key)
     assert leases.folder(50) is None
     leases.note_folder(FOLDER._replace(writes=0))  # a tree that was rolled back
     assert not leases.is_leased(50)
     leases = keeping()
-    leases.note_change({home: KeyMutation(home, expected=ANY)})
+    leases.note_change({storage_key: KeyMutation(storage_key, expected=ANY)})
     assert not leases.is_leased(50), "it is removed"
 
 

@@ -22,7 +22,7 @@ from blockstore.models.tree_blocks import (
 from blockstore.volume.journal.state import with_numbers
 from tests.support.seeds import seeds
 
-HOME, NUMBER = b"eHOME", 7
+STORAGE_KEY, NUMBER = b"eHOME", 7
 
 
 class Owner:
@@ -31,14 +31,14 @@ class Owner:
     def __init__(self, content: bytes) -> None:
         self.sequence = 1
         inode = Inode(NUMBER, 0o100644, size=len(content), data=NUMBER)
-        self.keys = {HOME: (1, encode_inode(inode), content[:SPAN_BYTES])}
+        self.keys = {STORAGE_KEY: (1, encode_inode(inode), content[:SPAN_BYTES])}
         for start in range(SPAN_BYTES, len(content), SPAN_BYTES):
             key = span_key(NUMBER, start // SPAN_BYTES)
             self.keys[key] = (1, b"", content[start : start + SPAN_BYTES])
 
-    def home(self) -> InodeLocation:
-        sequence, meta, _ = self.keys[HOME]
-        return InodeLocation(HOME, decode_inode(meta, ""), sequence)
+    def location(self) -> InodeLocation:
+        sequence, meta, _ = self.keys[STORAGE_KEY]
+        return InodeLocation(STORAGE_KEY, decode_inode(meta, ""), sequence)
 
     def head(self, span: int) -> SpanHead:
         sequence, meta, _ = self.keys.get(span_key(NUMBER, span), (ABSENT, b"", b""))
@@ -46,14 +46,14 @@ class Owner:
 
     def read(self, piece: SpanSlice) -> bytes:
         span, low, high = piece
-        base = self.keys.get(span_key(NUMBER, span) if span else HOME, (0, b"", b""))[2]
-        blocks = blocks_in(self.head(span).bits if self.home().inode.has_blocks else 0, low, high)
+        base = self.keys.get(span_key(NUMBER, span) if span else STORAGE_KEY, (0, b"", b""))[2]
+        blocks = blocks_in(self.head(span).bits if self.location().inode.has_blocks else 0, low, high)
         return overlay_blocks(
             piece, base[low:high], {n: self.keys[block_key(NUMBER, span, n)][2] for n in blocks}
         )
 
     def content(self) -> bytes:
-        size = self.home().inode.size
+        size = self.location().inode.size
         spans = range(-(-size // SPAN_BYTES))
         pieces = [SpanSlice(span, 0, min(size - span * SPAN_BYTES, SPAN_BYTES)) for span in spans]
         return b"".join(map(self.read, pieces))
@@ -97,14 +97,14 @@ def apply_write(
     owner: Owner, seen: tuple[InodeLocation, dict[int, SpanHead]], run, *, is_alone: bool
 ) -> bool:
     """Apply one write based on a possibly stale view of the file."""
-    home, heads = seen
+    location, heads = seen
     plans = [
-        plan_span(home.inode, span, parts, heads[span], may_have_blocks=True)
+        plan_span(location.inode, span, parts, heads[span], may_have_blocks=True)
         for span, parts in group_by_span([run]).items()
     ]
     assert count_fitting_plans(plans) == len(plans)
     previous = {piece: owner.read(piece) for plan in plans for piece in plan.ranges_to_read}
-    return owner.execute(write(home, plans, previous, 5, is_exclusive=is_alone).change)
+    return owner.execute(write(location, plans, previous, 5, is_exclusive=is_alone).change)
 
 
 def test_concurrent_writers_lose_no_bytes() -> None:
@@ -114,7 +114,7 @@ def test_concurrent_writers_lose_no_bytes() -> None:
         owner = Owner(bytes(model))
 
         def look(owner: Owner = owner) -> tuple[InodeLocation, dict[int, SpanHead]]:
-            return owner.home(), {span: owner.head(span) for span in range(5)}
+            return owner.location(), {span: owner.head(span) for span in range(5)}
 
         seen, n_refused, n_blocks = {writer: look() for writer in "ab"}, 0, 0
         for _ in range(250):

@@ -213,14 +213,14 @@ async def test_volume_moves_to_preferred_node_if_it_is_live(
     control: FakeControlPlane, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with hosting(control):
-        for home, is_live in ((NodeId(3), False), (NodeId(2), True)):
+        for preferred, is_live in ((NodeId(3), False), (NodeId(2), True)):
             if not is_live:
-                control.live.discard(home)
+                control.live.discard(preferred)
             owner: Any = Owner.all[-1]
-            owner.better_owner = home
+            owner.better_owner = preferred
             owner.falls.set()
             await settled()
-            assert record(control).owner == (home if is_live else ME)
+            assert record(control).owner == (preferred if is_live else ME)
         assert not any(owner.is_running for owner in Owner.all)
 
 

@@ -17,7 +17,7 @@ def entry(*disks: int, gigabytes: float = 1, k: int = 1, purpose: str = JOURNAL)
     return ChunkEntry(placement, GiB, purpose, SessionId(1), live_bytes=round(gigabytes * GiB))
 
 
-def home(*entries: ChunkEntry, me: int, keeping: frozenset[DiskId] = ALL) -> int | None:
+def preferred_owner(*entries: ChunkEntry, me: int, keeping: frozenset[DiskId] = ALL) -> int | None:
     table = ChunkTable()
     for number, chunk_entry in enumerate(map(copy, entries)):
         table.open_chunk(ChunkId(VolumeId(1), 1, number), chunk_entry)
@@ -28,26 +28,29 @@ def home(*entries: ChunkEntry, me: int, keeping: frozenset[DiskId] = ALL) -> int
 
 def test_node_with_all_replicas_is_preferred() -> None:
     written_by_one = [entry(1, 2, 3), entry(1, 4, 5), entry(1, 2, 4)]
-    assert home(*written_by_one, me=2) == 1
-    assert home(*written_by_one, me=1) is None
-    assert home(me=1) is None
+    assert preferred_owner(*written_by_one, me=2) == 1
+    assert preferred_owner(*written_by_one, me=1) is None
+    assert preferred_owner(me=1) is None
 
 
 def test_small_advantage_does_not_move_ownership() -> None:
-    assert home(entry(1, 2, 3, gigabytes=9), entry(1, 4, 5), me=2) is None
-    assert home(entry(1, 3, gigabytes=0.1), me=2) is None
+    assert preferred_owner(entry(1, 2, 3, gigabytes=9), entry(1, 4, 5), me=2) is None
+    assert preferred_owner(entry(1, 3, gigabytes=0.1), me=2) is None
 
 
 def test_offline_or_full_node_is_not_preferred() -> None:
-    assert home(entry(1, 3), entry(1, 4), entry(2, 5), me=2, keeping=ALL - {1}) is None
-    assert home(entry(1, 3), entry(1, 4), me=1, keeping=ALL - {1}) is None, "its own copies count"
+    assert preferred_owner(entry(1, 3), entry(1, 4), entry(2, 5), me=2, keeping=ALL - {1}) is None
+    assert preferred_owner(entry(1, 3), entry(1, 4), me=1, keeping=ALL - {1}) is None, "its own copies count"
 
 
 def test_values_not_served_by_owner_are_ignored() -> None:
-    assert home(entry(1, 3, purpose=DATA), entry(1, 2, 3, 4, 5, 6, k=4), me=2) is None
+    assert preferred_owner(entry(1, 3, purpose=DATA), entry(1, 2, 3, 4, 5, 6, k=4), me=2) is None
 
 
 def test_only_live_replicated_packed_data_counts() -> None:
-    assert home(entry(1, 3, purpose=PACKED), entry(2, 4, gigabytes=0.1), me=2) == 1
-    assert home(entry(1, 3, 5, purpose=PACKED, k=2), entry(2, 4, gigabytes=0.1), me=2) is None
-    assert home(entry(1, 3, gigabytes=-5), entry(1, 3, gigabytes=1), entry(2, 4, gigabytes=0.1), me=2) == 1
+    assert preferred_owner(entry(1, 3, purpose=PACKED), entry(2, 4, gigabytes=0.1), me=2) == 1
+    assert preferred_owner(entry(1, 3, 5, purpose=PACKED, k=2), entry(2, 4, gigabytes=0.1), me=2) is None
+    assert (
+        preferred_owner(entry(1, 3, gigabytes=-5), entry(1, 3, gigabytes=1), entry(2, 4, gigabytes=0.1), me=2)
+        == 1
+    )

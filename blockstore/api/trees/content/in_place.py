@@ -36,11 +36,11 @@ def overwrites_part(inode: Inode, plan: SpanPlan) -> bool:
 
 
 async def fetch_layout(
-    session: VolumeSession, home: InodeLocation, span: int, head: SpanHead, timeout: TimeLimit
+    session: VolumeSession, location: InodeLocation, span: int, head: SpanHead, timeout: TimeLimit
 ) -> SpanLayout:
     """Return the stored lengths of a span's base and blocks."""
-    data, numbers = home.inode.data, blocks_in(head.bits)
-    keys = [span_key(data, span) if span else home.key, *(block_key(data, span, n) for n in numbers)]
+    data, numbers = location.inode.data, blocks_in(head.bits)
+    keys = [span_key(data, span) if span else location.key, *(block_key(data, span, n) for n in numbers)]
     results = await session.look_up_many(keys, [(0, 0)] * len(keys), 0, timeout, len(keys), want_meta=True)
     base_bytes, *lengths = (0 if result is None else result.size for result in results)
     return SpanLayout(base_bytes, dict(zip(numbers, lengths, strict=True)))
@@ -48,7 +48,7 @@ async def fetch_layout(
 
 async def plan_in_place(
     session: VolumeSession,
-    home: InodeLocation,
+    location: InodeLocation,
     plans: Sequence[SpanPlan],
     timeout: TimeLimit,
     *,
@@ -56,13 +56,13 @@ async def plan_in_place(
 ) -> list[SpanPlan]:
     """Return the plans for the next commit, with partial overwrites turned into rewrites in place."""
     result = list(plans)
-    if not any(overwrites_part(home.inode, plan) for plan in plans):
+    if not any(overwrites_part(location.inode, plan) for plan in plans):
         return result
     del result[SPANS_IN_PLACE_MAX:]
     for index, plan in enumerate(result):
-        if overwrites_part(home.inode, plan):
-            old = await fetch_layout(session, home, plan.span, plan.head, timeout)
-            whole = SpanSlice(plan.span, 0, min(home.inode.size - plan.span * SPAN_BYTES, SPAN_BYTES))
+        if overwrites_part(location.inode, plan):
+            old = await fetch_layout(session, location, plan.span, plan.head, timeout)
+            whole = SpanSlice(plan.span, 0, min(location.inode.size - plan.span * SPAN_BYTES, SPAN_BYTES))
             layout = find_layout(old, plan.parts, may_have_blocks=may_have_blocks)
             result[index] = plan._replace(blocks=(), ranges_to_read=[whole], layout=layout)
     return result

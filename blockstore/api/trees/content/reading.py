@@ -1,7 +1,7 @@
-"""Reading file content from the home key, later spans (1 MiB each) and overwritten blocks.
+"""Reading file content from the storage key, later spans (1 MiB each) and overwritten blocks.
 
-The home key, span heads and span bases are read atomically. Blocks are read together with their head again.
-If the head has changed in between, the read raises `PreconditionFailed` and the caller restarts it.
+The storage key, span heads and span bases are read atomically. Blocks are read together with their head
+again. If the head has changed in between, the read raises `PreconditionFailed` and the caller restarts it.
 """
 
 from __future__ import annotations
@@ -34,26 +34,26 @@ KEYS_PER_REQUEST = 250
 
 
 async def read_file(
-    session: VolumeSession, home: bytes, at: int, start: int, end: int, timeout: TimeLimit
+    session: VolumeSession, storage_key: bytes, at: int, start: int, end: int, timeout: TimeLimit
 ) -> tuple[Inode, bytes] | None:
-    """Return the inode and bytes [start, end) of the file at key `home`, or None if the key is gone."""
+    """Return the inode and bytes [start, end) of the file at `storage_key`, or None if the key is gone."""
     first = (min(start, SPAN_BYTES), min(end, SPAN_BYTES))
-    cached = None if at or first[0] == first[1] else await session.fetch_cached(home, *first, timeout)
+    cached = None if at or first[0] == first[1] else await session.fetch_cached(storage_key, *first, timeout)
     if cached is not None:
         looked: FetchedVersion | None = FetchedVersion(*cached, None)
     else:
         [looked] = await session.look_up_many(
-            [home], [first], at, timeout, 1, want_meta=True, remember=first[0] < first[1]
+            [storage_key], [first], at, timeout, 1, want_meta=True, remember=first[0] < first[1]
         )
     if looked is None:
         return None
     inode = decode_inode(looked.meta, "a file")
-    return inode, await read_rest(session, home, looked, inode, at, start, end, timeout)
+    return inode, await read_rest(session, storage_key, looked, inode, at, start, end, timeout)
 
 
 async def read_rest(
     session: VolumeSession,
-    home: bytes,
+    storage_key: bytes,
     looked: FetchedVersion,
     inode: Inode,
     at: int,
@@ -74,7 +74,7 @@ async def read_rest(
         for first in range(start // SPAN_BYTES, -(-end // SPAN_BYTES), SPANS_PER_REQUEST):
             last = first + SPANS_PER_REQUEST
             low, high = max(start, first * SPAN_BYTES), min(end, last * SPAN_BYTES)
-            pieces += (await read_spans(session, home, inode, at, low, high, timeout))[1]
+            pieces += (await read_spans(session, storage_key, inode, at, low, high, timeout))[1]
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
     if start < SPAN_BYTES:
         first_span = await fetch_value(session, looked, timeout, at)
@@ -96,15 +96,21 @@ def _piece(span: int, start: int, end: int) -> SpanSlice:
 
 
 async def read_spans(
-    session: VolumeSession, home: bytes, inode: Inode, at: int, start: int, end: int, timeout: TimeLimit
+    session: VolumeSession,
+    storage_key: bytes,
+    inode: Inode,
+    at: int,
+    start: int,
+    end: int,
+    timeout: TimeLimit,
 ) -> tuple[FetchedVersion, list[bytes]]:
-    """Return the home key's entry and bytes [start, end), split by span, from one consistent read.
+    """Return the storage key's entry and bytes [start, end), split by span, from one consistent read.
 
     Raises:
         PreconditionFailed: The content is no longer stored under `inode.data`, or changed during the read.
     """
     pieces = [_piece(span, start, end) for span in range(start // SPAN_BYTES, -(-end // SPAN_BYTES))]
-    keys, ranges = [home], [(0, 0) if pieces[0].span else pieces[0][1:]]
+    keys, ranges = [storage_key], [(0, 0) if pieces[0].span else pieces[0][1:]]
     for span, low, high in pieces:
         if span or inode.has_blocks:
             keys.append(span_key(inode.data, span))
@@ -170,7 +176,7 @@ async def _read_blocks(
 
 async def read_previous(
     session: VolumeSession,
-    home: InodeLocation,
+    location: InodeLocation,
     heads: Mapping[int, SpanHead],
     pieces: Sequence[SpanSlice],
     timeout: TimeLimit,
@@ -179,14 +185,14 @@ async def read_previous(
 
     The heads are not revalidated here, because the following commit is conditional on them.
     """
-    number = home.inode.data
+    number = location.inode.data
     requests: list[tuple[SpanSlice, int]] = []  # (piece, block number); block -1 means the base
     for piece in pieces:
         blocks = blocks_in(heads[piece.span].bits, piece.low, piece.high)
         n_all = -(-piece.high // BLOCK_BYTES) - piece.low // BLOCK_BYTES
         requests += [(piece, n) for n in (*(() if len(blocks) == n_all else (-1,)), *blocks)]
     keys = [
-        block_key(number, span, n) if n >= 0 else span_key(number, span) if span else home.key
+        block_key(number, span, n) if n >= 0 else span_key(number, span) if span else location.key
         for (span, _, _), n in requests
     ]
     ranges = [(0, BLOCK_BYTES) if n >= 0 else (low, high) for (_, low, high), n in requests]

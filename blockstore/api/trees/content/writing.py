@@ -64,7 +64,7 @@ BLOCKS_CACHED_MAX = 16
 class OpenFileLocation(NamedTuple):
     """The identity and expected location of an open file."""
 
-    home: bytes
+    storage_key: bytes
     ino: int
     path: str
     guards: Sequence[tuple[bytes, int, int, int]] = ()  # Conditions that are added to every commit.
@@ -76,28 +76,28 @@ class FileWriteCache:
     """A writer's cached state of one file. It may be stale, because commits are conditional on it."""
 
     def __init__(self) -> None:
-        self.home: InodeLocation | None = None
+        self.location: InodeLocation | None = None
         self.heads: dict[int, SpanHead] = {}
         self.blocks: dict[tuple[int, int], bytes] = {}
         """Recently written blocks by (span, block number). Sequential writes need not read them back."""
         self.is_alone = True
-        """True if the last write had no conflict, so the next commit may be conditional on the home key."""
+        """True if the last write had no conflict, so the next may be conditional on the storage key."""
 
     def forget(self) -> None:
         """Clear the cached inode location, span heads and blocks."""
-        self.home = None
+        self.location = None
         self.heads.clear()
         self.blocks.clear()
 
     def note(self, sequence: int, written: tree_blocks.PreparedWrite, plans: Sequence[SpanPlan]) -> None:
         """Update the cache after a successful commit."""
-        if self.home is None or not self.is_alone:
+        if self.location is None or not self.is_alone:
             self.forget()  # Another client may have changed the inode.
             return
         if len(self.heads) > HEADS_MAX:
             self.heads.clear()
             self.blocks.clear()
-        self.home = InodeLocation(self.home.key, written.inode, sequence)
+        self.location = InodeLocation(self.location.key, written.inode, sequence)
         for span, head in written.heads.items():
             self.heads[span] = head._replace(sequence=sequence) if head.sequence == ANY else head
         rewritten_spans = {plan.span for plan in plans if not plan.blocks}
@@ -171,7 +171,7 @@ async def _write_some(
     except QuotaExceeded:
         span, parts = next(iter(pending.items()))
         start = span * SPAN_BYTES + min(at for at, _ in parts)
-        if file.in_place or cache.home is None or start >= cache.home.inode.size:
+        if file.in_place or cache.location is None or start >= cache.location.inode.size:
             raise
         await _write_batch(session, file._replace(in_place=True), pending, now, timeout, cache)
 
@@ -186,15 +186,15 @@ async def _write_batch(
 ) -> None:
     """Commit as many pending spans as fit in one change, and remove them from `pending`."""
     batch = {span: pending[span] for span in list(pending)[:SPANS_PLANNED_MAX]}
-    home = await _load_state(session, file, batch, timeout, cache)
-    may_have_blocks = file.may_have_blocks or home.inode.has_blocks
+    location = await _load_state(session, file, batch, timeout, cache)
+    may_have_blocks = file.may_have_blocks or location.inode.has_blocks
     plans = [
-        tree_blocks.plan_span(home.inode, span, parts, cache.heads[span], may_have_blocks=may_have_blocks)
+        tree_blocks.plan_span(location.inode, span, parts, cache.heads[span], may_have_blocks=may_have_blocks)
         for span, parts in batch.items()
     ]
     plans = plans[: tree_blocks.count_fitting_plans(plans)]
     if file.in_place:
-        plans = await plan_in_place(session, home, plans, timeout, may_have_blocks=may_have_blocks)
+        plans = await plan_in_place(session, location, plans, timeout, may_have_blocks=may_have_blocks)
     previous: dict[SpanSlice, bytes] = {}
     to_read: list[SpanSlice] = []
     for plan in plans:
@@ -205,8 +205,8 @@ async def _write_batch(
             else:
                 previous[piece] = block[: piece.high - piece.low]
     if to_read:
-        previous |= await read_previous(session, home, cache.heads, to_read, timeout)
-    written = tree_blocks.write(home, plans, previous, now, is_exclusive=cache.is_alone)
+        previous |= await read_previous(session, location, cache.heads, to_read, timeout)
+    written = tree_blocks.write(location, plans, previous, now, is_exclusive=cache.is_alone)
     written.change.bounds += file.guards
     cache.note(await commit(session, written.change, timeout), written, plans)
     for plan in plans:
@@ -220,29 +220,29 @@ async def _load_state(
     timeout: TimeLimit,
     cache: FileWriteCache,
 ) -> InodeLocation:
-    """Return the file's home and load the heads of `spans` into the cache.
+    """Return the inode's location and load the heads of `spans` into the cache.
 
     Raises `OSError` with `ESTALE` if the file is not at its expected location.
     """
-    if cache.home is not None and cache.home.key != file.home:
+    if cache.location is not None and cache.location.key != file.storage_key:
         cache.forget()
     number = file.ino  # The data number usually equals the inode number.
     while True:
-        home = cache.home
-        if home is not None:
-            number = home.inode.data
-            if not home.inode.has_blocks:
-                _assume_heads(home.inode, spans, cache)
+        location = cache.location
+        if location is not None:
+            number = location.inode.data
+            if not location.inode.has_blocks:
+                _assume_heads(location.inode, spans, cache)
         missing = [span for span in spans if span not in cache.heads]
-        if home is not None and not missing:
-            return home
-        keys = [span_key(number, span) for span in missing] + [file.home] * (home is None)
+        if location is not None and not missing:
+            return location
+        keys = [span_key(number, span) for span in missing] + [file.storage_key] * (location is None)
         results = await session.look_up_many(
             keys, [(0, 0)] * len(keys), 0, timeout, len(keys), want_meta=True
         )
-        if home is None:
-            cache.home = decode_home(file, results.pop())
-            if cache.home.inode.data != number:
+        if location is None:
+            cache.location = decode_inode_location(file, results.pop())
+            if cache.location.inode.data != number:
                 continue
         for span, result in zip(missing, results, strict=True):
             cache.heads[span] = decode_head(span, result)
@@ -257,12 +257,12 @@ def _assume_heads(inode: Inode, spans: Mapping[int, Sequence[SpanWrite]], cache:
                 cache.heads.setdefault(span, SpanHead(ANY))
 
 
-def decode_home(file: OpenFileLocation, looked: FetchedVersion | None) -> InodeLocation:
-    """Decode the lookup result for a home key. Raise `ESTALE` if the key does not hold the open file."""
+def decode_inode_location(file: OpenFileLocation, looked: FetchedVersion | None) -> InodeLocation:
+    """Decode the lookup result for a storage key. Raise `ESTALE` if the key does not hold the open file."""
     inode = None if looked is None else decode_inode(looked.meta, file.path)
-    if looked is None or inode is None or not is_stored_at(inode, file.ino, file.home):
+    if looked is None or inode is None or not is_stored_at(inode, file.ino, file.storage_key):
         refuse(errno.ESTALE, file.path)
-    return InodeLocation(file.home, inode, looked.sequence)
+    return InodeLocation(file.storage_key, inode, looked.sequence)
 
 
 def decode_head(span: int, entry: FetchedVersion | Entry | None) -> SpanHead:
@@ -293,10 +293,10 @@ async def extend_file(
     session: VolumeSession, file: OpenFileLocation, size: int, now: int, timeout: TimeLimit
 ) -> bool:
     """Make the file at least `size` bytes long. Return False after a conflict."""
-    [looked] = await session.look_up_many([file.home], [(0, 0)], 0, timeout, 1, want_meta=True)
-    home, change = decode_home(file, looked), TreeTransaction(bounds=[*file.guards])
-    change.take(home.key, home.key, (), home.sequence, _resized(home.inode, size, now))
-    return size <= home.inode.size or bool(await try_commit(session, change, timeout))
+    [looked] = await session.look_up_many([file.storage_key], [(0, 0)], 0, timeout, 1, want_meta=True)
+    location, change = decode_inode_location(file, looked), TreeTransaction(bounds=[*file.guards])
+    change.take(location.key, location.key, (), location.sequence, _resized(location.inode, size, now))
+    return size <= location.inode.size or bool(await try_commit(session, change, timeout))
 
 
 async def _truncate(
@@ -304,18 +304,18 @@ async def _truncate(
 ) -> None:
     """Make one attempt to shrink or extend a file to `size` bytes."""
     [looked] = await session.look_up_many(
-        [file.home], [(0, min(size, SPAN_BYTES))], 0, timeout, 1, want_meta=True
+        [file.storage_key], [(0, min(size, SPAN_BYTES))], 0, timeout, 1, want_meta=True
     )
-    home = decode_home(file, looked)
-    if size < home.inode.size and home.inode.has_parts:
-        await _truncate_spans(session, file, home, size, now, timeout)
+    location = decode_inode_location(file, looked)
+    if size < location.inode.size and location.inode.has_parts:
+        await _truncate_spans(session, file, location, size, now, timeout)
         return
     assert looked is not None
-    change, new = TreeTransaction(bounds=[*file.guards]), _resized(home.inode, size, now)
-    if size < home.inode.size:
-        change.put(home.key, new, await fetch_value(session, looked, timeout), home.sequence)
+    change, new = TreeTransaction(bounds=[*file.guards]), _resized(location.inode, size, now)
+    if size < location.inode.size:
+        change.put(location.key, new, await fetch_value(session, looked, timeout), location.sequence)
     else:
-        change.take(home.key, home.key, (), home.sequence, new)
+        change.take(location.key, location.key, (), location.sequence, new)
     await commit(session, change, timeout)
 
 
@@ -329,7 +329,7 @@ def _resized(inode: Inode, size: int, now: int) -> Inode:
 async def _truncate_spans(
     session: VolumeSession,
     file: OpenFileLocation,
-    home: InodeLocation,
+    location: InodeLocation,
     size: int,
     now: int,
     timeout: TimeLimit,
@@ -340,35 +340,35 @@ async def _truncate_spans(
     between.
     """
     last, offset = divmod(size, SPAN_BYTES)
-    heads = await _list_heads(session, home.inode.data, last, timeout)
+    heads = await _list_heads(session, location.inode.data, last, timeout)
     last_head = heads.pop(last, SpanHead()) if offset or not last else SpanHead()
     change = TreeTransaction(bounds=[*file.guards])
     for span in sorted(heads, reverse=True):
         if len(change.mutations) + heads[span].bits.bit_count() > tree_blocks.CHANGE_KEYS_MAX:
-            shrunk = _resized(home.inode, min(home.inode.size, (span + 1) * SPAN_BYTES), now)
-            change.take(home.key, home.key, (), home.sequence, shrunk)
-            home = InodeLocation(home.key, shrunk, await commit(session, change, timeout))
+            shrunk = _resized(location.inode, min(location.inode.size, (span + 1) * SPAN_BYTES), now)
+            change.take(location.key, location.key, (), location.sequence, shrunk)
+            location = InodeLocation(location.key, shrunk, await commit(session, change, timeout))
             change = TreeTransaction(bounds=[*file.guards])
-        tree_blocks.drop_span(change, home.inode.data, span, heads[span])
-    new = _resized(home.inode, size, now)
+        tree_blocks.drop_span(change, location.inode.data, span, heads[span])
+    new = _resized(location.inode, size, now)
     if not last or last_head.sequence != ABSENT:
         piece = SpanSlice(last, 0, offset)
         previous = (
-            await read_previous(session, home, {last: last_head}, [piece], timeout)
+            await read_previous(session, location, {last: last_head}, [piece], timeout)
             if offset
             else {piece: b""}
         )
         if file.in_place:
-            old = await fetch_layout(session, home, last, last_head, timeout)
+            old = await fetch_layout(session, location, last, last_head, timeout)
             layout = tree_blocks.find_layout(old, (), may_have_blocks=True)
             tree_blocks.put_in_place(change, new, last, last_head, previous[piece], layout)
             previous[piece] = previous[piece][: layout.base_bytes]
         else:
             tree_blocks.put_span(change, new, last, last_head, previous[piece])
         if not last:
-            change.put(home.key, new, previous[piece], home.sequence)
-    if home.key not in change.mutations:
-        change.take(home.key, home.key, (), home.sequence, new)
+            change.put(location.key, new, previous[piece], location.sequence)
+    if location.key not in change.mutations:
+        change.take(location.key, location.key, (), location.sequence, new)
     await commit(session, change, timeout)
 
 
@@ -405,14 +405,16 @@ async def punch_hole(
         return False
     if first >= last:
         return True
-    [looked] = await session.look_up_many([file.home], [(0, 0)], 0, timeout, 1, want_meta=True)
-    number = decode_home(file, looked).inode.data
+    [looked] = await session.look_up_many([file.storage_key], [(0, 0)], 0, timeout, 1, want_meta=True)
+    number = decode_inode_location(file, looked).inode.data
     heads = list((await _list_heads(session, number, first, timeout, last)).items())
     while heads:
-        change = TreeTransaction(bounds=[*file.guards, (file.home, DATA, number, number)])
+        change = TreeTransaction(bounds=[*file.guards, (file.storage_key, DATA, number, number)])
         while heads and len(change.mutations) + heads[-1][1].bits.bit_count() < tree_blocks.CHANGE_KEYS_MAX:
             tree_blocks.drop_span(change, number, *heads.pop())
-        change.take(file.home, file.home, ((MTIME, SET, now), (CTIME, SET, now), (WRITES, ADD, 1)))
+        change.take(
+            file.storage_key, file.storage_key, ((MTIME, SET, now), (CTIME, SET, now), (WRITES, ADD, 1))
+        )
         if not await try_commit(session, change, timeout):
             return False
     return True

@@ -55,20 +55,20 @@ class FuseNode:
         "access",
         "cached",
         "file",
-        "home",
         "id",
         "ino",
         "is_snapshot_list",
         "is_unlinked_elsewhere",
         "n_lookups",
         "removed_inode",
+        "storage_key",
         "via",
     )
 
     def __init__(
-        self, number: int, access: TreeAccess, ino: int, home: bytes, *, is_list: bool = False
+        self, number: int, access: TreeAccess, ino: int, storage_key: bytes, *, is_list: bool = False
     ) -> None:
-        self.id, self.access, self.ino, self.home = number, access, ino, home
+        self.id, self.access, self.ino, self.storage_key = number, access, ino, storage_key
         self.is_snapshot_list = is_list  # this is the `.snapshots` of the directory `ino`
         self.via: SnapshotRoot | None = None  # set only for directories below a `.snapshots`
         self.n_lookups = 0
@@ -107,16 +107,16 @@ class FuseNodeTable:
         return self._nodes.get(ino)
 
     def note(
-        self, access: TreeAccess, inode: Inode, home: bytes, via: SnapshotRoot | None = None
+        self, access: TreeAccess, inode: Inode, storage_key: bytes, via: SnapshotRoot | None = None
     ) -> FuseNode:
         """Return the node for an inode, creating it if needed, and count one kernel lookup."""
         number = self.number_of(access, inode, via)
         node = self._nodes.get(number)
         if node is None:
-            node = self._nodes[number] = FuseNode(number, access, inode.ino, home)
+            node = self._nodes[number] = FuseNode(number, access, inode.ino, storage_key)
             node.via = via if inode.is_directory else None
-        elif home != inode_key(inode.ino) or not node.home.startswith(b"g"):
-            node.home = home
+        elif storage_key != inode_key(inode.ino) or not node.storage_key.startswith(b"g"):
+            node.storage_key = storage_key
         node.n_lookups += 1
         return node
 
@@ -176,11 +176,11 @@ class FuseNodeTable:
 
     # --- renames and removals
 
-    def moved(self, ino: int, home: bytes) -> None:
-        """Record that an inode is now stored at the key `home`."""
+    def moved(self, ino: int, storage_key: bytes) -> None:
+        """Record that an inode is now stored at `storage_key`."""
         node = self._nodes.get(ino)
         if node is not None:
-            node.home, node.is_unlinked_elsewhere = home, False
+            node.storage_key, node.is_unlinked_elsewhere = storage_key, False
 
     def removed(self, directory: Inode) -> None:
         """Record that a directory was removed. It may still be the working directory of a process."""

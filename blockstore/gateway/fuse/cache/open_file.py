@@ -110,7 +110,7 @@ class OpenFile(Generic[NodeT]):
     @property
     def is_shared(self) -> bool:
         """True if other mounts may open and change the file."""
-        is_private = self.deferred_create is not None and self.node.home.startswith(b"g")
+        is_private = self.deferred_create is not None and self.node.storage_key.startswith(b"g")
         return not (self._access.is_alone or self._access.at or is_private)
 
     @property
@@ -181,7 +181,7 @@ class OpenFile(Generic[NodeT]):
 
     def resolve_version(self) -> None:
         """Replace a provisional version whose change is no longer pending."""
-        self._version = self._access.batches.pending.resolve(self.node.home, self._version)
+        self._version = self._access.batches.pending.resolve(self.node.storage_key, self._version)
 
     def read_now(self, start: int, n_bytes: int) -> bytes | None:
         """Read from memory, or return None if the read needs I/O or must wait for a flush."""
@@ -501,7 +501,7 @@ class OpenFile(Generic[NodeT]):
             key = span_key(new.data, 0)
             [head] = await self._session.look_up_many([key], [(0, 0)], 0, TIMEOUT_SECONDS, 1, want_meta=True)
             put_span(change, new, 0, decode_head(0, head), content)
-        change.put(self.node.home, new, content, self._version)
+        change.put(self.node.storage_key, new, content, self._version)
         self._note_attempt(new)
         sequence = await self._access.try_change(change)
         if sequence:
@@ -517,7 +517,7 @@ class OpenFile(Generic[NodeT]):
         """Commit the buffered attribute changes and return True on success."""
         change = TreeTransaction(bounds=[*self.guards])
         new = self._stored._replace(ctime=self.inode.ctime)._replace(**self._attributes)
-        change.take(self.node.home, self.node.home, (), self._version, new)
+        change.take(self.node.storage_key, self.node.storage_key, (), self._version, new)
         sequence = await self._access.try_change(change)
         if sequence:
             self._mark_stored(new, sequence, self._first_span)
@@ -569,7 +569,7 @@ class OpenFile(Generic[NodeT]):
         may_have_blocks = self._stored.has_blocks or bool(self._access.tree.names.may_have_blocks)
         in_place = self._access.quota.is_near_limit
         guards = self._access.guards if self._access.is_alone else self.guards + self._access.node_guards
-        return OpenFileLocation(self.node.home, self.node.ino, "it", guards, may_have_blocks, in_place)
+        return OpenFileLocation(self.node.storage_key, self.node.ino, "it", guards, may_have_blocks, in_place)
 
     async def _cut(self, size: int) -> bool:
         """Try to shrink or extend the stored file to `size`. Return False on a conflict."""
@@ -581,11 +581,14 @@ class OpenFile(Generic[NodeT]):
         As long as no other client modifies the file, its new state is known without a lookup.
         """
         writer, cache = self._writer, self._access.inode_cache
-        if writer.home is None or (writer.home.key, writer.home.sequence) != (self.node.home, self._version):
+        if writer.location is None or (writer.location.key, writer.location.sequence) != (
+            self.node.storage_key,
+            self._version,
+        ):
             writer.forget()
             writer.is_alone = writer.is_alone or self._appended is not None
             if writer.is_alone:
-                writer.home = InodeLocation(self.node.home, self._stored, self._version)
+                writer.location = InodeLocation(self.node.storage_key, self._stored, self._version)
         self._note_attempt(self.inode)
         load, stored = cache.begin(), list[tuple[bytes, VersionedInode]]()
         try:
@@ -593,15 +596,15 @@ class OpenFile(Generic[NodeT]):
                 self._session, self._location(), self._dirty, self.inode.mtime, TIMEOUT_SECONDS, writer
             ):
                 return False
-            if writer.home is not None:
-                home, inode, sequence = writer.home
+            if writer.location is not None:
+                storage_key, inode, sequence = writer.location
                 cache.note_own(sequence)
-                cache.note(home, sequence)
-                stored.append((home, VersionedInode(inode, sequence)))
+                cache.note(storage_key, sequence)
+                stored.append((storage_key, VersionedInode(inode, sequence)))
         finally:
             cache.end(load, stored)
         flushed, self._dirty, self._appended = self._dirty, DirtyRanges(), None
-        if writer.home is None:
+        if writer.location is None:
             await self.reload()
             return True
         if self._first_span is not None:
@@ -623,7 +626,7 @@ class OpenFile(Generic[NodeT]):
     @property
     def cached_version(self) -> int | None:
         """The file's version according to the inode cache, or None on a cache miss."""
-        seen = self._access.find_cached_inode(self.node.home)
+        seen = self._access.find_cached_inode(self.node.storage_key)
         return None if seen is None else seen.sequence
 
     async def _read_stored(self, start: int, end: int) -> bytes:
@@ -636,26 +639,28 @@ class OpenFile(Generic[NodeT]):
 
         The inode and the data are read at the same point in time.
         """
-        await self._access.wait_until_stored(self.node.home)
-        at, cache, home = self._access.at, self._access.inode_cache, self.node.home
+        await self._access.wait_until_stored(self.node.storage_key)
+        at, cache, storage_key = self._access.at, self._access.inode_cache, self.node.storage_key
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             load, seen = cache.begin(), list[tuple[bytes, VersionedInode]]()
             try:
                 looked, data = await read_spans(
-                    self._session, home, self._stored, at, start, end, TIMEOUT_SECONDS
+                    self._session, storage_key, self._stored, at, start, end, TIMEOUT_SECONDS
                 )
-                seen.append((home, VersionedInode(decode_inode(looked.meta, "a file"), looked.sequence)))
+                seen.append(
+                    (storage_key, VersionedInode(decode_inode(looked.meta, "a file"), looked.sequence))
+                )
             except PreconditionFailed:  # the file was replaced or modified during the read
                 result = await self._access.find(self.node)
                 if result is None:
                     refuse(errno.ESTALE, "it")
                 self._note_fetched(result[1].inode)
-                home = self.node.home
+                storage_key = self.node.storage_key
                 continue
             finally:
                 cache.end(load, seen)
-            if is_stored_at(seen[0][1].inode, self.node.ino, home):
+            if is_stored_at(seen[0][1].inode, self.node.ino, storage_key):
                 return looked.sequence, data
             await self.reload()
-            home = self.node.home
+            storage_key = self.node.storage_key
         raise Unavailable("Could not read the file because other clients kept modifying it.")

@@ -58,18 +58,18 @@ class SmallFileReadAhead:
     def note_listing(self, entries: Iterable[tuple[bytes, Inode, bytes]]) -> None:
         """Remember the order of the small files in a page from `TreeAccess.list_names`."""
         previous = None
-        for _, inode, home in entries:
+        for _, inode, storage_key in entries:
             if stat.S_ISREG(inode.mode) and inode.size <= FILE_BYTES_MAX:
                 if previous is not None:
-                    self._successors.keep(previous, (home, inode.size))
-                previous = home
+                    self._successors.keep(previous, (storage_key, inode.size))
+                previous = storage_key
 
     async def find(self, node: InodeHandle) -> tuple[FetchedVersion, VersionedInode] | None:
         """Return the current version of a file that is being opened, with all its data or their location.
 
         Return None if the caller must look the file up itself.
         """
-        key = node.home
+        key = node.storage_key
         is_expected = key in self._expected
         self._expected.pop(key, None)
         if (successor := self._successors.get(key)) is not None:

@@ -67,8 +67,8 @@ class ResolvedEntry(NamedTuple):
     """A resolved directory entry: the inode, and the key at which it is stored."""
 
     inode: Inode
-    home: bytes
-    sequence: int  # version of the key `home`
+    storage_key: bytes
+    sequence: int  # version of `storage_key`
     entry: int  # version of the directory entry
 
 
@@ -76,7 +76,7 @@ class InodeHandle(Protocol):
     """A reference to an inode whose key can change. `StorageNode` implements it."""
 
     ino: int
-    home: bytes
+    storage_key: bytes
     """The key at which the inode was last seen. `TreeAccess.find` updates it."""
     is_unlinked_elsewhere: bool
     """Whether the file is an orphan of another mount, which deletes it when it has closed the file."""
@@ -86,9 +86,9 @@ class InodeHandle(Protocol):
         """The open file, or None. Only an open file can outlive its last name."""
 
 
-def _note_home(node: InodeHandle, home: bytes) -> None:
-    if home != node.home:
-        node.home, node.is_unlinked_elsewhere = home, home.startswith(b"g")
+def _note_storage_key(node: InodeHandle, storage_key: bytes) -> None:
+    if storage_key != node.storage_key:
+        node.storage_key, node.is_unlinked_elsewhere = storage_key, storage_key.startswith(b"g")
 
 
 async def _nothing() -> None:
@@ -138,13 +138,15 @@ class TreeAccess:
             return None
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
-        home = inode_key(entry.inode.ino)
-        seen = self.find_cached_inode(home)
-        return None if seen is None else ResolvedEntry(seen.inode, home, seen.sequence, entry.sequence)
+        storage_key = inode_key(entry.inode.ino)
+        seen = self.find_cached_inode(storage_key)
+        return None if seen is None else ResolvedEntry(seen.inode, storage_key, seen.sequence, entry.sequence)
 
-    def find_cached_inode(self, home: bytes) -> VersionedInode | None:
+    def find_cached_inode(self, storage_key: bytes) -> VersionedInode | None:
         pending = self.batches.pending.inodes
-        return pending[home] if home in pending else self.inode_cache.find(home, self.now())
+        return (
+            pending[storage_key] if storage_key in pending else self.inode_cache.find(storage_key, self.now())
+        )
 
     async def fetch_entry(
         self, directory: int, name: bytes, *, recalls: bool = False
@@ -163,9 +165,9 @@ class TreeAccess:
             return await self.fetch_entry(directory, name) if has_recalled else None
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
-        home = inode_key(entry.inode.ino)
-        [seen] = await self.fetch([home])
-        return None if seen is None else ResolvedEntry(seen.inode, home, seen.sequence, entry.sequence)
+        storage_key = inode_key(entry.inode.ino)
+        [seen] = await self.fetch([storage_key])
+        return None if seen is None else ResolvedEntry(seen.inode, storage_key, seen.sequence, entry.sequence)
 
     async def reveal_deferred(self, directory: int) -> None:
         """Make another mount store the files whose creation it has deferred in a directory."""
@@ -206,14 +208,16 @@ class TreeAccess:
     ) -> tuple[FetchedVersion, VersionedInode] | None:
         """Fetch a node's inode and a byte range of its data, or return None if it no longer exists.
 
-        This tries every key at which the inode can be, and updates `node.home`.
+        This tries every key at which the inode can be, and updates `node.storage_key`.
         """
-        homes = [node.home, inode_key(node.ino)] + [orphan_key(node.ino)] * (node.file is not None)
-        for home in dict.fromkeys(homes):
-            await self.wait_until_stored(home)
-            [result] = await self.fetch_with_data([home], [byte_range])
-            if result is not None and is_stored_at(result[1].inode, node.ino, home):
-                _note_home(node, home)
+        storage_keys = [node.storage_key, inode_key(node.ino)] + [orphan_key(node.ino)] * (
+            node.file is not None
+        )
+        for storage_key in dict.fromkeys(storage_keys):
+            await self.wait_until_stored(storage_key)
+            [result] = await self.fetch_with_data([storage_key], [byte_range])
+            if result is not None and is_stored_at(result[1].inode, node.ino, storage_key):
+                _note_storage_key(node, storage_key)
                 return result
         for _ in range(LOOKUP_ATTEMPTS_MAX):
             if self.locate is None or (moved_to := await self.locate(node)) is None:
@@ -221,7 +225,7 @@ class TreeAccess:
             await self.wait_until_stored(moved_to)
             [result] = await self.fetch_with_data([moved_to], [byte_range])
             if result is not None and is_stored_at(result[1].inode, node.ino, moved_to):
-                _note_home(node, moved_to)
+                _note_storage_key(node, moved_to)
                 return result
         return None
 
@@ -294,12 +298,12 @@ class TreeAccess:
         entries: list[tuple[bytes, Inode, bytes]] = []
         outdated: dict[bytes, int] = {}
         for key, entry in seen:
-            home = inode_key(entry.inode.ino) if entry.inode.is_elsewhere else key
-            resolved = inodes.get(home) if entry.inode.is_elsewhere else entry
+            storage_key = inode_key(entry.inode.ino) if entry.inode.is_elsewhere else key
+            resolved = inodes.get(storage_key) if entry.inode.is_elsewhere else entry
             if resolved is None:
                 outdated[key] = entry.inode.ino
             else:
-                entries.append((key[len(prefix) :], resolved.inode, home))
+                entries.append((key[len(prefix) :], resolved.inode, storage_key))
         if outdated:  # the inode was deleted meanwhile, but a rename may have given its name to another
             current = zip(outdated, await self.fetch(list(outdated)), strict=True)
             replaced = [(key, entry) for key, entry in current if entry and entry.inode.ino != outdated[key]]
@@ -327,12 +331,12 @@ class TreeAccess:
         """Return a directory's inode, bypassing the cache if `refresh` is set. Raise ENOENT if it is gone."""
         if not refresh and (folder := self.leases.folder(number)) is not None:
             return folder
-        home = inode_key(number)
-        seen = None if refresh else self.find_cached_inode(home)
+        storage_key = inode_key(number)
+        seen = None if refresh else self.find_cached_inode(storage_key)
         if seen is None:
-            [seen] = await self.fetch([home])
+            [seen] = await self.fetch([storage_key])
             if seen is not None and seen == self.find_cached_inode(
-                home
+                storage_key
             ):  # it has not changed since the fetch
                 self.leases.note_folder(seen.inode)
         if seen is None:
@@ -361,7 +365,7 @@ class TreeAccess:
             key = entry_key(directory, name)
             return ResolvedPath(text, (), (directory,), folder, name, ABSENT, None, key, ABSENT)
         return ResolvedPath(
-            text, (), (directory,), folder, name, entry.entry, entry.inode, entry.home, entry.sequence
+            text, (), (directory,), folder, name, entry.entry, entry.inode, entry.storage_key, entry.sequence
         )
 
     async def ancestors(self, directory: int, change: TreeTransaction | None = None) -> tuple[int, ...]:

@@ -164,5 +164,5 @@ def _is_dot_lookup(r: FuseRequest) -> bool:
 
 def _check_linked(node: FuseNode) -> None:
     """Raise ESTALE for an unlinked file that is not open here. Another client may be deleting its data."""
-    if node.file is None and (node.home.startswith(b"g") or node.removed_inode is not None):
+    if node.file is None and (node.storage_key.startswith(b"g") or node.removed_inode is not None):
         refuse(errno.ESTALE, "it")

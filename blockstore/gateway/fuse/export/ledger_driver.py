@@ -64,56 +64,57 @@ class Ledger:
         self.n_losses = 0
         """Increases whenever an entry may have been lost or overlooked."""
 
-    def read_home(self, ino: int) -> bytes | None:
+    def read_storage_key(self, ino: int) -> bytes | None:
         """Return the key at which a file of the mounted tree was last seen, or None."""
         match self._run(lambda db: db.execute("SELECT home FROM files WHERE ino = ?", (ino,)).fetchone()):
-            case (bytes(home),):
-                return home
+            case (bytes(storage_key),):
+                return storage_key
         return None
 
     def read_virtual(self, number: int) -> VirtualEntry | None:
         """Return what was recorded for a virtual node ID, or None."""
         query = "SELECT at, ino, is_list, via_ino, via_name, home FROM virtual_nodes WHERE id = ?"
         match self._run(lambda db: db.execute(query, (number,)).fetchone()):
-            case (int(at), int(ino), int(is_list), int(via_ino), bytes(name), bytes(home)):
+            case (int(at), int(ino), int(is_list), int(via_ino), bytes(name), bytes(storage_key)):
                 if min(at, ino, via_ino) >= 0:
                     via = SnapshotRoot(via_ino, name) if via_ino else None
-                    return VirtualIdentity(at, ino, bool(is_list), via), home
+                    return VirtualIdentity(at, ino, bool(is_list), via), storage_key
         return None
 
-    def record(self, homes: Mapping[int, bytes | None], virtual: Mapping[int, VirtualEntry]) -> None:
+    def record(self, storage_keys: Mapping[int, bytes | None], virtual: Mapping[int, VirtualEntry]) -> None:
         """Record the keys of files by inode number, and virtual nodes by ID. None removes a file's entry."""
 
         def write(db: sqlite3.Connection) -> None:
-            db.executemany(_PUT_FILE, (item for item in homes.items() if item[1] is not None))
+            db.executemany(_PUT_FILE, (item for item in storage_keys.items() if item[1] is not None))
             db.executemany(
-                "DELETE FROM files WHERE ino = ?", ((ino,) for ino, home in homes.items() if home is None)
+                "DELETE FROM files WHERE ino = ?",
+                ((ino,) for ino, storage_key in storage_keys.items() if storage_key is None),
             )
             db.executemany(
                 "INSERT OR REPLACE INTO virtual_nodes VALUES (?, ?, ?, ?, ?, ?, ?)",
                 (
-                    (number, at, ino, is_list, *(via or (0, b"")), home)
-                    for number, ((at, ino, is_list, via), home) in virtual.items()
+                    (number, at, ino, is_list, *(via or (0, b"")), storage_key)
+                    for number, ((at, ino, is_list, via), storage_key) in virtual.items()
                 ),
             )
 
         self._run(write)
 
-    def replace_keys(self, keys: Iterable[bytes], homes: Mapping[int, bytes]) -> None:
-        """Record that `homes` has all the files that are stored at `keys`."""
+    def replace_keys(self, keys: Iterable[bytes], storage_keys: Mapping[int, bytes]) -> None:
+        """Record that `storage_keys` has all the files that are stored at `keys`."""
 
         def write(db: sqlite3.Connection) -> None:
             db.executemany("DELETE FROM files WHERE home = ?", ((key,) for key in keys))
-            db.executemany(_PUT_FILE, homes.items())
+            db.executemany(_PUT_FILE, storage_keys.items())
 
         self._run(write)
 
-    def replace_range(self, start: bytes, end: bytes, homes: Mapping[int, bytes]) -> None:
-        """Record that `homes` has all the files that are stored from the key `start` to before `end`."""
+    def replace_range(self, start: bytes, end: bytes, storage_keys: Mapping[int, bytes]) -> None:
+        """Record that `storage_keys` has all the files stored from the key `start` to before `end`."""
 
         def write(db: sqlite3.Connection) -> None:
             db.execute("DELETE FROM files WHERE home >= ? AND home < ?", (start, end))
-            db.executemany(_PUT_FILE, homes.items())
+            db.executemany(_PUT_FILE, storage_keys.items())
 
         self._run(write)
 

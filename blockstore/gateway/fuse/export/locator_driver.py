@@ -48,7 +48,9 @@ class _Search:
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
-        self.home: bytes | None = None  # where the file was last seen, in case the ledger cannot store that
+        self.storage_key: bytes | None = (
+            None  # where the file was last seen, in case the ledger cannot store that
+        )
         self.has_whole_scan = False  # it has seen the current scan from its start, and all changes since
         self.is_exhausted = False  # such a scan has ended
 
@@ -92,28 +94,28 @@ class FileLocator:
         self._searches.add(search)
         try:
             last_scan = self.n_scans + SCANS_MAX
-            while (home := await self._probe_latest(search)) is None and not self._is_deleted(ino):
+            while (storage_key := await self._probe_latest(search)) is None and not self._is_deleted(ino):
                 if search.is_exhausted or self.n_scans >= last_scan:
                     self._deleted.keep(ino, None)
                     break
                 await self._scan(search)
-            return home
+            return storage_key
         finally:
             self._searches.remove(search)
 
     def _is_deleted(self, ino: int) -> bool:
         """Return True if a file that was not at its recorded key needs no scan."""
-        has_entry = self._ledger.read_home(ino) is not None
+        has_entry = self._ledger.read_storage_key(ino) is not None
         self._check_ledger()
         return ino in self._deleted or (not has_entry and (self._is_complete or ino in self._followed))
 
     async def _probe(self, search: _Search) -> bytes | None:
         """Return the key that holds the inode, among those at which it is expected, or None."""
         ino = search.ino
-        hints = (search.home, self._ledger.read_home(ino))
+        hints = (search.storage_key, self._ledger.read_storage_key(ino))
         keys = [key for key in dict.fromkeys(hints) if key is not None and key.startswith(_ENTRIES_START)]
         keys += [inode_key(ino), orphan_key(ino)]
-        search.home = None
+        search.storage_key = None
         for key, seen in zip(keys, await self._access.fetch(keys), strict=True):
             if seen is not None and is_stored_at(seen.inode, ino, key):
                 return key
@@ -121,16 +123,16 @@ class FileLocator:
 
     async def _probe_latest(self, search: _Search) -> bytes | None:
         """Probe for the inode, and again after applying the changes that `follow` has not seen yet."""
-        home = await self._probe(search)
-        if home is None and not self._access.at:
+        storage_key = await self._probe(search)
+        if storage_key is None and not self._access.at:
             await self._access.batches.drain()
             for _ in range(CATCH_UPS_MAX):
                 async with self._turn:
                     has_changed = await self._catch_up()
-                home = await self._probe(search)
-                if home is not None or not has_changed:
+                storage_key = await self._probe(search)
+                if storage_key is not None or not has_changed:
                     break
-        return home
+        return storage_key
 
     # --- changes
 
@@ -151,12 +153,12 @@ class FileLocator:
             results = await self._access.session.look_up_many(
                 keys, [(0, 0)] * len(keys), 0, TIMEOUT_SECONDS, LOOKUP_BATCH_KEYS, want_meta=True
             )
-            homes = _find_homes(
+            storage_keys = _find_storage_keys(
                 (key, result.meta) for key, result in zip(keys, results, strict=True) if result is not None
             )
-            self._ledger.replace_keys(keys, homes)
-            self.note_recorded(homes)
-            self._tell_searches(homes)
+            self._ledger.replace_keys(keys, storage_keys)
+            self.note_recorded(storage_keys)
+            self._tell_searches(storage_keys)
         self._sequence = changes.sequence
 
     def _note_gap(self) -> None:
@@ -168,18 +170,18 @@ class FileLocator:
             self._n_losses = self._ledger.n_losses
             self._note_gap()
 
-    def _tell_searches(self, homes: Mapping[int, bytes]) -> None:
+    def _tell_searches(self, storage_keys: Mapping[int, bytes]) -> None:
         for search in self._searches:
-            search.home = homes.get(search.ino, search.home)
+            search.storage_key = storage_keys.get(search.ino, search.storage_key)
 
     # --- scans
 
     async def _scan(self, search: _Search) -> None:
         """Continue the scan until it has seen the file or reached the end of the tree."""
         n_scans = self.n_scans
-        while search.home is None and self.n_scans == n_scans:
+        while search.storage_key is None and self.n_scans == n_scans:
             async with self._turn:
-                if search.home is None and self.n_scans == n_scans:
+                if search.storage_key is None and self.n_scans == n_scans:
                     await self._scan_page()
 
     async def _scan_page(self) -> None:
@@ -195,9 +197,9 @@ class FileLocator:
             _ENTRIES_START, limit=PAGE_NAMES, at=self._access.at, start=start, without_view=True
         )
         page = await self._access.session.fetch_page(request, TIMEOUT_SECONDS)
-        homes = _find_homes((entry.key, entry.meta) for entry in page.entries)
-        self._ledger.replace_range(start, page.next if page.more else _ENTRIES_END, homes)
-        self._tell_searches(homes)
+        storage_keys = _find_storage_keys((entry.key, entry.meta) for entry in page.entries)
+        self._ledger.replace_range(start, page.next if page.more else _ENTRIES_END, storage_keys)
+        self._tell_searches(storage_keys)
         if page.more:
             self._position = page.next
             return
@@ -209,12 +211,12 @@ class FileLocator:
             search.is_exhausted |= search.has_whole_scan
 
 
-def _find_homes(entries: Iterable[tuple[bytes, bytes]]) -> dict[int, bytes]:
+def _find_storage_keys(entries: Iterable[tuple[bytes, bytes]]) -> dict[int, bytes]:
     """Return the keys of the directory entries that hold an inode, by its number."""
-    homes: dict[int, bytes] = {}
+    storage_keys: dict[int, bytes] = {}
     for key, meta in entries:
         with suppress(Corrupt, UnknownFormat):  # one unreadable file must not hide the others
             inode = decode_inode(meta, "a directory entry")
             if not inode.is_elsewhere:
-                homes[inode.ino] = key
-    return homes
+                storage_keys[inode.ino] = key
+    return storage_keys

@@ -90,4 +90,4 @@ class NfsConsistency:
 
 
 def _is_orphan(node: FuseNode) -> bool:
-    return node.home.startswith(b"g")
+    return node.storage_key.startswith(b"g")

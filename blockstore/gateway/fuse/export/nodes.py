@@ -47,19 +47,19 @@ class ExportedNodeTable(FuseNodeTable):
         self.fetch_snapshot: Callable[[int], Awaitable[TreeAccess | None]] = _no_snapshot
         """Returns the snapshot with a given sequence, or None if it was deleted."""
         self._pins = Counter[int]()
-        self._unsaved_homes: dict[int, bytes | None] = {}
+        self._unsaved_keys: dict[int, bytes | None] = {}
         self._unsaved_virtual: dict[int, VirtualEntry] = {}
         access.locate = self._locate_moved
 
     # --- recording
 
     def note(
-        self, access: TreeAccess, inode: Inode, home: bytes, via: SnapshotRoot | None = None
+        self, access: TreeAccess, inode: Inode, storage_key: bytes, via: SnapshotRoot | None = None
     ) -> FuseNode:
         known = self._nodes.get(self.number_of(access, inode, via))
-        old_home = None if known is None else known.home
-        node = super().note(access, inode, home, via)
-        if node.home != old_home:
+        old_key = None if known is None else known.storage_key
+        node = super().note(access, inode, storage_key, via)
+        if node.storage_key != old_key:
             self._record(node)
         return node
 
@@ -69,22 +69,22 @@ class ExportedNodeTable(FuseNodeTable):
             self._record(node)
         return node
 
-    def moved(self, ino: int, home: bytes) -> None:
-        super().moved(ino, home)
-        self._unsaved_homes[ino] = home if home.startswith(b"e") else None
+    def moved(self, ino: int, storage_key: bytes) -> None:
+        super().moved(ino, storage_key)
+        self._unsaved_keys[ino] = storage_key if storage_key.startswith(b"e") else None
 
     def _record(self, node: FuseNode) -> None:
         if node.id >= FIRST_VIRTUAL_ID:
-            self._unsaved_virtual[node.id] = _identify(node), node.home
+            self._unsaved_virtual[node.id] = _identify(node), node.storage_key
         else:  # the other keys follow from the inode number
-            self._unsaved_homes[node.ino] = node.home if node.home.startswith(b"e") else None
+            self._unsaved_keys[node.ino] = node.storage_key if node.storage_key.startswith(b"e") else None
 
     def save(self) -> None:
         """Write new nodes to the ledger. Call this before a reply tells the kernel about them."""
-        if self._unsaved_homes or self._unsaved_virtual:
-            self.ledger.record(self._unsaved_homes, self._unsaved_virtual)
-            self.locator.note_recorded(self._unsaved_homes)
-            self._unsaved_homes, self._unsaved_virtual = {}, {}
+        if self._unsaved_keys or self._unsaved_virtual:
+            self.ledger.record(self._unsaved_keys, self._unsaved_virtual)
+            self.locator.note_recorded(self._unsaved_keys)
+            self._unsaved_keys, self._unsaved_virtual = {}, {}
 
     def _number(self, at: int, ino: int, via: SnapshotRoot | None, *, is_list: bool) -> int:
         identity = VirtualIdentity(at, ino, is_list, via)
@@ -140,20 +140,20 @@ class ExportedNodeTable(FuseNodeTable):
         return self._nodes[number]
 
     async def _fetch_file(self, ino: int) -> FuseNode | None:
-        home = await self.locator.locate(ino)
-        return None if home is None else FuseNode(ino, self._now, ino, home)
+        storage_key = await self.locator.locate(ino)
+        return None if storage_key is None else FuseNode(ino, self._now, ino, storage_key)
 
     async def _fetch_virtual(self, number: int) -> FuseNode | None:
         entry = self.ledger.read_virtual(number)
         if entry is None or derive_virtual_id(self.tree_digest, entry[0]) != number:
             return None
-        (at, ino, is_list, via), home = entry
+        (at, ino, is_list, via), storage_key = entry
         access = self._now if is_list else await self.fetch_snapshot(at)
         if access is not None:
-            key = inode_key(ino) if is_list else home
+            key = inode_key(ino) if is_list else storage_key
             [seen] = await access.fetch([key])
             if seen is not None and is_stored_at(seen.inode, ino, key):
-                node = FuseNode(number, access, ino, home, is_list=is_list)
+                node = FuseNode(number, access, ino, storage_key, is_list=is_list)
                 node.via = via
                 return node
         self.ledger.remove_virtual(number)
@@ -165,8 +165,8 @@ class ExportedNodeTable(FuseNodeTable):
         if node is not None and node.file is not None and node.file.deferred_create is not None:
             return None
         self.save()
-        home = await self.locator.locate(handle.ino)
-        return None if home == orphan_key(handle.ino) and handle.file is None else home
+        storage_key = await self.locator.locate(handle.ino)
+        return None if storage_key == orphan_key(handle.ino) and handle.file is None else storage_key
 
 
 def _identify(node: FuseNode) -> VirtualIdentity:

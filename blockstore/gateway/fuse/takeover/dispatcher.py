@@ -40,7 +40,7 @@ _UNNOTICED_FAILURES = (FuseOp.READ, FuseOp.FLUSH, FuseOp.RELEASE)
 
 
 def _is_journal(handle: FuseFileHandle) -> bool:
-    return handle.node.home.endswith(b"-journal") and handle.node.home.startswith(b"e")
+    return handle.node.storage_key.endswith(b"-journal") and handle.node.storage_key.startswith(b"e")
 
 
 def _starts_journal(r: FuseRequest, handle: FuseFileHandle) -> bool:

@@ -87,7 +87,9 @@ class RecordedFiles:
     def _put_dirty(self, file: OpenFile[FuseNode]) -> None:
         node = file.node
         self._dirty.add(node.id)
-        self._records.put(DirtyRecord((node.id,), node.ino, node.home, file.deferred_create is not None))
+        self._records.put(
+            DirtyRecord((node.id,), node.ino, node.storage_key, file.deferred_create is not None)
+        )
         self._needs_sweep.set()
 
     def record_state(self, node_id: int) -> None:
@@ -133,7 +135,7 @@ class RecordedFiles:
     def _record_mark(self, ino: int, mark: LossMark | None) -> None:
         """Record that a file is incomplete, or no longer is. The lost range is not recorded."""
         if mark is not None:
-            self._records.put(LossRecord((ino,), mark.home, mark.is_missing))
+            self._records.put(LossRecord((ino,), mark.storage_key, mark.is_missing))
         else:
             self.record_state(ino)  # the change that ends the mark may be only buffered
             self._records.remove(LossRecord, ino)
@@ -149,7 +151,7 @@ class RecordedFiles:
 
     def _fail_unmount(self, record: HandleRecord) -> None:
         node = self._state.nodes.find_file(record.node)
-        if node is None or not node.home.startswith(b"g"):
+        if node is None or not node.storage_key.startswith(b"g"):
             node = node or FuseNode(record.node, self._state.access, record.ino, b"")
             self._state.lost_writes.record(node, CRASH_ERROR, is_reported=False)
             self._record_status()
@@ -212,7 +214,7 @@ class RecordedFiles:
     ) -> None:
         [node_id] = dirty.key
         self._state.wal_indexes.note_loss(dirty.home)
-        is_unlinked = file is not None and file.node.home.startswith(b"g")
+        is_unlinked = file is not None and file.node.storage_key.startswith(b"g")
         failing = [handle for handle in handles if must_fail(handle, is_unlinked=is_unlinked)]
         for handle in failing:
             self._records.put(replace(handle, has_lost_writes=True))

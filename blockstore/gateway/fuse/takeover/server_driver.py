@@ -199,8 +199,8 @@ class _DescriptorServer:
         if not self._state.is_fixed:
             await self._locks.mount_lock.take_over()
         with trio.move_on_after(PATH_SEARCH_SECONDS), suppress(OSError, BlockStoreError):
-            homes = [dirty.home for dirty in self._records.find_all(DirtyRecord)]
-            await fetch_directory_names(self._state.access, homes)
+            storage_keys = [dirty.home for dirty in self._records.find_all(DirtyRecord)]
+            await fetch_directory_names(self._state.access, storage_keys)
         await self._locks.take_over_file_locks(await self._files.take_over(self._connection.unanswered))
         with trio.open_signal_receiver(*shutdown_signals(), FINISH_SIGNAL) as signals:
             async with trio.open_nursery() as nursery:
