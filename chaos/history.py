@@ -55,11 +55,11 @@ class BucketHistory:
 
     def ask(self, name: str, size: int) -> tuple[int, bytes]:
         """Start a write, and return the object's next version and its contents."""
-        version = self._ask(name, size)
+        version = self._begin_version(name, size)
         return version, content(self.seed, name, version, size)
 
     def begin_deletion(self, name: str) -> int:
-        return self._ask(name, None)
+        return self._begin_version(name, None)
 
     def is_there(self, name: str) -> bool:
         """Return True if the object's latest version is acknowledged and is not a deletion."""
@@ -118,7 +118,7 @@ class BucketHistory:
             if (name in listed) not in possible:
                 self.violations.append(f"{name} is {'' if name in listed else 'not '}listed")
 
-    def _ask(self, name: str, size: int | None) -> int:
+    def _begin_version(self, name: str, size: int | None) -> int:
         register = self.registers.setdefault(name, Register())
         register.asked += 1
         register.sizes[register.asked] = size

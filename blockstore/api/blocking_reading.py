@@ -40,7 +40,7 @@ class BlockingReadMethods(HidesNames):
         self._volume = volume
         self._at = at
 
-    def _ask(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
+    def _run_in_session(self, work: Callable[[VolumeSession], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the bucket's volume session and block until it returns."""
 
         async def run_in_session(store: AsyncStore) -> T:
@@ -61,7 +61,9 @@ class BlockingReadMethods(HidesNames):
 
     def _read(self, work: Callable[[async_reading.ReadMethods], Coroutine[Any, Any, T]]) -> T:
         """Run `work` with the async read methods and block until it returns."""
-        return self._ask(lambda session: work(async_reading.ReadMethods(self._versions(session), self._at)))
+        return self._run_in_session(
+            lambda session: work(async_reading.ReadMethods(self._versions(session), self._at))
+        )
 
     @documented_by(async_reading.ReadMethods.get)
     def get(
@@ -106,7 +108,9 @@ class BlockingReadMethods(HidesNames):
 
     def _open_to_read(self, name: str, mode: FileMode, timeout: TimeLimit) -> ObjectReader | io.TextIOWrapper:
         """Open an object for reading as a binary or text file, depending on `mode`."""
-        file = ObjectReader(self._ask, self._read(lambda objects: objects._open_version(name, timeout)))
+        file = ObjectReader(
+            self._run_in_session, self._read(lambda objects: objects._open_version(name, timeout))
+        )
         return read_text(file, mode) if mode.is_text else file
 
     @overload
@@ -156,5 +160,5 @@ class BlockingReadMethods(HidesNames):
 
     def _pages(self, cursor: PageCursor, timeout: TimeLimit) -> Iterator[ObjectInfo | CommonPrefix]:
         """Yield the individual items of a listing, fetching one page at a time."""
-        while page := self._ask(lambda session: cursor.fetch(self._versions(session), timeout)):
+        while page := self._run_in_session(lambda session: cursor.fetch(self._versions(session), timeout)):
             yield from page

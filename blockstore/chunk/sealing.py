@@ -44,9 +44,9 @@ def safe_seal_length(states: Sequence[FragmentState], k: int, *, is_complete: bo
     of the others that `k` members have, or else the shortest of the others.
     """
     sealed = [state.length for state in states if state.sealed]
-    known = [state.length for state in states if _is_known(state)]
-    if sealed or known:
-        return min(sealed or known)
+    known_lengths = [state.length for state in states if _is_known(state)]
+    if sealed or known_lengths:
+        return min(sealed or known_lengths)
     lengths = sorted((state.length for state in states), reverse=True)
     if len(lengths) == 1:
         return lengths[0] if is_complete else None

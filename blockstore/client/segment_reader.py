@@ -60,7 +60,7 @@ class SegmentReader:
     async def _collect(
         self,
         extents: Sequence[Extent],
-        known: Mapping[ChunkId, Placement],
+        source_placements: Mapping[ChunkId, Placement],
         start: int,
         end: int,
         located: list[Extent],
@@ -77,7 +77,7 @@ class SegmentReader:
                 offsets.append(await self._collect(*children, first, last, located, placements, deadline))
             else:
                 located.append(extent)
-                placements[extent.chunk] = known[extent.chunk]
+                placements[extent.chunk] = source_placements[extent.chunk]
                 offsets.append(first)
         return offsets[0] if offsets else 0
 

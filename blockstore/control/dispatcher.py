@@ -133,12 +133,12 @@ class ControlDispatcher:
         network: Network,
         clock: Clock,
         events: EventLog,
-        surroundings: ClusterObserver,
+        observer: ClusterObserver,
     ) -> None:
-        self._replica, self._clock, self._events, self._surroundings = replica, clock, events, surroundings
-        self._context = CallContext(replica, network, clock, surroundings)
-        self._leader_query = LeaderQuery(replica, network, clock, surroundings.live_nodes)
-        self._startup = StartupDiagnosis(replica, clock, surroundings)
+        self._replica, self._clock, self._events, self._observer = replica, clock, events, observer
+        self._context = CallContext(replica, network, clock, observer)
+        self._leader_query = LeaderQuery(replica, network, clock, observer.live_nodes)
+        self._startup = StartupDiagnosis(replica, clock, observer)
         self._cached_health = NEVER, Health((), "", 0)
         self._unknown_until = NEVER
         self._parked: list[_ParkedCall] = []
@@ -207,7 +207,7 @@ class ControlDispatcher:
         def answer() -> View:
             view = self._context.view("" if call.peer.role == JOIN else message.volume, call.peer.role)
             if view.volume is not None:
-                self._surroundings.on_lookup(view.volume.volume, view.volume.owner)
+                self._observer.on_lookup(view.volume.volume, view.volume.owner)
             return view
 
         if is_ready():
@@ -249,7 +249,7 @@ class ControlDispatcher:
         async def probe() -> None:
             nonlocal probed
             until = min(deadline, self._clock.now() + PROBE_SECONDS)
-            probed = await self._surroundings.probe_silent_voters(until)
+            probed = await self._observer.probe_silent_voters(until)
 
         async def ask() -> Response | None:
             nonlocal leader_is_older
@@ -282,8 +282,8 @@ class ControlDispatcher:
         """
 
         def has_heard() -> bool:
-            live, may_live = self._surroundings.live_nodes(), self._surroundings.may_live
-            if self._surroundings.is_in_doubt():
+            live, may_live = self._observer.live_nodes(), self._observer.may_live
+            if self._observer.is_in_doubt():
                 return False
             return not any(
                 may_live(record.node) for record in self._replica.views.nodes() if record.node not in live
@@ -304,7 +304,7 @@ class ControlDispatcher:
         views, now = self._replica.views, self._clock.now()
         if now < self._unknown_until:
             return False
-        if not self._surroundings.observed().safety(views).unknown:
+        if not self._observer.observed().safety(views).unknown:
             return True
         self._unknown_until = now + SAFETY_RECHECK_SECONDS_PER_VOLUME * len(views.volumes())
         return False

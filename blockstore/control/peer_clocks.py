@@ -44,5 +44,9 @@ class PeerClocks:
             time = wall if member.node == self._me else now + self._offsets.get(member.node, -math.inf)
             machine = member.machine or member.node
             latest[machine] = max(time, latest.get(machine, -math.inf))
-        known = [time for time in latest.values() if time > -math.inf]
-        return max(wall, median_high(known)) if known and len(known) >= min(2, len(latest)) else None
+        peer_times = [time for time in latest.values() if time > -math.inf]
+        return (
+            max(wall, median_high(peer_times))
+            if peer_times and len(peer_times) >= min(2, len(latest))
+            else None
+        )

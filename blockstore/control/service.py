@@ -346,7 +346,7 @@ class ControlPlane:
         """
         return any(
             any(n and spare < 1 for _, n, spare in facts.under_protected)
-            or any(tolerance.nodes == 0 and not tolerance.is_whole for _, tolerance in facts.survivals or ())
+            or any(tolerance.nodes == 0 and not tolerance.is_whole for _, tolerance in facts.tolerances or ())
             for facts in self.heartbeats.all_reports()
         )
 

@@ -24,8 +24,8 @@ ADVICE_SECONDS = 5.0
 class StartupDiagnosis:
     """The latest explanation of why this node has found no leader."""
 
-    def __init__(self, replica: Replica, clock: Clock, surroundings: ClusterObserver) -> None:
-        self._replica, self._clock, self._surroundings = replica, clock, surroundings
+    def __init__(self, replica: Replica, clock: Clock, observer: ClusterObserver) -> None:
+        self._replica, self._clock, self._observer = replica, clock, observer
         self._advice = ""
         self._probed_at = clock.now()
         self._is_probing = False
@@ -46,9 +46,9 @@ class StartupDiagnosis:
     async def _probe(self) -> None:
         replica, raft = self._replica, self._replica.raft
         try:
-            probe = await self._surroundings.probe_silent_voters(self._clock.now() + PROBE_SECONDS)
+            probe = await self._observer.probe_silent_voters(self._clock.now() + PROBE_SECONDS)
         finally:
             self._is_probing = False
         is_doubtful = raft.is_doubtful and replica.me in raft.voters
-        self._advice = advise_on_election(raft.voters, self._surroundings.live_nodes(), is_doubtful, probe)
+        self._advice = advise_on_election(raft.voters, self._observer.live_nodes(), is_doubtful, probe)
         self._probed_at = self._clock.now()

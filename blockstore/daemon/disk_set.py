@@ -155,9 +155,9 @@ class DiskSet:
         The caller must put the disk into service before its next checkpoint.
         """
         while True:
-            known = highest_epochs(self.stores.values())
+            epochs = highest_epochs(self.stores.values())
             lacking = {
-                volume: epoch for volume, epoch in known.items() if epoch > store.highest_epoch(volume)
+                volume: epoch for volume, epoch in epochs.items() if epoch > store.highest_epoch(volume)
             }
             if not lacking:
                 break

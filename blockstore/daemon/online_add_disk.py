@@ -86,8 +86,8 @@ class AddDiskService:
         if await trio.to_thread.run_sync(self._find, path) is not None:
             return DiskWarnings(())
         disks, cluster = self._node.control.views.disks(), self._node.node_file.name
-        known = [(name_disk(disk.disk, disk.node, cluster), disk.file_system) for disk in disks]
-        describe = partial(describe_shared_file_systems, [path], self._directory.path, known)
+        registered_disks = [(name_disk(disk.disk, disk.node, cluster), disk.file_system) for disk in disks]
+        describe = partial(describe_shared_file_systems, [path], self._directory.path, registered_disks)
         return DiskWarnings(tuple(await trio.to_thread.run_sync(describe)))
 
     async def _add(self, path: Path, class_name: str) -> DiskAdded:

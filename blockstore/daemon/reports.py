@@ -52,7 +52,7 @@ def build_node_report(
         repairs=host.repairs(),
         full=tuple(disk for disk, item in stats_by_disk.items() if item.is_full),
         damaged=tuple(damaged.items()),
-        survivals=host.survivals(disk_states, all_damaged),
+        tolerances=host.tolerances(disk_states, all_damaged),
         silent=tuple(node.node for node in views.nodes() if node.node not in live),
         members=members_digest(views),
         missed=host.missed(),
@@ -62,7 +62,7 @@ def build_node_report(
         near_quota=host.near_quota(),
         waiting_volumes=host.waiting(),
         unheard=tuple(sorted(unheard)),
-        survivals_with_unheard=host.survivals_with_unheard(
+        tolerances_with_unheard=host.tolerances_with_unheard(
             classify_disks(views, live | unheard, suspect), all_damaged
         )
         if unheard
@@ -115,8 +115,8 @@ def find_dependents(
     damaged = {other.disk: n for other in control.views.disks() if (n := control.n_damaged(other.disk))}
     if isinstance(query, FetchNodeDependents):
         where = single_out_nodes(locate_disks(control), query.nodes)
-        return split_dependents(control.views, host.survivals(where, damaged), 0)
+        return split_dependents(control.views, host.tolerances(where, damaged), 0)
     disk = query.disk
-    tolerances = host.survivals(single_out(locate_disks(control), disk), damaged)
+    tolerances = host.tolerances(single_out(locate_disks(control), disk), damaged)
     n_leaving = sum(dict(facts.leaving).get(disk, 0) for facts in host.repairs())
     return split_dependents(control.views, tolerances, n_leaving)

@@ -40,14 +40,14 @@ class _PeriodStarts:
         self._schedule, self._newest = schedule, newest
         is_due = schedule.slot(now) > newest
         self._first = now if is_due else schedule.next_slot(max(now, newest))
-        self._known: dict[str, tuple[list[float], Iterator[float]]] = {}
+        self._cache: dict[str, tuple[list[float], Iterator[float]]] = {}
 
     def of(self, name: str, n: int) -> float:
         """Return the time of the first version in the rule's nth future period."""
         key = "last" if name == "newest" else name
-        if key not in self._known:
-            self._known[key] = ([], self._slots() if key == "last" else self._periods(key))
-        starts, upcoming = self._known[key]
+        if key not in self._cache:
+            self._cache[key] = ([], self._slots() if key == "last" else self._periods(key))
+        starts, upcoming = self._cache[key]
         while len(starts) < n:
             starts.append(next(upcoming))
         return starts[n - 1]

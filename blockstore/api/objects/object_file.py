@@ -329,8 +329,8 @@ class ObjectReader(io.BufferedReader):
 
 
 class _RawObject(io.RawIOBase):
-    def __init__(self, ask: RunFetch, version: OpenVersion) -> None:
-        self._ask = ask
+    def __init__(self, run_fetch: RunFetch, version: OpenVersion) -> None:
+        self._run_fetch = run_fetch
         self._version = version
         self._position = 0
         self.name = version.info.name
@@ -371,7 +371,7 @@ class _RawObject(io.RawIOBase):
         part = version.find(self._position, length)
         if part is None:
             start, end = version.plan(self._position, length)
-            block = self._ask(lambda session: fetch_block(session, version, start, end))
+            block = self._run_fetch(lambda session: fetch_block(session, version, start, end))
             version.keep(start, block)
             part = memoryview(block)[:length]
         self._position += part.nbytes

@@ -53,7 +53,7 @@ class TreeFile(HidesNames):
     ) -> None:
         """Create a handle. `known` shares the write cache of earlier handles for the same file."""
         self._tree, self.path, self.home, self.ino = tree, path, home, ino
-        self._known = deque[FileWriteCache](maxlen=1) if known is None else known
+        self._write_cache = deque[FileWriteCache](maxlen=1) if known is None else known
 
     @property
     def _session(self) -> VolumeSession:
@@ -157,13 +157,13 @@ class TreeFile(HidesNames):
     def _writing(self) -> Generator[FileWriteCache]:
         """Borrow the write cache. If another write is using it, start with an empty one."""
         try:
-            cache = self._known.pop()
+            cache = self._write_cache.pop()
         except IndexError:
             cache = FileWriteCache()
         try:
             yield cache
         finally:
-            self._known.append(cache)
+            self._write_cache.append(cache)
 
     async def _locate(self, timeout: TimeLimit) -> OpenFileLocation:
         """Return the file's location and the guards that a write to it needs."""

@@ -153,14 +153,14 @@ def attach_archives(
 
     Unreadable manifests and archives whose name another archive has are added to `problems`.
     """
-    known = {archive.backup_name for archive in store.archives()}
+    attached_names = {archive.backup_name for archive in store.archives()}
     attached: list[ArchiveView] = []
     manifests = repository.read_manifests(problems)
     for path in sorted(manifests, key=lambda path: manifests[path].created, reverse=True):
         archive = describe_archive(repository, path, manifests[path])
-        if archive.backup_name in known:
+        if archive.backup_name in attached_names:
             continue
-        known.add(archive.backup_name)
+        attached_names.add(archive.backup_name)
         try:
             attached.append(change_record(bridge_of(store), "attach", archive))
         except AlreadyExists:

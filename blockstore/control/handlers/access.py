@@ -45,7 +45,7 @@ async def create_credential(context: CallContext, call: IncomingCall, message: C
         detail += f" (for replacing {replacement.describe_nodes(message.replaces)})"
     event = audit_event(context, call, "credential-created", subject=message.name, detail=detail)
     if await submit_change(context, call, message.request, build, event):
-        context.surroundings.event(
+        context.observer.event(
             "credential-created", f"Credential {message.name!r} was created with the role {message.role}."
         )
     return Ok(), ()
@@ -63,7 +63,7 @@ async def create_access_key(context: CallContext, call: IncomingCall, message: C
     detail = f"{message.role} (S3 access key)"
     event = audit_event(context, call, "credential-created", subject=message.name, detail=detail)
     if await submit_change(context, call, message.request, build, event):
-        context.surroundings.event(
+        context.observer.event(
             "credential-created", f"Access key {message.name!r} was created with the role {message.role}."
         )
     return credentials.get_created_key(views, message, call.peer), ()
@@ -85,7 +85,7 @@ async def revoke_credential(context: CallContext, call: IncomingCall, message: R
 
     event = audit_event(context, call, "credential-revoked", subject=message.name)
     if await submit_change(context, call, message.request, build, event):
-        context.surroundings.event(
+        context.observer.event(
             "credential-revoked", f"Credential {message.name!r} was revoked by {call.peer}."
         )
     return Ok(), ()

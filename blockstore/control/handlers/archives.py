@@ -45,7 +45,7 @@ async def change(context: CallContext, call: IncomingCall, message: ChangeArchiv
         context,
         call,
         message.request,
-        lambda: change_archive(views, context.surroundings.eligible_owners(), message, context.clock.wall()),
+        lambda: change_archive(views, context.observer.eligible_owners(), message, context.clock.wall()),
         event,
     )
     archive = views.archive(name)

@@ -86,12 +86,12 @@ class CallContext:
     replica: Replica
     network: Network
     clock: Clock
-    surroundings: ClusterObserver
+    observer: ClusterObserver
 
     def view(self, volume_name: str, role: str = "") -> View:
         """Describe the cluster to a client, including the named volume if it exists."""
         replica = self.replica
-        views, live = replica.views, self.surroundings.live_nodes()
+        views, live = replica.views, self.observer.live_nodes()
         volume = views.volume_by_name(volume_name) if volume_name else None
         return View(
             views.cluster().name,
@@ -110,7 +110,7 @@ class CallContext:
 
     def assumptions(self) -> Assumptions:
         """Return the assumptions of the durability model, with the repair speed that this node measured."""
-        measured = self.surroundings.repair_bytes_per_second()
+        measured = self.observer.repair_bytes_per_second()
         return (
             replace(DEFAULT_ASSUMPTIONS, repair_bytes_per_second=measured)
             if measured
@@ -119,4 +119,4 @@ class CallContext:
 
     def health(self) -> Health:
         """Run the health checks on what this node observes."""
-        return assess_health(self.replica.views, self.surroundings.observed(), parity_of)
+        return assess_health(self.replica.views, self.observer.observed(), parity_of)

@@ -23,7 +23,7 @@ async def change_record(context: CallContext, call: IncomingCall, message: Chang
     """Apply an action to a bucket's expiry record. A confirmation enters the audit trail."""
     await context.replica.catch_up(call.deadline)
     views = context.replica.views
-    now = context.surroundings.observed().cluster_time(views)
+    now = context.observer.observed().cluster_time(views)
     event = None
     if message.action == "confirm" and (bucket := views.volume(message.volume)) is not None:
         event = audit_event(

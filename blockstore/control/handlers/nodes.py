@@ -107,7 +107,7 @@ async def join_node(
                 )
         raise Unavailable("The node joined but has since been removed. Run `blockstore cluster join` again.")
     if is_new:
-        context.surroundings.event("node-joined", f"Node {node.node} ({node.host}:{node.port}) joined.")
+        context.observer.event("node-joined", f"Node {node.node} ({node.host}:{node.port}) joined.")
     disks = tuple(disk.disk for disk in views.disks_of(node.node))
     return JoinResponse(views.cluster().id, node.node, disks), (context.replica.raft.current_snapshot()[2],)
 
@@ -115,7 +115,7 @@ async def join_node(
 async def _check_reachable(context: CallContext, listening: NodeEndpoints, word: bytes) -> None:
     """Reject a joining node if it cannot be reached at the address that it advertises."""
     for port in (listening.port, listening.bus_port):
-        why = await context.surroundings.probe_address(listening.host, port, word)
+        why = await context.observer.probe_address(listening.host, port, word)
         if why:
             raise InvalidRequest(
                 f"Node {context.replica.me} cannot reach the new node at {listening.host}:{port}: {why}. "
@@ -135,21 +135,21 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
             return decommission.change_node(views, node=node, state=message.state, request=message.request)
         if views.node(node) is None:
             raise NotFound(f"node {node}", "node", str(node))
-        context.surroundings.check_all_report()
-        observed = context.surroundings.observed()
+        context.observer.check_all_report()
+        observed = context.observer.observed()
         used = sum(used for _, used in observed.reports.get(node, NodeReport()).used_bytes)
         if node in observed.live and (used or any(disk.missing for disk in views.disks_of(node))):
             raise InvalidRequest(
                 f"Node {node} is running and holds data, so it cannot be removed immediately. Drain it first."
             )
-        if node in observed.live and node not in context.surroundings.live_nodes():
+        if node in observed.live and node not in context.observer.live_nodes():
             raise InvalidRequest(
                 f"Node {node} is still running: node {context.replica.me} cannot reach it, but other "
                 f"nodes can. Drain node {node} before you remove it."
             )
         if node in observed.live:
             check_classes_remain(views, [disk.disk for disk in views.disks_of(node)], f"node {node}")
-        if node not in observed.live and context.surroundings.may_live(node):
+        if node not in observed.live and context.observer.may_live(node):
             raise Unavailable(f"It is not yet known whether node {node} is running. Try again in a moment.")
         if node not in observed.live and not message.accept_loss:
             check_removal(views, observed.safety(views), node)
@@ -160,7 +160,7 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
         return change and with_membership_events(views, change, _change_event(context, call, message))
 
     if await submit_change(context, call, message.request, build):
-        context.surroundings.event(
+        context.observer.event(
             "node-changed", f"The state of node {node} was set to {message.state!r} by {call.peer}."
         )
     return Ok(), ()
@@ -172,7 +172,7 @@ def _change_event(context: CallContext, call: IncomingCall, message: ChangeNode)
     if message.state != GONE or record is None:
         return audit_event(context, call, "node-state", subject=str(node), detail=message.state)
     if message.accept_loss:
-        safety = context.surroundings.observed().safety(views)
+        safety = context.observer.observed().safety(views)
         how += describe_accepted_loss(views, {*safety.only_on(node), *safety.unknown, *safety.unread})
     return removal_event(context, call, "node-removed", record, how)
 
@@ -200,7 +200,7 @@ async def change_zone(context: CallContext, call: IncomingCall, message: ChangeZ
 
     if await submit_change(context, call, message.request, build):
         change = f"moved to zone {'/'.join(zone)}" if zone else "removed from its zone"
-        context.surroundings.event("node-changed", f"Node {node} was {change} by {call.peer}.")
+        context.observer.event("node-changed", f"Node {node} was {change} by {call.peer}.")
     return Ok(), ()
 
 
@@ -213,7 +213,7 @@ async def change_disk_class(context: CallContext, call: IncomingCall, message: C
 
     event = audit_event(context, call, "disk-class", subject=str(disk), detail=name)
     if await submit_change(context, call, message.request, build, event):
-        context.surroundings.event("node-changed", f"Disk {disk} was given the class {name} by {call.peer}.")
+        context.observer.event("node-changed", f"Disk {disk} was given the class {name} by {call.peer}.")
     return Ok(), ()
 
 
@@ -226,7 +226,7 @@ async def change_machine(context: CallContext, call: IncomingCall, message: Chan
         return commands.change_machine(views, node=node, machine=machine, request=message.request)
 
     if await submit_change(context, call, message.request, build):
-        context.surroundings.event(
+        context.observer.event(
             "node-changed", f"Node {node} was assigned to machine {machine} by {call.peer}."
         )
     return Ok(), ()

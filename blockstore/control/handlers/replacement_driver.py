@@ -28,11 +28,11 @@ async def replace_nodes(context: CallContext, call: IncomingCall, message: Repla
     replacement.check_request(views, call.peer, message, old)
     _check_dead(context, old, ())
     nodes = tuple(record.node for record in old)
-    responding = await _ask(context, nodes, Ping())
+    responding = await _query_nodes(context, nodes, Ping())
     _check_dead(context, old, responding)
     disks_revision = views.state.folder_modified("disk/")
     started = tuple(record.node for record in old if record.incarnation)  # The others hold no data.
-    responses = await _ask(context, views.owner_counts(), FetchNodeDependents(started))
+    responses = await _query_nodes(context, views.owner_counts(), FetchNodeDependents(started))
     answers = {node: answer for node, answer in responses.items() if isinstance(answer, DiskDependents)}
 
     def approve() -> dict[NodeId, AuditRecord]:
@@ -41,7 +41,7 @@ async def replace_nodes(context: CallContext, call: IncomingCall, message: Repla
             raise Unavailable("The cluster's nodes or disks changed during the checks. Try again.")
         replacement.check_request(views, call.peer, message, old)
         _check_dead(context, old, ())
-        where = single_out_nodes(context.surroundings.observed().safety(views).locations, started)
+        where = single_out_nodes(context.observer.observed().safety(views).locations, started)
         loss = assess_loss(views, where, answers) if started else DiskLoss()
         how = f"was replaced with node {views.next_id('node')}"
         if message.accept_loss:
@@ -61,17 +61,19 @@ async def replace_nodes(context: CallContext, call: IncomingCall, message: Repla
 
 def _check_dead(context: CallContext, old: Iterable[NodeRecord], responding: Iterable[NodeId]) -> None:
     """Raise an error if any node hears one of the old nodes, or heard it recently."""
-    surroundings = context.surroundings
+    observer = context.observer
     if not context.replica.raft.is_leader:
         raise NotLeader(context.replica.leader)
-    surroundings.check_all_report()
-    running = surroundings.observed().live.union(responding)
+    observer.check_all_report()
+    running = observer.observed().live.union(responding)
     for record in sorted(old, key=lambda record: record.node not in running):
-        seconds = surroundings.missed_seconds(record.node)
+        seconds = observer.missed_seconds(record.node)
         replacement.check_dead(record, is_running=record.node in running, silent_seconds=seconds)
 
 
-async def _ask(context: CallContext, nodes: Iterable[NodeId], message: WireMessage) -> dict[NodeId, object]:
+async def _query_nodes(
+    context: CallContext, nodes: Iterable[NodeId], message: WireMessage
+) -> dict[NodeId, object]:
     """Send a request to the nodes concurrently, and return the responses that arrive."""
     responses: dict[NodeId, object] = {}
     deadline = context.clock.now() + config.ATTEMPT_SECONDS

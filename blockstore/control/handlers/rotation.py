@@ -82,7 +82,7 @@ async def register_node_key(context: CallContext, call: IncomingCall, message: R
 async def confirm_node_key(context: CallContext, call: IncomingCall, message: ConfirmNodeKey) -> Response:
     """Confirm that this node would admit another node's next key even directly after a restart."""
     replica = context.replica
-    if message.node == replica.me and not context.surroundings.has_started:
+    if message.node == replica.me and not context.observer.has_started:
         # The announcement of the start may still withdraw the key.
         raise Unavailable(f"Node {replica.me} is still starting.")
     await replica.catch_up(call.deadline)

@@ -26,7 +26,7 @@ async def set_schedule(context: CallContext, call: IncomingCall, message: SetSch
     event = audit_event(context, call, "schedule", volume=message.name, detail=detail)
     if await submit_change(context, call, message.request, build, event):
         change = f"set to {message.keep}" if message.keep else "removed"
-        context.surroundings.event(
+        context.observer.event(
             "schedule", f"The snapshot schedule of {message.name!r} was {change} by {call.peer}."
         )
     return Ok(), ()
@@ -45,7 +45,7 @@ async def set_backup_schedule(
     event = audit_event(context, call, "schedule", subject=message.place, detail=detail)
     if await submit_change(context, call, message.request, build, event):
         change = "set" if message.keep else "removed"
-        context.surroundings.event(
+        context.observer.event(
             "schedule", f"The backup schedule for {message.place} was {change} by {call.peer}."
         )
     return Ok(), ()

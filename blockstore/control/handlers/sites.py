@@ -48,13 +48,13 @@ async def change(context: CallContext, call: IncomingCall, message: SiteChange) 
         if message.action == "pair" and (volume := views.volume(message.volume)):
             detail = f"set to {message.remote!r} at peer {message.peer!r}"
             event = audit_event(context, call, "mirror", volume=volume.name, detail=detail)
-        owners = context.surroundings.eligible_owners()
+        owners = context.observer.eligible_owners()
         build = partial(site_records.change_site, views, message, owners, context.clock.wall())
     else:
         if message.setting and (volume := views.volume(message.volume)):
             detail = f"changed in its {message.setting.name} setting"
             event = audit_event(context, call, "mirror", volume=volume.name, detail=detail)
-        now = context.surroundings.observed().cluster_time(views)
+        now = context.observer.observed().cluster_time(views)
         build = partial(mirror_settings.change_settings, views, message, now)
     await submit_change(context, call, message.request, build, event)
     return Ok(), ()

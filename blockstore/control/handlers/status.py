@@ -39,7 +39,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
     `probe` is the result of `ClusterObserver.probe_silent_voters`, if they were probed.
     """
     replica = context.replica
-    views, raft, observed = replica.views, replica.raft, context.surroundings.observed()
+    views, raft, observed = replica.views, replica.raft, context.observer.observed()
     if probe is not None and not observed.leader:
         observed = replace(observed, waiting=probe.running, address_advice=advise_on_addresses(probe))
     safety = observed.safety(views)
@@ -84,7 +84,7 @@ def build_status(context: CallContext, probe: VoterProbe | None = None) -> Statu
 
 def build_durability(context: CallContext) -> Durability:
     """Estimate the durability of the stored data from what this node observes."""
-    views, observed = context.replica.views, context.surroundings.observed()
+    views, observed = context.replica.views, context.observer.observed()
     return assess_durability(views, observed, context.assumptions())
 
 
@@ -94,13 +94,13 @@ async def mute(context: CallContext, call: IncomingCall, message: MuteFact) -> R
     record = muting.new_mute(message.code, message.subject, call.peer.name, now, message.seconds)
 
     def build() -> Transaction:
-        context.surroundings.check_all_report()
+        context.observer.check_all_report()
         return muting.mute(views, record, now, CODES, context.health().facts, message.request)
 
     if await submit_change(context, call, message.request, build):
         check = f"{record.code} {record.subject}".rstrip()
         text = f"{record.by} muted {check} for {message.seconds:.0f} s."
-        context.surroundings.event("muted", text)
+        context.observer.event("muted", text)
     return Ok(), ()
 
 
@@ -112,5 +112,5 @@ async def unmute(context: CallContext, call: IncomingCall, message: UnmuteFact) 
 
     if await submit_change(context, call, message.request, build):
         check = f"{message.code} {message.subject}".rstrip()
-        context.surroundings.event("unmuted", f"{call.peer.name} unmuted {check}.")
+        context.observer.event("unmuted", f"{call.peer.name} unmuted {check}.")
     return Ok(), ()

@@ -26,7 +26,7 @@ async def create_volume(context: CallContext, call: IncomingCall, message: Creat
     def build() -> Transaction | None:
         return commands.create_volume(
             views,
-            context.surroundings.eligible_owners(),
+            context.observer.eligible_owners(),
             name=message.name,
             kind=message.kind,
             policy=message.policy,
@@ -39,7 +39,7 @@ async def create_volume(context: CallContext, call: IncomingCall, message: Creat
         )
 
     if await submit_change(context, call, message.request, build):
-        context.surroundings.event(
+        context.observer.event(
             "volume-created", f"{kind_words(message.kind).capitalize()} {message.name!r} was created."
         )
     return context.view(message.name), ()
@@ -55,7 +55,7 @@ async def delete_volume(context: CallContext, call: IncomingCall, message: Delet
 
     event = audit_event(context, call, "volume-deleted", volume=message.name, access_key=message.access_key)
     if await submit_change(context, call, message.request, build, event):
-        context.surroundings.event("volume-deleted", f"Volume {message.name!r} was deleted by {call.peer}.")
+        context.observer.event("volume-deleted", f"Volume {message.name!r} was deleted by {call.peer}.")
     return Ok(), ()
 
 
@@ -99,5 +99,5 @@ async def change_policy(context: CallContext, call: IncomingCall, message: Chang
         )
         if find_setting() == previous:
             text = f"The storage policy of volume {message.name!r} was confirmed."
-        context.surroundings.event("policy-changed", text)
+        context.observer.event("policy-changed", text)
     return context.view(message.name), ()

@@ -179,7 +179,7 @@ def why_not_stop_any(nodes: Iterable[NodeStatus]) -> str:
 def _is_heard_by_others(observed: ClusterObservation, node: NodeId) -> bool:
     """Return True if a live node's fault tolerance report does not list `node` as silent."""
     reports = (observed.reports.get(peer, NodeReport()) for peer in observed.live)
-    return any(facts.survivals is not None and node not in facts.silent for facts in reports)
+    return any(facts.tolerances is not None and node not in facts.silent for facts in reports)
 
 
 def check_removal(views: Views, safety: DataSafety, node: NodeId) -> None:

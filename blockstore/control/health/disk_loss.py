@@ -81,16 +81,16 @@ def assess_loss(
     views: Views, singled_out: DiskLocations, answers: Mapping[NodeId, DiskDependents]
 ) -> DiskLoss:
     """Combine the nodes' answers. Those from a former owner or about another set of disks are ignored."""
-    losing, known, digest = set[VolumeId](), set[VolumeId](), members_digest(views)
+    losing, assessed, digest = set[VolumeId](), set[VolumeId](), members_digest(views)
     for node, answer in answers.items():
         if answer.members == digest:
             owned = {volume.volume for volume in views.volumes_of(node)}
             losing |= owned.intersection(answer.dependent)
-            known |= owned.intersection(answer.independent)
+            assessed |= owned.intersection(answer.independent)
     unknown = set[VolumeId]()
     for volume in views.volumes():
         is_written = volume.root is not None or bool(volume.journal)
-        if is_written and volume.volume not in known:
+        if is_written and volume.volume not in assessed:
             journal = ((part.disks, len(part.disks) - 1) for part in volume.journal)
             is_last_copy = _NO_NODE in fault_tolerance_of(journal, singled_out).only_on
             (losing if is_last_copy else unknown).add(volume.volume)

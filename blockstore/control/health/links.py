@@ -72,7 +72,7 @@ class Connectivity:
         silent = {
             peer: silent_nodes
             for peer, silent_nodes in silent.items()
-            if reports[peer].survivals is not None and reports[peer].members == own_digest
+            if reports[peer].tolerances is not None and reports[peer].members == own_digest
         }
         if witnessed is None:
             witnessed = frozenset(

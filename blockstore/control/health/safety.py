@@ -55,20 +55,20 @@ class NodeReport:
     damaged: tuple[tuple[DiskId, int], ...] = ()  # disk, number of damaged fragments
     full: tuple[DiskId, ...] = ()
     repairs: tuple[RepairFacts, ...] = ()  # for the volumes that it owns
-    survivals: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = (
+    tolerances: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = (
         None  # failure tolerance of its volumes; None from an older release
     )
-    silent: tuple[NodeId, ...] = ()  # nodes that `survivals` counts as down
-    members: int = 0  # the `members_digest` on which `survivals` is based
+    silent: tuple[NodeId, ...] = ()  # nodes that `tolerances` counts as down
+    members: int = 0  # the `members_digest` on which `tolerances` is based
     missed: tuple[tuple[VolumeId, tuple[float, ...]], ...] = ()  # scheduled times that lack a snapshot
     unheard: tuple[NodeId, ...] = ()  # the nodes in `silent` that peers hear
-    survivals_with_unheard: tuple[
+    tolerances_with_unheard: tuple[
         tuple[tuple[VolumeId, ...], FaultTolerance], ...
     ] = ()  # counting `unheard` as up
     slow: tuple[DiskId, ...] = ()  # by the node's own measurement: see `slow_disks.py`
     restored_disks: tuple[DiskId, ...] = ()  # restored and not yet repaired; each adds 1 to `damaged`
     unreachable: tuple[NodeId, ...] = ()  # live nodes whose data port it cannot reach: see `data_ports.py`
-    verifying: tuple[VolumeId, ...] = ()  # served, but omitted from `survivals` until their disks are listed
+    verifying: tuple[VolumeId, ...] = ()  # served, but omitted from `tolerances` until their disks are listed
     damaged_volumes: tuple[VolumeId, ...] = ()  # not served because of a damaged journal or checkpoint
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
@@ -81,9 +81,9 @@ class NodeReport:
     @property
     def serving(self) -> frozenset[VolumeId]:
         """The volumes that the node has finished taking over or, for an older release, that it owns."""
-        if self.survivals is None:
+        if self.tolerances is None:
             return frozenset(self.owned)
-        return frozenset(self.verifying).union(*(volumes for volumes, _ in self.survivals))
+        return frozenset(self.verifying).union(*(volumes for volumes, _ in self.tolerances))
 
 
 def classify_disks(views: Views, live: Collection[NodeId], suspect: Collection[DiskId]) -> DiskLocations:
@@ -196,17 +196,17 @@ class DataSafety:
     def _add_report(self, node: NodeId, facts: NodeReport) -> None:
         """Derive the fault tolerance of a node's volumes from its report and later failures."""
         owned = {volume.volume: volume for volume in self._views.volumes_of(node)}
-        if facts.survivals is None:
+        if facts.tolerances is None:
             spares = {volume: spare for volume, n_chunks, spare in facts.under_protected if n_chunks}
             for volume in owned.keys() & facts.owned:
                 self._tolerances[volume] = self._estimate(owned[volume], spares.get(volume))
         elif facts.members == self._digest:
-            counted_out, survivals = set(facts.silent), facts.survivals
+            counted_out, tolerances = set(facts.silent), facts.tolerances
             if facts.unheard and self._may_count(facts.unheard):
                 counted_out -= set(facts.unheard)
-                survivals = tuple(_with_unheard(facts))
+                tolerances = tuple(_with_unheard(facts))
             died = self._views_nodes() - self._live - counted_out
-            for volumes, reported in survivals:
+            for volumes, reported in tolerances:
                 tolerance = _adjust_for_failures(reported, died, self.locations)
                 served = owned.keys() & volumes
                 self._tolerances.update(dict.fromkeys(served, tolerance))
@@ -334,8 +334,8 @@ def _with_unheard(facts: NodeReport) -> Iterable[tuple[tuple[VolumeId, ...], Fau
 
     The owner can read only from nodes that it reaches, so the nodes that it depends on remain needed.
     """
-    alone = {volume: tolerance for volumes, tolerance in facts.survivals or () for volume in volumes}
-    for volumes, tolerance in facts.survivals_with_unheard:
+    alone = {volume: tolerance for volumes, tolerance in facts.tolerances or () for volume in volumes}
+    for volumes, tolerance in facts.tolerances_with_unheard:
         by_direct: dict[FaultTolerance, list[VolumeId]] = {}
         for volume in volumes:
             if volume in alone:

@@ -29,7 +29,7 @@ NAMED_MAX = 3
 
 
 def describe_shared_file_systems(
-    directories: Sequence[Path], node_directory: Path, known: Iterable[tuple[str, str]] = ()
+    directories: Sequence[Path], node_directory: Path, registered_disks: Iterable[tuple[str, str]] = ()
 ) -> list[str]:
     """Return one warning for each directory that is on `/` or shares a file system with another disk.
 
@@ -41,7 +41,7 @@ def describe_shared_file_systems(
     paths = {Path(os.path.realpath(directory)): directory for directory in directories}
     ids = {path: _read_future_id(path) for path in paths}
     local = list(read_machine_disks(node_directory))  # Disks of two clusters can have the same name.
-    others = [(name, file_system) for name, file_system in known if name not in dict(local)]
+    others = [(name, file_system) for name, file_system in registered_disks if name not in dict(local)]
     others += [(name, read_file_system_id(path)) for name, path in local if path not in paths]
     root, warnings = read_file_system_id("/"), list[str]()
     for path, directory in paths.items():

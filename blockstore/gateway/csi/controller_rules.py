@@ -90,13 +90,13 @@ def satisfies(quota_bytes: int, capacity: CapacityRange | None) -> bool:
     return capacity.required_bytes <= quota_bytes <= (capacity.limit_bytes or quota_bytes)
 
 
-def check_parameters(parameters: Mapping[str, str], known: Sequence[str] = ()) -> None:
+def check_parameters(parameters: Mapping[str, str], supported: Sequence[str] = ()) -> None:
     """Refuse unknown and empty parameters, except those that the sidecars add."""
     for name, value in parameters.items():
-        if name in known and not value:
+        if name in supported and not value:
             raise CsiError(StatusCode.INVALID_ARGUMENT, f"The parameter {name!r} is empty.")
-        if name not in known and not name.startswith(_KUBERNETES_PREFIX):
-            advice = f"Use {' or '.join(known)}." if known else "This call takes none."
+        if name not in supported and not name.startswith(_KUBERNETES_PREFIX):
+            advice = f"Use {' or '.join(supported)}." if supported else "This call takes none."
             raise CsiError(StatusCode.INVALID_ARGUMENT, f"Unknown parameter {name[:80]!r}. {advice}")
 
 

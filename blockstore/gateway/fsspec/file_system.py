@@ -179,7 +179,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         assert self._opened is not None
         return BucketFiles(volume, bucket.at(snapshot) if at else bucket, self._opened.empty_directories)
 
-    def _ask(self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
+    def _run_on_volume(self, path: str, work: Callable[[VolumeFiles, str], T]) -> T:
         """Call `work` with the volume that contains `path` and the name within that volume."""
         volume, _, name = path.partition("/")
         cached = self._volumes.get(volume)
@@ -197,7 +197,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Call `work` on the volume of `path` in order to modify it. Raise EROFS for a snapshot."""
         if "@" in path.partition("/")[0]:
             raise os_error(errno.EROFS, path)
-        return self._ask(path, work)
+        return self._run_on_volume(path, work)
 
     def _choose_metadata(self, options: dict[str, Any]) -> dict[str, str] | None:
         """Return the `metadata` option of the call, or else that of the file system.
@@ -215,7 +215,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     def _normalize(self, path: str) -> str:
         """Normalize `path` by the rules of its volume, if the volume exists."""
         try:
-            name = self._ask(path, lambda files, name: files.normalize(name))
+            name = self._run_on_volume(path, lambda files, name: files.normalize(name))
         except FileNotFoundError:  # the volume may still be created
             return path
         return f"{path.partition('/')[0]}/{name}" if name else path.partition("/")[0]
@@ -241,7 +241,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """List a directory. The root directory contains the store's buckets and file trees."""
         path = self._strip_protocol(path)
         if path:
-            entries = self._ask(path, lambda files, name: files.entries(name))
+            entries = self._run_on_volume(path, lambda files, name: files.entries(name))
         else:
             store = self._store()
             names = sorted(entry.name for entry in [*store.buckets(), *store.file_trees()])
@@ -253,7 +253,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         path = self._strip_protocol(path)
         if not path:
             return {"name": "", "size": 0, "type": "directory"}
-        return self._ask(path, lambda files, name: files.info(name))
+        return self._run_on_volume(path, lambda files, name: files.info(name))
 
     def _type(self, path: str) -> str:
         """Return the fsspec type of `path`, or an empty string if it does not exist."""
@@ -270,7 +270,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Return True if the path exists, even if it is a symbolic link to a missing target."""
         path = self._strip_protocol(path)
         try:
-            return not path or bool(self._ask(path, lambda files, name: files.link_info(name)))
+            return not path or bool(self._run_on_volume(path, lambda files, name: files.link_info(name)))
         except (FileNotFoundError, NotADirectoryError):
             return False
 
@@ -304,7 +304,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         if maxdepth is not None or not path:
             return super().find(path, maxdepth, withdirs, detail, **options)
         try:
-            entries = self._ask(path, lambda files, name: files.list_recursively(name))
+            entries = self._run_on_volume(path, lambda files, name: files.list_recursively(name))
             if withdirs or not entries:
                 entries = [*entries, self.info(path)]
         except (FileNotFoundError, NotADirectoryError):
@@ -353,7 +353,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Read a file, or the bytes from `start` to `end`. Negative offsets count from the end."""
         path = self._strip_protocol(path)
         first, last = self._range(path, start, end)
-        return self._ask(path, lambda files, name: files.read(name, first, last))
+        return self._run_on_volume(path, lambda files, name: files.read(name, first, last))
 
     def _range(self, path: str, start: int | None, end: int | None) -> tuple[int, int | None]:
         """Resolve offsets as a slice does, counting negative ones from the end of the file."""
@@ -450,7 +450,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
                     results[index] = refusal
             ranges = list(requests.values())
             try:
-                values = self._ask(volume, lambda files, _, ranges=ranges: files.read_many(ranges))  # type: ignore[misc]
+                values = self._run_on_volume(volume, lambda files, _, ranges=ranges: files.read_many(ranges))  # type: ignore[misc]
             except FileNotFoundError as error:  # the volume itself is missing
                 values = [error] * len(requests)
             results.update(zip(requests, values, strict=True))
@@ -507,7 +507,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
             raise os_error(errno.EISDIR, path)
         if mode == "rb":
             reader = BlockCachedFile if "cache_type" in options else ReadFile
-            opened = self._ask(path, lambda files, name: files.open(name))
+            opened = self._run_on_volume(path, lambda files, name: files.open(name))
             return reader(self, path, opened, None if block_size == "default" else block_size)
         metadata = self._choose_metadata(options)
         if mode in ("wb", "xb"):
@@ -532,11 +532,11 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
                 raise not_found_error(path)
             return files
 
-        if not self._ask(path, lambda files, _: isinstance(files, BucketFiles)):
+        if not self._run_on_volume(path, lambda files, _: isinstance(files, BucketFiles)):
             return None
         return UploadTarget(
             path.partition("/")[2],
-            lambda work: self._ask(path, lambda files, _: as_bucket(files).run_upload(work)),
+            lambda work: self._run_on_volume(path, lambda files, _: as_bucket(files).run_upload(work)),
         )
 
     def _is_taken(self, path: str) -> bool:
@@ -757,7 +757,9 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
     def _copy_bytes(self, source: str, target: str, metadata: dict[str, str] | None) -> None:
         """Copy a file by streaming its content through this client."""
         with ExitStack() as stack:
-            content = self._ask(source, lambda files, name: stack.enter_context(files.open_content(name)))
+            content = self._run_on_volume(
+                source, lambda files, name: stack.enter_context(files.open_content(name))
+            )
             if metadata is not None:
                 content = content._replace(metadata=metadata)
             elif content.metadata and not self._change(target, lambda files, _: files.has_directories):
@@ -895,7 +897,7 @@ class BlockstoreFileSystem(AbstractFileSystem):  # type: ignore[misc]  # fsspec 
         """Return the files down to `maxdepth`, except those that are reached through a symbolic link."""
         if (
             self.lexists(root)
-            and self._ask(root, lambda files, name: files.link_info(name))["type"] == "link"
+            and self._run_on_volume(root, lambda files, name: files.link_info(name))["type"] == "link"
         ):
             return [root]
         entries = self.find(root, maxdepth, withdirs=True, detail=True)

@@ -24,12 +24,12 @@ CALL_OPTIONS = ("metadata",)
 STORAGE_OPTIONS = ("store", "credentials", "metadata")
 
 
-def warn_of_unknown_options(options: Iterable[str], known: tuple[str, ...] = CALL_OPTIONS) -> None:
-    """Warn of each option that is neither in `known` nor one of fsspec's. Values may be secret."""
+def warn_of_unknown_options(options: Iterable[str], supported: tuple[str, ...] = CALL_OPTIONS) -> None:
+    """Warn of each option that is neither in `supported` nor one of fsspec's. Values may be secret."""
     for name in options:
-        if name not in known and name not in FSSPEC_OPTIONS:
-            matches = difflib.get_close_matches(name, known, n=1)
-            advice = f"Did you mean {matches[0]!r}?" if matches else f"It accepts: {', '.join(known)}."
+        if name not in supported and name not in FSSPEC_OPTIONS:
+            matches = difflib.get_close_matches(name, supported, n=1)
+            advice = f"Did you mean {matches[0]!r}?" if matches else f"It accepts: {', '.join(supported)}."
             warnings.warn(
                 f"The blockstore file system ignores the unknown option {name!r}. {advice}",
                 stacklevel=_find_caller_level(),

@@ -62,7 +62,7 @@ class WalDatabases:
 
     def find_companions(self, ino: int) -> list[OpenFile[FuseNode]]:
         """Return the open log and database of an index, or the open log of any other file."""
-        node, known = self._state.nodes.find_file(ino), self.companions.get(ino, ())
+        node, companion_inos = self._state.nodes.find_file(ino), self.companions.get(ino, ())
         if node is None:
             return []
         storage_keys = [node.storage_key + LOG_SUFFIX]
@@ -72,7 +72,8 @@ class WalDatabases:
         return [
             file
             for file in self._state.files
-            if (file.node.storage_key in storage_keys or file.node.ino in known) and not file.node.access.at
+            if (file.node.storage_key in storage_keys or file.node.ino in companion_inos)
+            and not file.node.access.at
         ]
 
     def note_index_locks(self, ino: int, *, is_locked: bool) -> set[int]:

@@ -41,8 +41,8 @@ async def fetch_export_role(export: NbdExport) -> RoleState:
 class RollbackGuard:
     """The check before one connection's first write. Its arguments date from the connection's start."""
 
-    def __init__(self, export: NbdExport, known: SafetySnapshots, generation: int) -> None:
-        self._export, self._known, self._generation = export, known, generation
+    def __init__(self, export: NbdExport, snapshots: SafetySnapshots, generation: int) -> None:
+        self._export, self._snapshots, self._generation = export, snapshots, generation
         self._lock = trio.Lock()
         self._unknown: SafetySnapshots = frozenset()
         self._is_admitted = False
@@ -66,7 +66,7 @@ class RollbackGuard:
                 f"Block device {self._export.session.name!r} was switched over after this connection "
                 "opened, so the client's caches may be stale. Restart the guest or client."
             )
-        self._unknown = self._unknown or await fetch_safety_snapshots(self._export) - self._known
+        self._unknown = self._unknown or await fetch_safety_snapshots(self._export) - self._snapshots
         if self._unknown:
             raise PermissionDenied(
                 f"Block device {self._export.session.name!r} was rolled back or restored after this "

@@ -77,7 +77,9 @@ def derive_object_checksum(
     algorithm, checksum_type = find_upload_checksum(upload_metadata)
     if algorithm:
         verified = (
-            known for known in declared if (known.algorithm, known.type) == (algorithm, checksum_type)
+            candidate
+            for candidate in declared
+            if (candidate.algorithm, candidate.type) == (algorithm, checksum_type)
         )
         checksum: StoredChecksum | None = next(verified, None) or _combine(algorithm, checksum_type, parts)
     else:

@@ -267,8 +267,8 @@ class JournalTails(FenceResponses):
 def _choose_length(states: Sequence[FragmentState]) -> int:
     """Return the shortest sealed length, else the shortest known one, else the longest recovered one."""
     sealed = [state.length for state in states if state.sealed]
-    known = [state.length for state in states if state.is_known]
-    return min(sealed or known or [max(state.length for state in states)])
+    known_lengths = [state.length for state in states if state.is_known]
+    return min(sealed or known_lengths or [max(state.length for state in states)])
 
 
 def count_lost_bytes(seal: UnconfirmedSeal, state: FragmentState | None) -> int:

@@ -300,8 +300,8 @@ class HibernationManager:
         self, where: DiskLocations, damaged: Mapping[DiskId, int], *, with_unheard: bool
     ) -> ToleranceGroups:
         """Return the known fault tolerances of all volumes. Two groups may have the same tolerance."""
-        known = (volume for volume, service in self._active.items() if not service.repair.is_verifying)
-        active = ((volume, self._chunk_health(volume, damaged)) for volume in known)
+        verified = (volume for volume, service in self._active.items() if not service.repair.is_verifying)
+        active = ((volume, self._chunk_health(volume, damaged)) for volume in verified)
         groups = self._caches[with_unheard].group_volumes(where, active)
         return groups + self._summary.tolerances(where, damaged, with_unheard=with_unheard)
 

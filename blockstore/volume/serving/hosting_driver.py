@@ -155,11 +155,11 @@ class VolumeHost:
         """Return the volumes that are served, but whose fault tolerance is not known yet."""
         return self._hibernation.verifying()
 
-    def survivals(self, where: DiskLocations, damaged: Mapping[DiskId, int]) -> ToleranceGroups:
+    def tolerances(self, where: DiskLocations, damaged: Mapping[DiskId, int]) -> ToleranceGroups:
         """Return the fault tolerance of the volumes that this node has taken over and verified."""
         return self._hibernation.tolerances(where, damaged, with_unheard=False)
 
-    def survivals_with_unheard(self, where: DiskLocations, damaged: Mapping[DiskId, int]) -> ToleranceGroups:
+    def tolerances_with_unheard(self, where: DiskLocations, damaged: Mapping[DiskId, int]) -> ToleranceGroups:
         """Return the fault tolerance when nodes that only other nodes can reach count as available.
 
         `where` must include the disks of those nodes.

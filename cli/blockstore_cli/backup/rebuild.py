@@ -151,12 +151,12 @@ def _describe_other_archives(store: Store, plan: RebuildPlan) -> tuple[list[dict
             "This backup does not record archives in other repositories. If there are any, run: "
             "blockstore archive attach REPOSITORY"
         )
-    known = {archive.backup_name for archive in store.archives()}
+    attached_names = {archive.backup_name for archive in store.archives()}
     volumes = {view.name for view in fetch_volume_views(store)}
     reports: list[dict[str, object]] = []
     lines = []
     for archive in plan.full_backup.archives or ():
-        if archive.backup_name not in known:
+        if archive.backup_name not in attached_names:
             commands = [
                 f"blockstore archive attach {shlex.quote(archive.repository)}",
                 f"blockstore archive recall {archive.name}{' --as NAME' * (archive.name in volumes)}",

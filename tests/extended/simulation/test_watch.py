@@ -41,17 +41,17 @@ def test_keys_not_reported_by_watch_are_unchanged(seed: int) -> None:
                 cluster.kill(one, power=rng.random() < 0.3)
                 cluster.start(one)
 
-        known: dict[bytes, int] = {}
+        cached: dict[bytes, int] = {}
         since = n_believed = n_named = 0
 
         async def learn(seconds: float) -> None:
             nonlocal since, n_named
             changed = await session.request(Watch(since, seconds), 20.0)
             since = changed.sequence
-            for key, last in changed.keys if changed.is_all else [(key, 0) for key in known]:
+            for key, last in changed.keys if changed.is_all else [(key, 0) for key in cached]:
                 n_named += changed.is_all
-                if known.get(key) != last:
-                    known.pop(key, None)
+                if cached.get(key) != last:
+                    cached.pop(key, None)
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(write)
@@ -63,13 +63,13 @@ def test_keys_not_reported_by_watch_are_unchanged(seed: int) -> None:
                     await learn(rng.choice([0.0, 0.4]))
                 except BlockStoreError:
                     continue
-                if key in known:
-                    assert known[key] == sequence, (seed, key, since)
+                if key in cached:
+                    assert cached[key] == sequence, (seed, key, since)
                     n_believed += 1
                 else:
                     with suppress(BlockStoreError):
                         if (await other.fetch_entry(key, 0, 20.0)).sequence == sequence:
-                            known[key] = sequence  # Unchanged across the watch request.
+                            cached[key] = sequence  # Unchanged across the watch request.
             nursery.cancel_scope.cancel()
         assert n_believed > 20
         assert n_named > 20

@@ -29,7 +29,7 @@ RELEASED = ROOT / "tests/regression/released/199d93c/backup.tar.xz"
 
 
 @pytest.fixture(autouse=True)
-def surroundings(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def backup_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
 

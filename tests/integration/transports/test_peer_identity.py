@@ -56,12 +56,14 @@ class SharedHost:
             call.respond(Ok())
 
         with world.serve(answer, Address("127.0.0.1", 0, unix)) as address:
-            known = replace(address, unix=self.path, host_id="here", cluster=cluster, node=node)
+            identified = replace(address, unix=self.path, host_id="here", cluster=cluster, node=node)
             if harness.authority is not None:
                 [path] = (self.directory / f"{cluster}-1").glob("* server.pem")
                 certificate = x509.load_pem_x509_certificate(path.read_bytes())
-                known = replace(known, fingerprint=fingerprint_of(certificate.public_bytes(Encoding.DER)))
-            yield known
+                identified = replace(
+                    identified, fingerprint=fingerprint_of(certificate.public_bytes(Encoding.DER))
+                )
+            yield identified
 
 
 @pytest.fixture(params=product(CALLERS, ("tcp", "tls")), ids="-".join)

@@ -99,7 +99,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.server.requests.append(request)
         response = self.server.rule(request)
         if response is None:
-            response = self.server.after(request, self._ask(request))
+            response = self.server.after(request, self._forward(request))
         if response is RESET:
             self.connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
             self.close_connection = True
@@ -122,7 +122,7 @@ class _Handler(BaseHTTPRequestHandler):
             if speed := self.server.bytes_per_second:
                 time.sleep(len(part) / speed)
 
-    def _ask(self, request: ProxyRequest) -> ProxyResponse:
+    def _forward(self, request: ProxyRequest) -> ProxyResponse:
         server = http.client.HTTPConnection("127.0.0.1", self.server.real.port, timeout=60)
         try:
             server.putrequest(self.command, self.path, skip_host=True, skip_accept_encoding=True)

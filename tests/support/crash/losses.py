@@ -53,7 +53,7 @@ class WatchedDisk(SimDisk):
     def __init__(self, state: DiskState | None = None, capacity_bytes: int = 1 << 40) -> None:
         super().__init__(Random(0), capacity_bytes=capacity_bytes)
         self.on_step: Callable[[], None] | None = None
-        self._known: dict[int, bytes] = {}  # last frozen pages, reused so that each is hashed only once
+        self._last_pages: dict[int, bytes] = {}  # last frozen pages, reused so that each is hashed only once
         for name, file in state.files if state is not None else ():
             self._files[name] = self._thawed(file)
         for name, file in state.removed if state is not None else ():
@@ -71,7 +71,7 @@ class WatchedDisk(SimDisk):
         content.stored = {page: bytearray(bytes_) for page, bytes_ in file.stored}
         content.cached = {page: bytearray(bytes_) for page, bytes_ in file.stored}
         for page, bytes_ in file.stored:
-            self._known[id(content.stored[page])] = bytes_
+            self._last_pages[id(content.stored[page])] = bytes_
         for offset, data in file.dirty:
             content.write(offset, data)
         return content
@@ -84,7 +84,7 @@ class WatchedDisk(SimDisk):
 
     def _frozen_file(self, content: SimFileContent) -> FileState:
         pages = list[tuple[int, bytes]]()
-        frozen_pages = self._known
+        frozen_pages = self._last_pages
         for page in sorted(content.stored):
             present = content.stored[page]
             frozen = frozen_pages.get(id(present))

@@ -65,7 +65,7 @@ class HeldMount:
         os.close(file)
         self.pid = 0
 
-    def _ask(self, *words: str) -> int:
+    def _call_keeper(self, *words: str) -> int:
         assert self._keeper.stdin is not None
         assert self._keeper.stdout is not None
         print(*words, sep="\t", file=self._keeper.stdin, flush=True)
@@ -73,7 +73,7 @@ class HeldMount:
 
     def try_start(self, fault: str = "") -> int:
         """Start a server with a fault of `steered_server`. Return 0 once it serves, or its exit code."""
-        self.pid = self._ask("start", fault, *self.arguments)
+        self.pid = self._call_keeper("start", fault, *self.arguments)
         return 0 if self.pid else self.wait()
 
     def start(self, fault: str = "") -> None:
@@ -82,7 +82,7 @@ class HeldMount:
     def wait(self) -> int:
         """Wait until the server has exited, and return its exit code."""
         self.pid = 0
-        return self._ask("wait")
+        return self._call_keeper("wait")
 
     def end(self, number: int) -> int:
         os.kill(self.pid, number)

@@ -202,8 +202,8 @@ class SafetyMonitor:
         newest_last = sorted(owners, key=lambda owner: owner.record.epoch)
         self._tables |= {owner.record.volume: owner.serving.state.chunks for owner in newest_last}
         latest = max((node.control for _, node in running), key=lambda control: control.revision)
-        known = {volume.volume for volume in latest.views.volumes()}
-        for volume in self._tables.keys() - known:
+        existing = {volume.volume for volume in latest.views.volumes()}
+        for volume in self._tables.keys() - existing:
             self._retained_chunks |= _chunks_of(self._tables.pop(volume))
         for volume in sorted(self._tables):
             yield from _chunks_of(self._tables[volume]).items()

@@ -127,7 +127,7 @@ def build_owner_reports(
         silent = tuple(cluster.nodes - set(live))
         reports[node] = NodeReport(
             owned=tuple(volume.volume for volume in owned),
-            survivals=tuple(rows),
+            tolerances=tuple(rows),
             silent=silent,
             members=members_digest(views),
         )

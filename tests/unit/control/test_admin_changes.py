@@ -257,7 +257,7 @@ async def test_removing_last_copy_needs_accept_loss(autojump_clock: MockClock) -
         views = cluster.machines[owner].running.views
         alone = FaultTolerance(-1, -1, -1, only_on=(victim,), is_whole=False)
         cluster.machines[owner].facts = NodeReport(
-            survivals=(((volume,), alone),), silent=(victim,), members=members_digest(views)
+            tolerances=(((volume,), alone),), silent=(victim,), members=members_digest(views)
         )
         await trio.sleep(0.5)
         for number in (cluster.leader, owner):

@@ -58,7 +58,7 @@ class BalancedCluster(ControlStateHarness):
 
     def report(self, node: int) -> NodeReport:
         owned = tuple(record.volume for record in self.views.volumes_of(NodeId(node)))
-        return NodeReport(survivals=((owned, WHOLE),))
+        return NodeReport(tolerances=((owned, WHOLE),))
 
     def commit(self, *moves: OwnerChange) -> None:
         self.apply(move_transaction(self.views, moves, self.requests.next()))
@@ -187,7 +187,7 @@ def test_drained_node_receives_nothing_and_hands_over_first() -> None:
 def test_receiver_that_is_behind_or_full_gets_no_more() -> None:
     cluster = BalancedCluster(3, 300)
     cluster.bounce(2)
-    cluster.reports[2] = NodeReport(survivals=())
+    cluster.reports[2] = NodeReport(tolerances=())
     cluster.run(STABLE + 10)
     assert cluster.spread[1] == HANDOVERS_MAX
     cluster.reports[2] = replace(cluster.report(2), full=(DiskId(2),))

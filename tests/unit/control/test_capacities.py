@@ -67,7 +67,7 @@ async def test_small_changes_cause_no_commit(autojump_clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize(
-    ("known", "now", "expected"),
+    ("recorded", "now", "expected"),
     [
         (100 * GiB, 104 * GiB, None),
         (100 * GiB, 94 * GiB, 94 * GiB),
@@ -76,9 +76,9 @@ async def test_small_changes_cause_no_commit(autojump_clock: MockClock) -> None:
         (0, 0, CAPACITY_MIN),  # An earlier release reported 0, which excluded the disk from all groups.
     ],
 )
-def test_capacity_is_reported_above_thresholds(known: int, now: int, expected: int | None) -> None:
+def test_capacity_is_reported_above_thresholds(recorded: int, now: int, expected: int | None) -> None:
     cluster = ControlStateHarness(1)
-    record = DiskRecord(DiskId(1), NodeId(1), known, "leaving")
+    record = DiskRecord(DiskId(1), NodeId(1), recorded, "leaving")
     cluster.apply(Transaction(cluster.requests.next(), (), ((disk_key(DiskId(1)), encode_record(record)),)))
     news = update_capacities(
         cluster.views,

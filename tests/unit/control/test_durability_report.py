@@ -117,7 +117,7 @@ def test_unreported_volume_has_unknown_margins() -> None:
     with_journal(cluster, "alone", 2, (2, 3))
     live = cluster.nodes
     reported = build_owner_reports(cluster, live)
-    reported[NodeId(1)] = dataclasses.replace(reported[NodeId(1)], survivals=())
+    reported[NodeId(1)] = dataclasses.replace(reported[NodeId(1)], tolerances=())
     two, three = durability_report(cluster, reports=reported).protections
     assert (two.policy, margins(two), two.largest_event) == ("replicated(2)", (1, 1, 0), "any 1 node")
     assert (margins(three), three.largest_event) == ((0, 0, 0), mentions("unknown"))

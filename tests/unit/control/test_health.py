@@ -38,7 +38,7 @@ def assess_cluster(
         serving[NodeId(number)] = replace(
             facts,
             owned=reported.owned,
-            survivals=reported.survivals,
+            tolerances=reported.tolerances,
             silent=reported.silent,
             members=reported.members,
         )
@@ -192,7 +192,7 @@ def test_missing_and_starting_owners_are_reported() -> None:
     owned_by(cluster, 3)
     assert "no-owner" in codes(assess_cluster(cluster, 3))
     reports = build_owner_reports(cluster, cluster.nodes)
-    reports[NodeId(3)] = replace(reports[NodeId(3)], survivals=())
+    reports[NodeId(3)] = replace(reports[NodeId(3)], tolerances=())
     starting = assess_health(cluster.views, observed(cluster.nodes, reports), parity_of)
     assert (starting.severity, codes(starting)) == (1, ["owner-starting"])
     assert (state_of(starting.sentence), starting.sentence) == ("unknown", mentions("bucket 'v'"))

@@ -270,7 +270,7 @@ def test_volumes_without_an_owner_that_serves() -> None:
     assert (gone["w"].severity, gone["w"].since) == ("danger", 5.0)
     assert gone["w"].what == mentions("bucket 'w'")
     reported = build_owner_reports(cluster, cluster.nodes)
-    reported[NodeId(2)] = replace(reported[NodeId(2)], survivals=())
+    reported[NodeId(2)] = replace(reported[NodeId(2)], tolerances=())
     result = checks_by_subject(
         assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of), "owner-starting"
     )
@@ -281,7 +281,7 @@ def test_damaged_volume_is_not_shown_as_starting() -> None:
     cluster = five_node_cluster()
     reported = build_owner_reports(cluster, cluster.nodes)
     report = reported[NodeId(2)]
-    reported[NodeId(2)] = replace(report, survivals=(), damaged_volumes=report.owned)
+    reported[NodeId(2)] = replace(report, tolerances=(), damaged_volumes=report.owned)
     health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
     damaged = checks_by_subject(health, "volume-damaged")["w"]
     assert damaged.severity == "danger"
@@ -293,7 +293,7 @@ def test_waiting_volume_names_its_nodes_and_the_command() -> None:
     cluster = five_node_cluster()
     reported = build_owner_reports(cluster, cluster.nodes)
     report = reported[NodeId(2)]
-    reported[NodeId(2)] = replace(report, survivals=(), waiting_volumes=((report.owned[0], (4, 5)),))
+    reported[NodeId(2)] = replace(report, tolerances=(), waiting_volumes=((report.owned[0], (4, 5)),))
     health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
     waiting = checks_by_subject(health, "volume-waiting")["w"]
     assert waiting.what == mentions("bucket 'w'", "node 4", "node 5")

@@ -168,7 +168,7 @@ async def test_status_waits_briefly_for_new_owner(autojump_clock: MockClock) -> 
         )
         owner = cluster.machines[cluster.owner_of(cluster.machines[1].running, "v")[0]]
         for serves_after, least, most in ((60.0, 1.0, 1.3), (0.4, 0.4, 0.8)):
-            owner.facts = NodeReport(survivals=(), members=members_digest(owner.running.views))
+            owner.facts = NodeReport(tolerances=(), members=members_digest(owner.running.views))
             await trio.sleep(0.5)
             began = cluster.clock.now()
             async with trio.open_nursery() as nursery:
@@ -202,7 +202,7 @@ async def test_new_leader_waits_for_first_heartbeats(
 async def serve_after(owner: SimControlNode, seconds: float) -> None:
     await trio.sleep(seconds)
     served = FaultTolerance(2, 2, 2)
-    owner.facts = replace_fields(owner.facts, survivals=(((VolumeId(1),), served),))
+    owner.facts = replace_fields(owner.facts, tolerances=(((VolumeId(1),), served),))
 
 
 async def test_delete_at_lagging_node_finds_the_volume(

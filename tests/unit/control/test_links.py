@@ -39,7 +39,7 @@ def observe_links(
     `silent` lists the peers that each node cannot hear.
     """
     reported = {
-        NodeId(node): NodeReport(survivals=(), silent=tuple(map(NodeId, whom)), members=7)
+        NodeId(node): NodeReport(tolerances=(), silent=tuple(map(NodeId, whom)), members=7)
         for node, whom in silent.items()
     }
     return Connectivity(NodeId(me), THREE, frozenset(map(NodeId, heard)), reported, lambda: digest)
@@ -143,10 +143,10 @@ def test_copies_unreachable_from_owner_count_unless_damaged() -> None:
     cluster, observation = three_node_cluster(since={(2, 3): 5.0}, owner=2)
     alone, all_three = FaultTolerance(1, 1, 1, is_whole=False), FaultTolerance(2, 2, 2)
     report = NodeReport(
-        survivals=(((VolumeId(1),), alone),),
+        tolerances=(((VolumeId(1),), alone),),
         silent=(NodeId(3),),
         unheard=(NodeId(3),),
-        survivals_with_unheard=(((VolumeId(1),), all_three),),
+        tolerances_with_unheard=(((VolumeId(1),), all_three),),
         members=members_digest(cluster.views),
     )
     reported = {**observation.reports, NodeId(2): report}
@@ -156,6 +156,6 @@ def test_copies_unreachable_from_owner_count_unless_damaged() -> None:
     dead = replace(observation, reports=reported, live=frozenset(map(NodeId, (1, 2))))
     assert dead.safety(cluster.views).overall_tolerance() == alone
     needing = FaultTolerance(1, 1, 1, needed=(NodeId(1),), is_whole=False)
-    owner = replace(report, survivals=(((VolumeId(1),), needing),))
+    owner = replace(report, tolerances=(((VolumeId(1),), needing),))
     safety = replace(observation, reports=reported | {NodeId(2): owner}).safety(cluster.views)
     assert safety.volumes_needing(NodeId(1)) == (1,), "its owner could not read it without node 1"

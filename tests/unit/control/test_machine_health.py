@@ -159,8 +159,8 @@ def test_machine_stays_needed_if_the_owner_cannot_reach_the_other_copy() -> None
     cluster, chunks = with_volume(), {"v": (((3, 4, 6), 2),)}
     reports = build_owner_reports(cluster, cluster.nodes, chunks)
     direct = build_owner_reports(cluster, cluster.nodes - {6}, chunks)[NodeId(1)]
-    with_unheard = reports[NodeId(1)].survivals or ()
-    reports[NodeId(1)] = replace(direct, unheard=(NodeId(6),), survivals_with_unheard=with_unheard)
+    with_unheard = reports[NodeId(1)].tolerances or ()
+    reports[NodeId(1)] = replace(direct, unheard=(NodeId(6),), tolerances_with_unheard=with_unheard)
     machines = verdicts(cluster, observed(cluster.nodes, reports, 1, VOTERS))
     assert {name for name, machine in machines.items() if machine.may_stop} == {"a", "c"}
 

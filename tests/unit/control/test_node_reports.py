@@ -56,7 +56,7 @@ async def test_heartbeat_report_reaches_all_nodes(autojump_clock: MockClock) -> 
             damaged=((disk, 4),),
             full=(disk,),
             repairs=(RepairFacts(V, 7, 8 * MiB, 1, 2 * MiB, ((disk, 9),)),),
-            survivals=(((V,), FaultTolerance(1, 1, 1, (NodeId(2),), (NodeId(3),), False, False, True)),),
+            tolerances=(((V,), FaultTolerance(1, 1, 1, (NodeId(2),), (NodeId(3),), False, False, True)),),
             silent=(NodeId(2),),
             members=members_digest(views),
         )
@@ -86,7 +86,7 @@ async def test_heartbeat_report_reaches_all_nodes(autojump_clock: MockClock) -> 
                 False,
             ),  # there is nothing to make it from
         ):
-            cluster.machines[owner].facts = NodeReport(survivals=(((V,), result),))
+            cluster.machines[owner].facts = NodeReport(tolerances=(((V,), result),))
             await trio.sleep(1)
             assert {control.is_endangered() for control in cluster.running} == {is_endangered}
 
@@ -272,7 +272,7 @@ async def test_status_warns_of_writes_that_need_a_node(autojump_clock: MockClock
         control = cluster.machines[1].running
         tolerance = FaultTolerance(1, 1, 1, (), (), True, False, False)
         cluster.machines[cluster.owner_of(control, "v")[0]].facts = NodeReport(
-            owned=(V,), survivals=(((V,), tolerance),), members=members_digest(control.views)
+            owned=(V,), tolerances=(((V,), tolerance),), members=members_digest(control.views)
         )
         await trio.sleep(1)
         verdicts = [(node.may_stop, node.stop_warning) for node in (await status(cluster, 1)).nodes]

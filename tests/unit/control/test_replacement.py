@@ -99,7 +99,7 @@ async def test_running_node_is_not_replaced(autojump_clock, cut_from: list[int])
         if cut_from == [1]:
             cluster.machines[3].listener.close()
             digest = members_digest(cluster.running[0].views)
-            cluster.machines[2].facts = NodeReport(survivals=(), members=digest)
+            cluster.machines[2].facts = NodeReport(tolerances=(), members=digest)
         await trio.sleep(SILENT_SECONDS + 1)
         with pytest.raises(InvalidRequest, match="still running"):
             await cluster.ask(1, replacing(3, cluster.request(), accept_loss=True))

@@ -27,13 +27,13 @@ async def test_node_reports_its_disks_and_volumes(tmp_path: Path) -> None:
         assert held.keys() == node.disks.keys()
         assert all(n_bytes >= 300 * KiB for n_bytes in held.values())
 
-        await async_wait_until(lambda: node._build_health_report().survivals not in (None, ()))
+        await async_wait_until(lambda: node._build_health_report().tolerances not in (None, ()))
         facts = node._build_health_report()
         assert facts.owned == (VOLUME,)
         assert {disk for disk, used in facts.used_bytes if used >= 300 * KiB} == node.disks.keys()
         assert (facts.suspect, facts.damaged, facts.full, facts.silent) == ((), (), (), ())
-        assert facts.survivals is not None
-        [(volumes, survived)] = facts.survivals
+        assert facts.tolerances is not None
+        [(volumes, survived)] = facts.tolerances
         assert volumes == (VOLUME,)
         assert (survived.disks, survived.needed, survived.is_whole) == (1, (NodeId(1),), True)
 

@@ -27,30 +27,30 @@ from tests.support.simulator.mttdl import simulate_mttdl
 VECTORS: dict[str, Any] = json.loads((Path(__file__).parent / "durability_vectors.json").read_text())
 
 
-@pytest.mark.parametrize("known", VECTORS["aligned_window"])
-def test_aligned_windows_give_the_published_figures(known: dict[str, Any]) -> None:
-    result = aligned_window(known["n"], known["losses_tolerated"], known["afr"], known["repair_days"])
-    assert result == pytest.approx(known["annual_loss"], rel=known["tolerance"])
+@pytest.mark.parametrize("vector", VECTORS["aligned_window"])
+def test_aligned_windows_give_the_published_figures(vector: dict[str, Any]) -> None:
+    result = aligned_window(vector["n"], vector["losses_tolerated"], vector["afr"], vector["repair_days"])
+    assert result == pytest.approx(vector["annual_loss"], rel=vector["tolerance"])
 
 
-@pytest.mark.parametrize("known", VECTORS["birth_death_mttdl_years"])
-def test_the_markov_chain_gives_the_known_figures_and_so_does_the_simulation(known: dict[str, Any]) -> None:
-    chain = (known["n"], known["m"], known["failure_rate"], known["repair_rate"], known["repair"])
+@pytest.mark.parametrize("vector", VECTORS["birth_death_mttdl_years"])
+def test_the_markov_chain_gives_the_known_figures_and_so_does_the_simulation(vector: dict[str, Any]) -> None:
+    chain = (vector["n"], vector["m"], vector["failure_rate"], vector["repair_rate"], vector["repair"])
     result = mttdl(*chain)
-    assert result == pytest.approx(known["mttdl"], rel=known["tolerance"])
+    assert result == pytest.approx(vector["mttdl"], rel=vector["tolerance"])
     assert simulate_mttdl(*chain, Random(1), runs=400).agrees_with(result)
 
 
-@pytest.mark.parametrize("known", VECTORS["copysets"])
-def test_copysets_give_the_published_figures(known: dict[str, Any]) -> None:
-    result = copyset_loss(known["nodes"], known["failed"], known["replicas"], known["copysets"])
-    assert result == pytest.approx(known["p_loss"], rel=known["tolerance"])
+@pytest.mark.parametrize("vector", VECTORS["copysets"])
+def test_copysets_give_the_published_figures(vector: dict[str, Any]) -> None:
+    result = copyset_loss(vector["nodes"], vector["failed"], vector["replicas"], vector["copysets"])
+    assert result == pytest.approx(vector["p_loss"], rel=vector["tolerance"])
 
 
-@pytest.mark.parametrize("known", VECTORS["latent_errors"])
-def test_latent_errors_give_the_known_figures(known: dict[str, Any]) -> None:
-    result = unreadable(known["bytes"], known["errors_per_bit"])
-    assert result == pytest.approx(known["p_unreadable"], rel=known["tolerance"])
+@pytest.mark.parametrize("vector", VECTORS["latent_errors"])
+def test_latent_errors_give_the_known_figures(vector: dict[str, Any]) -> None:
+    result = unreadable(vector["bytes"], vector["errors_per_bit"])
+    assert result == pytest.approx(vector["p_unreadable"], rel=vector["tolerance"])
 
 
 # --- the chain

@@ -26,8 +26,8 @@ def where(n_nodes: int = 4) -> DiskLocations:
     )
 
 
-def report_tolerance(survivals: FaultToleranceCache, holdings: ChunkHealth) -> FaultTolerance:
-    [(volumes, tolerance)] = survivals.group_volumes(where(), [(VOLUME, holdings)])
+def report_tolerance(cache: FaultToleranceCache, holdings: ChunkHealth) -> FaultTolerance:
+    [(volumes, tolerance)] = cache.group_volumes(where(), [(VOLUME, holdings)])
     assert volumes == (VOLUME,)
     return tolerance
 
@@ -46,12 +46,12 @@ def test_least_redundant_chunk_determines_tolerance() -> None:
 
 
 def test_damaged_fragment_lowers_tolerance_until_rebuilt() -> None:
-    survivals, chunks = FaultToleranceCache(), table(c1=(1, 2, 3), c2=(1, 2, 3))
-    assert report_tolerance(survivals, ChunkHealth(chunks, frozenset())).nodes == 2
+    cache, chunks = FaultToleranceCache(), table(c1=(1, 2, 3), c2=(1, 2, 3))
+    assert report_tolerance(cache, ChunkHealth(chunks, frozenset())).nodes == 2
     chunks.set_faulty(chunk(1), 0, is_faulty=True)
-    assert report_tolerance(survivals, ChunkHealth(chunks, frozenset())).nodes == 1
+    assert report_tolerance(cache, ChunkHealth(chunks, frozenset())).nodes == 1
     chunks.set_faulty(chunk(1), 0, is_faulty=False)
-    assert report_tolerance(survivals, ChunkHealth(chunks, frozenset())).nodes == 2
+    assert report_tolerance(cache, ChunkHealth(chunks, frozenset())).nodes == 2
 
 
 def test_unexamined_damage_may_affect_every_chunk() -> None:
@@ -62,19 +62,19 @@ def test_unexamined_damage_may_affect_every_chunk() -> None:
 
 
 def test_unverified_disks_are_neither_relied_on_nor_lost() -> None:
-    survivals, chunks = FaultToleranceCache(), table(c1=(1, 2, 3))
+    cache, chunks = FaultToleranceCache(), table(c1=(1, 2, 3))
     for disks, margin, needed in [((1, 2, 3), 0, (1, 2, 3)), ((1, 2), 0, (3,)), ((1,), 1, ()), ((4,), 2, ())]:
         health = ChunkHealth(chunks, frozenset(), unverified=frozenset(map(DiskId, disks)))
-        tolerance = report_tolerance(survivals, health)
+        tolerance = report_tolerance(cache, health)
         assert (tolerance.nodes, tolerance.needed, tolerance.only_on) == (margin, needed, needed)
         assert not tolerance.is_lost
         assert not tolerance.is_unfinished
 
 
 def test_new_chunk_table_invalidates_cached_result() -> None:
-    survivals = FaultToleranceCache()
-    assert report_tolerance(survivals, ChunkHealth(table(c1=(1, 2, 3)), frozenset())).nodes == 2
-    assert report_tolerance(survivals, ChunkHealth(table(c1=(1, 2)), frozenset())).nodes == 1
+    cache = FaultToleranceCache()
+    assert report_tolerance(cache, ChunkHealth(table(c1=(1, 2, 3)), frozenset())).nodes == 2
+    assert report_tolerance(cache, ChunkHealth(table(c1=(1, 2)), frozenset())).nodes == 1
 
 
 def test_clone_reports_chunks_of_deleted_parent() -> None:
@@ -95,7 +95,7 @@ def test_clone_reports_chunks_of_deleted_parent() -> None:
 
 
 def test_cached_result_matches_fresh_computation() -> None:
-    rng, survivals, chunks = random.Random(1), FaultToleranceCache(), table(c1=(1, 2, 3))
+    rng, cache, chunks = random.Random(1), FaultToleranceCache(), table(c1=(1, 2, 3))
     foreign = ChunkId(BASE, 1, 1)
     for number in range(2, 400):
         chunk_ids = [chunk_id for chunk_id, _ in chunks.entries()]
@@ -120,7 +120,7 @@ def test_cached_result_matches_fresh_computation() -> None:
         deleted = frozenset({BASE}) if rng.random() < 0.5 else frozenset[VolumeId]()
         holdings = ChunkHealth(chunks, doubtful, deleted)
         now = where(rng.choice((4, 4, 4, 5)))
-        assert survivals.group_volumes(now, [(VOLUME, holdings)]) == FaultToleranceCache().group_volumes(
+        assert cache.group_volumes(now, [(VOLUME, holdings)]) == FaultToleranceCache().group_volumes(
             now, [(VOLUME, holdings)]
         )
 

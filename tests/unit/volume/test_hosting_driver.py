@@ -229,7 +229,7 @@ async def test_fault_tolerance_is_reported_only_for_serving_owners(
 ) -> None:
     async with hosting(control) as host:
         where: Any = SimpleNamespace(nodes={}, zones={})
-        report: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] = host.survivals(where, {})
+        report: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] = host.tolerances(where, {})
         assert report == ()
         assert host.repairs() == ()
 

@@ -56,8 +56,8 @@ class ExportedNodeTable(FuseNodeTable):
     def note(
         self, access: TreeAccess, inode: Inode, storage_key: bytes, via: SnapshotRoot | None = None
     ) -> FuseNode:
-        known = self._nodes.get(self.number_of(access, inode, via))
-        old_key = None if known is None else known.storage_key
+        existing = self._nodes.get(self.number_of(access, inode, via))
+        old_key = None if existing is None else existing.storage_key
         node = super().note(access, inode, storage_key, via)
         if node.storage_key != old_key:
             self._record(node)

@@ -280,8 +280,8 @@ class SimControlReplica:
         if not views.modified(CLUSTER):
             raise Unavailable("this copy of control is empty")
         live, all_nodes, all_disks = self.live.live(self.node.now()), views.nodes(), views.disks()
-        known = self._node_views  # Stays valid if only volumes changed.
-        if known is None or known[0] is not all_nodes or known[1] is not all_disks or known[2] != live:
+        cached = self._node_views  # Stays valid if only volumes changed.
+        if cached is None or cached[0] is not all_nodes or cached[1] is not all_disks or cached[2] != live:
             nodes = tuple(
                 NodeView(
                     one.node, one.host, one.port, "", one.host_id, one.zone, one.node in live,
@@ -289,11 +289,11 @@ class SimControlReplica:
                 )
                 for one in all_nodes
             )  # fmt: skip
-            known = self._node_views = (all_nodes, all_disks, live, nodes)
+            cached = self._node_views = (all_nodes, all_disks, live, nodes)
         record = views.volume_by_name(volume) if volume else None
         volume_view = None
         if record is not None:
             volume_view = VolumeView(
                 record.volume, record.name, record.kind, record.policy, record.epoch, record.owner
             )
-        return View("sim", views.revision, self.leader, known[3], volume_view)
+        return View("sim", views.revision, self.leader, cached[3], volume_view)
