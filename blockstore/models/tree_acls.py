@@ -70,7 +70,7 @@ def effective_xattrs(inode: Inode) -> Mapping[str, bytes]:
     return xattrs
 
 
-def with_acl(inode: Inode, name: str, value: bytes, path: str) -> Inode:
+def with_acl(inode: Inode, name: str, value: bytes, path: str | None = None) -> Inode:
     """Return the inode with one ACL replaced. An access ACL also sets the mode, and an empty ACL is removed.
 
     Raises:

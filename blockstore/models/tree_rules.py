@@ -132,8 +132,8 @@ class TreeTransaction:
         self.take(inode_key(directory), inode_key(directory), numbers)
 
 
-def refuse(code: int, path: str) -> NoReturn:
-    """Raise `OSError` with this errno for `path`."""
+def refuse(code: int, path: str | None = None) -> NoReturn:
+    """Raise `OSError` with this errno. A mount passes no `path`, because the kernel needs only the errno."""
     raise OSError(code, os.strerror(code), path)
 
 
@@ -443,7 +443,7 @@ def with_attributes(
     return new
 
 
-def check_xattrs(xattrs: Mapping[str, bytes], path: str) -> None:
+def check_xattrs(xattrs: Mapping[str, bytes], path: str | None = None) -> None:
     """Raise OSError if a name is not valid UTF-8 or the attributes are too large."""
     try:
         n_bytes = sum(len(name.encode()) + len(value) for name, value in xattrs.items())

@@ -125,7 +125,7 @@ def is_stored_at(inode: Inode, ino: int, storage_key: bytes) -> bool:
     return inode.ino == ino and not (inode.is_elsewhere and storage_key.startswith(b"e"))
 
 
-def check_size(end: int, path: str) -> None:
+def check_size(end: int, path: str | None = None) -> None:
     """Raise EFBIG if `end` exceeds the maximum file size."""
     if end > FILE_BYTES_MAX:
         refuse(errno.EFBIG, path)

@@ -72,7 +72,7 @@ class AttributeHandlers:
         [mask, _] = p.ACCESS_IN.unpack_from(r.body)
         inode = await self._state.inode(self._state.nodes.find(r.node))
         if mask & os.X_OK and stat.S_ISREG(inode.mode) and not inode.mode & 0o111:
-            refuse(errno.EACCES, "it")
+            refuse(errno.EACCES)
         return b""
 
     async def _set_attributes(self, r: FuseRequest) -> bytes:
@@ -131,7 +131,7 @@ class AttributeHandlers:
                 await self._state.inode(node)
                 [seen] = await self._state.access.fetch([node.storage_key])
             if seen is None or seen.inode.ino != node.ino:
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)
             return build(node.storage_key, seen)
 
         def build(storage_key: bytes, seen: VersionedInode) -> TreeTransaction:
@@ -172,18 +172,18 @@ class AttributeHandlers:
                 if not file.n_open:  # wait for the outcome of its RELEASE
                     with suppress(OSError, BlockStoreError):
                         await file.flush()
-            refuse(self._state.lost_writes.code or errno.ENODATA, "it")
+            refuse(self._state.lost_writes.code or errno.ENODATA)
         return _encode_xattrs(r, await self._state.inode(self._state.nodes.find(r.node)))
 
     async def _check_existence(self) -> None:
         """Raise NotFound or ESTALE if the mounted tree or snapshot was deleted. No cache is consulted."""
         tree = self._state.tree
         if (await tree.session.fetch_view(EXISTENCE_SECONDS)).volume != tree.view.volume:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         if tree.record is not None:
             records = await fetch_snapshots(tree.session, EXISTENCE_SECONDS)
             if (tree.record.name, tree.record.sequence) not in {(r.name, r.sequence) for r in records}:
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)
 
     def _describe_mount(self, r: FuseRequest) -> bytes:
         state, node = self._state, self._state.nodes.find(r.node)
@@ -234,9 +234,9 @@ class AttributeHandlers:
 
         def transform(inode: Inode) -> Inode:
             if not self._state.permissions.may_change_acl(r.uid, inode.uid):
-                refuse(errno.EPERM, "it")
-            new = with_acl(inode, name, value, "it")
-            rules.check_xattrs(new.xattrs, "it")
+                refuse(errno.EPERM)
+            new = with_acl(inode, name, value)
+            rules.check_xattrs(new.xattrs)
             cleared = stat.S_ISGID if clears_sgid and name == ACCESS_ACL else 0
             return new._replace(mode=new.mode & ~cleared, ctime=time.time_ns())
 
@@ -271,20 +271,20 @@ class AttributeHandlers:
     async def _change_xattr(self, node: FuseNode, name: str, value: bytes | None, flags: int) -> None:
         """Set an extended attribute, or remove it if `value` is None."""
         if name.startswith("system."):
-            refuse(errno.EOPNOTSUPP, "it")
+            refuse(errno.EOPNOTSUPP)
         if node.file is not None:
             await self._state.settle(node.file)
 
         def become(inode: Inode) -> Inode:
             xattrs = dict(inode.xattrs)
             if flags & XATTR_CREATE and name in xattrs:
-                refuse(errno.EEXIST, "it")
+                refuse(errno.EEXIST)
             if flags & XATTR_REPLACE and name not in xattrs:
-                refuse(errno.ENODATA, "it")
+                refuse(errno.ENODATA)
             xattrs.pop(name, None)
             if value is not None:
                 xattrs[name] = value
-            rules.check_xattrs(xattrs, "it")
+            rules.check_xattrs(xattrs)
             return inode._replace(xattrs=xattrs, ctime=time.time_ns())
 
         await self._change_inode(node, become)
@@ -333,7 +333,7 @@ def _encode_xattrs(r: FuseRequest, inode: Inode) -> bytes:
     [name] = p.parse_names(r.body, p.GETXATTR_IN.size)
     value = xattrs.get(os.fsdecode(name))
     if value is None:
-        refuse(errno.EOPNOTSUPP if name.startswith(UNSUPPORTED_XATTRS) else errno.ENODATA, "it")
+        refuse(errno.EOPNOTSUPP if name.startswith(UNSUPPORTED_XATTRS) else errno.ENODATA)
     return _fit_xattr_reply(value, n_bytes)
 
 
@@ -342,7 +342,7 @@ def _fit_xattr_reply(value: bytes, n_bytes: int) -> bytes:
     if not n_bytes:
         return p.XATTR_OUT.pack(len(value), 0)
     if len(value) > n_bytes:
-        refuse(errno.ERANGE, "it")
+        refuse(errno.ERANGE)
     return value
 
 

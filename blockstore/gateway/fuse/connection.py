@@ -149,7 +149,7 @@ class FuseConnection:
                 with call.scope:
                     reply = await self._operations.respond(request)
                 if call.scope.cancelled_caught:
-                    refuse(errno.EINTR, "it")
+                    refuse(errno.EINTR)
             else:
                 reply = await self._operations.respond(request)
             if call.is_over:

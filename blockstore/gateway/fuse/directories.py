@@ -41,7 +41,7 @@ class DirectoryHandlers:
         """Handle LOOKUP of a name in a directory or in the virtual snapshot list."""
         parent, name = self._state.nodes.find(r.node), bytes(r.body[:-1])
         if len(name) > NAME_BYTES_MAX:
-            refuse(errno.ENAMETOOLONG, "it")
+            refuse(errno.ENAMETOOLONG)
         if parent.is_snapshot_list:
             return await self._snapshots.look_up(parent, name)
         entry = await parent.access.fetch_entry(parent.ino, name, recalls=name != SNAPSHOTS)
@@ -53,4 +53,4 @@ class DirectoryHandlers:
             return p.encode_entry(snapshot_list_inode(node, self._state.mounted_at_ns), node.id, 0)
         if parent.access.at:
             return p.encode_negative_entry(FOREVER_SECONDS)
-        return refuse(errno.ENOENT, "it")
+        return refuse(errno.ENOENT)

@@ -210,7 +210,7 @@ class FileHandlers:
             result = await self._state.small_files.find(node)
         result = result or await node.access.find(node, (0, SPAN_BYTES if with_data else 0))
         if result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         if is_live:
             await self._state.cached_lookups.verify(pid, node.ino, node.storage_key)
         return result
@@ -260,7 +260,7 @@ class FileHandlers:
             else:
                 file = self._open_file(node, inode, sequence)
                 return p.encode_entry(inode, node.id, 0) + self._finish_open(node, file, flags)
-        return refuse(errno.ESTALE, "it")
+        return refuse(errno.ESTALE)
 
     async def _open_existing(self, r: FuseRequest, name: bytes, flags: int) -> bytes | None:
         """Reply to CREATE with the file that another client created first, or return None if it is gone.
@@ -272,7 +272,7 @@ class FileHandlers:
         if (entry := await access.fetch_entry(r.node, name)) is None:
             return None
         if not _is_surely_permitted(entry.inode, r.uid, r.gid, flags):
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         node = nodes.note(access, entry.inode, entry.storage_key)
         try:
             self._state.cached_lookups.forget(r.pid, node.ino)
@@ -315,17 +315,17 @@ class FileHandlers:
                 # the name. Check after the last await, during which another request may have reacquired the
                 # lock.
                 if guards and access.guards is not guards:
-                    refuse(errno.EIO, "it")
+                    refuse(errno.EIO)
                 if spot.inode is None:
                     created[0] = inode
                     return rules.create(spot, rules.SUPERUSER, inode, content, time.time_ns())
                 if not may_exist and spot.inode.ino != number:
                     self._state.deferred.pop((parent.ino, name), None)  # another file has taken the name
-                    refuse(errno.EEXIST, "it")
+                    refuse(errno.EEXIST)
                 if is_refused and spot.inode.ino != number:
-                    refuse(errno.EEXIST, "it")
+                    refuse(errno.EEXIST)
                 if spot.inode.is_directory:
-                    refuse(errno.EISDIR, "it")
+                    refuse(errno.EISDIR)
                 existing = spot.inode
                 created[0] = existing._replace(
                     size=len(content), mtime=inode.mtime, writes=existing.writes + 1, data=inode.data,
@@ -408,7 +408,7 @@ class FileHandlers:
         """Store a file's buffered writes, and on FLUSH release the process's locks."""
         [number] = p.HANDLE_IN.unpack_from(r.body)
         if number not in self._state.handles:  # the caller was killed, and RELEASE has overtaken this task
-            refuse(errno.EINTR, "it")
+            refuse(errno.EINTR)
         handle = self._state.handle(number)
         file = handle.file
         # An unlinked file ends with the mount, so it is worth storing only for a server's successor.
@@ -442,7 +442,7 @@ class FileHandlers:
         if handle.error_code:
             if r.op == FuseOp.FSYNC:
                 self._state.incomplete.note_reported(file.node.ino)
-            refuse(handle.error_code, "it")
+            refuse(handle.error_code)
         if r.op == FuseOp.FSYNC and not file.node.access.at:
             self._report_loss(file.node.ino)
         return b""
@@ -455,7 +455,7 @@ class FileHandlers:
         if (mark := self._state.incomplete.marks.get(ino)) is not None:
             self._state.incomplete.forget(ino)
             if not mark.is_reported or self._state.export is not None:
-                refuse(errno.EIO, "it")
+                refuse(errno.EIO)
 
     async def _release(self, r: FuseRequest) -> bytes:
         """Handle RELEASE. The kernel ignores the result, so a write error goes to `LostWrites`."""

@@ -197,7 +197,7 @@ class LockHandlers:
             is_acquired = await self._change(holder, start, end, kind == WRITE)
         self._joining.pop(holder, None)
         if not is_acquired and r.op == FuseOp.SETLK:
-            refuse(errno.EAGAIN, "it")
+            refuse(errno.EAGAIN)
         if not is_acquired:
             await self._wait(holder, start, end, scope, exclusive=kind == WRITE)
         self._pids[holder] = pid
@@ -253,7 +253,7 @@ class LockHandlers:
         else:
             locks = self._find_covering_locks(holder.ino) if exclusive else []
         if locks and None in await self._state.access.fetch_sequences([lock.key for lock in locks]):
-            refuse(errno.ENOLCK, "it")
+            refuse(errno.ENOLCK)
         return True
 
     def _find_covering_locks(self, ino: int) -> list[RangeLock]:

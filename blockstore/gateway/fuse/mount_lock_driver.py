@@ -97,7 +97,7 @@ class MountLock:
                 self._state.tree.name,
                 "This mount lost its exclusive lock on the tree. Close all its files to write again.",
             )
-        refuse(errno.EIO, "it")
+        refuse(errno.EIO)
 
     async def _new_lock(self) -> HeldLock:
         tree = self._state.tree

@@ -151,7 +151,7 @@ class NamespaceHandlers:
         self._state.nodes.moved(node.ino, inode_key(node.ino))
         [seen] = await self._state.access.fetch([node.storage_key])
         if seen is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         if node.file is not None:
             node.file.adopt(seen)
         return self._state.entry(
@@ -163,7 +163,7 @@ class NamespaceHandlers:
         await self._state.inode(node)
         [seen] = await self._state.access.fetch([node.storage_key])
         if seen is None or seen.inode.ino != node.ino:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         directory, name = int.from_bytes(node.storage_key[1:9], "big"), node.storage_key[9:]
         if not node.storage_key.startswith(b"e"):
             return ResolvedPath(
@@ -241,7 +241,7 @@ class NamespaceHandlers:
     def _check_empty(self, spot: ResolvedPath) -> None:
         """Raise ENOTEMPTY if the directory contains a file whose creation is deferred."""
         if spot.inode is not None and spot.inode.is_directory and self._state.deferred_in(spot.inode.ino):
-            refuse(errno.ENOTEMPTY, "it")
+            refuse(errno.ENOTEMPTY)
 
     async def _rename(self, r: FuseRequest) -> bytes:
         """Handle RENAME and RENAME2, including the no-replace and exchange flags."""
@@ -252,7 +252,7 @@ class NamespaceHandlers:
             (number,), flags = p.RENAME_IN.unpack_from(r.body), 0
             names = p.parse_names(r.body, p.RENAME_IN.size)
         if flags & ~(p.RENAME_NOREPLACE | p.RENAME_EXCHANGE):
-            refuse(errno.EINVAL, "it")
+            refuse(errno.EINVAL)
         source_parent, target_parent = self._state.writable(r.node), self._state.writable(number)
         spots: list[ResolvedPath] = []
         was_open = False

@@ -109,7 +109,7 @@ class FuseDispatcher:
                 return self._state.entry(parent.access, entry, parent.via)
             is_plain = name != SNAPSHOTS and len(name) <= NAME_BYTES_MAX
             if is_plain and parent.access.leases.is_absent(parent.ino, name):
-                refuse(errno.ENOENT, "it")
+                refuse(errno.ENOENT)
             return None
         if r.op == FuseOp.FORGET:
             self._state.nodes.forget(r.node, p.FORGET_IN.unpack_from(r.body)[0])
@@ -119,7 +119,7 @@ class FuseDispatcher:
                 self._state.nodes.forget(number, n_lookups)
             return []
         if r.op not in self._handlers:
-            refuse(errno.ENOSYS, "it")
+            refuse(errno.ENOSYS)
         return None
 
     async def respond(self, r: FuseRequest) -> Reply:
@@ -138,7 +138,7 @@ class FuseDispatcher:
             code = errno.ESTALE  # the tree or the snapshot was deleted
         except BlockStoreError:
             code = errno.EIO
-        return refuse(code, "it")
+        return refuse(code)
 
     async def undo(self, r: FuseRequest, reply: Reply) -> None:
         """Release the lock, handle and lookup count of a request whose caller was killed.
@@ -169,7 +169,7 @@ class FuseDispatcher:
         """Handle INIT by negotiating the protocol version and features."""
         major, _, _, flags = p.INIT_IN.unpack_from(r.body)
         if major != p.VERSION[0]:
-            refuse(errno.EPROTO, "it")
+            refuse(errno.EPROTO)
         features = (
             p.ASYNC_READ | p.ATOMIC_O_TRUNC | p.BIG_WRITES | p.READDIRPLUS | p.READDIRPLUS_AUTO
             | p.PARALLEL_DIROPS | p.MAX_PAGES | p.HANDLE_KILLPRIV_V2 | p.ASYNC_DIO

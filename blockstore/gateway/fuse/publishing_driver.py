@@ -71,7 +71,7 @@ async def report_missing_files(mounted: MountState, directory: int, *, is_data_o
                     incomplete.note_reported(ino)
                 else:
                     incomplete.note_name_used(keys[ino])
-            refuse(errno.EIO, "it")
+            refuse(errno.EIO)
 
 
 def _parent_of(key: bytes) -> int:
@@ -150,7 +150,7 @@ async def _fetch_entries(access: TreeAccess, directory: int) -> AsyncGenerator[t
 async def _refuse_file(access: TreeAccess, ino: int, key: bytes) -> NoReturn:
     path = await _fetch_path(access, key) if key.startswith(b"e") else f"<inode {ino}>"
     log.error("incomplete_file_refused path=%r reason='writes to it were lost'", path)
-    refuse(errno.EIO, "it")
+    refuse(errno.EIO)
 
 
 async def _fetch_path(access: TreeAccess, key: bytes) -> str:

@@ -63,5 +63,5 @@ async def make_room(mounted: MountState, file: OpenFile[FuseNode], start: int, n
     quota.expire()
     await quota.update()
     if not quota.has_room(max(0, min(n_bytes, start + n_bytes - file.inode.size))):
-        refuse(errno.ENOSPC, "it")
+        refuse(errno.ENOSPC)
     return may_buffer(mounted, n_bytes)

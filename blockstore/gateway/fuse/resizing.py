@@ -29,7 +29,7 @@ async def truncate(mounted: MountState, node: FuseNode, size: int, now: int, pid
     if file is None:
         result = await mounted.access.find(node)
         if result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         file = node.file or OpenFile(mounted.access, node, *result[1])
     await file.resize(size, now)
     if not file.n_open:
@@ -44,13 +44,13 @@ async def allocate(
     number, start, length, mode, _ = p.FALLOCATE_IN.unpack_from(r.body)
     file, end = mounted.handle(number).file, start + length
     if mode & ~(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE):
-        refuse(errno.EOPNOTSUPP, "it")
+        refuse(errno.EOPNOTSUPP)
     if file.is_shared:
         await file.revalidate()
     if not mode & PUNCH_HOLE and end > file.inode.size:
         _, free = await fetch_space()
         if end - file.inode.size > free:
-            refuse(errno.ENOSPC, "it")
+            refuse(errno.ENOSPC)
     if mode & (PUNCH_HOLE | ZERO_RANGE):
         last = min(end, file.inode.size)
         if last - start > MiB:

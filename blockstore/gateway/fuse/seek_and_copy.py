@@ -35,7 +35,7 @@ class SeekAndCopyHandlers:
         """
         result = await file.node.access.find(file.node)
         if result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         looked, seen = result
         keys = await span_keys(
             self._state.tree.session, seen.inode.data, TIMEOUT_SECONDS, file.node.access.at
@@ -49,13 +49,13 @@ class SeekAndCopyHandlers:
         await file.flush()
         size = file.inode.size
         if start >= size or whence not in (os.SEEK_DATA, os.SEEK_HOLE):
-            refuse(errno.ENXIO if start >= size else errno.EINVAL, "it")
+            refuse(errno.ENXIO if start >= size else errno.EINVAL)
         (has_inline_data, keys), index = await self._fetch_data_keys(file), start // SPAN_BYTES
         data_spans = {*map(span_of, keys), *([0] if has_inline_data else [])}
         if whence == os.SEEK_DATA:
             span = min((span for span in data_spans if span >= index), default=None)
             if span is None:
-                refuse(errno.ENXIO, "it")
+                refuse(errno.ENXIO)
             return p.LSEEK_OUT.pack(max(start, span * SPAN_BYTES))
         while index in data_spans:
             index += 1
@@ -85,10 +85,10 @@ class SeekAndCopyHandlers:
             or end <= start
             or not is_from_tree
         ):
-            refuse(errno.EOPNOTSUPP, "it")
+            refuse(errno.EOPNOTSUPP)
         async with source.busy, file.busy:
             if not (source.is_clean and file.is_clean):  # written to since the flush
-                refuse(errno.EOPNOTSUPP, "it")
+                refuse(errno.EOPNOTSUPP)
             await self._share_range(source, file, start, end)
         return p.WRITE_OUT.pack(end - start, 0)
 
@@ -103,10 +103,10 @@ class SeekAndCopyHandlers:
             await self._state.access.find(file.node),
         )
         if source_result is None or target_result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         source_state, target_state = source_result[1], target_result[1]
         if target_state.inode.size > start:  # another mount has written to the target
-            refuse(errno.EOPNOTSUPP, "it")
+            refuse(errno.EOPNOTSUPP)
         source_prefix, target_prefix = (
             span_prefix(source_state.inode.data),
             span_prefix(target_state.inode.data),
@@ -117,7 +117,7 @@ class SeekAndCopyHandlers:
                 target = target_prefix + key.removeprefix(source_prefix)
                 change.mutations[target] = KeyMutation(target, source=key)
             if not await self._state.access.try_change(change):
-                refuse(errno.EOPNOTSUPP, "it")  # another client has truncated the source
+                refuse(errno.EOPNOTSUPP)  # another client has truncated the source
         change = TreeTransaction(bounds=[*file.guards])
         new = file.extend_inode(target_state.inode, end)
         new = new._replace(has_blocks=new.has_blocks or source_state.inode.has_blocks)
@@ -125,5 +125,5 @@ class SeekAndCopyHandlers:
         change.take(file.node.storage_key, value, (), target_state.sequence, new)
         change.conditions[source.node.storage_key] = source_state.sequence
         if not await self._state.access.try_change(change):
-            refuse(errno.EOPNOTSUPP, "it")
+            refuse(errno.EOPNOTSUPP)
         await file.reload()

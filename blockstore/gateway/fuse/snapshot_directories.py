@@ -51,7 +51,7 @@ class SnapshotDirectories:
                 node = self._state.nodes.note(access, seen.inode, inode_key(parent.ino), via)
                 # The kernel must not cache this name: the snapshot may be deleted and its name reused.
                 return p.encode_entry(seen.inode, node.id, 0)
-        return refuse(errno.ENOENT, "it")
+        return refuse(errno.ENOENT)
 
     async def list_entries(self, node: FuseNode) -> list[tuple[bytes, Inode, bytes]]:
         """Return the name, inode and inode key of each entry of a `.snapshots` directory."""

@@ -177,7 +177,7 @@ class MountState:
             return cached
         result = await node.access.find(node)
         if result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         return result[1].inode
 
     async def refresh(self, node: FuseNode, *, only_if_newer: bool = False) -> None:
@@ -323,7 +323,7 @@ class MountState:
         """Return the node with this ID, or raise EROFS if it is read-only."""
         node = self.nodes.find(number)
         if self.is_fixed or node.access.at or node.is_snapshot_list:
-            refuse(errno.EROFS, "it")
+            refuse(errno.EROFS)
         self.access.batches.check()
         return node
 

@@ -64,7 +64,7 @@ class WalGuard:
                     self._state.note_lost_pages(
                         node.file, start, n_bytes, OSError(errno.EIO, os.strerror(errno.EIO))
                     )
-            refuse(errno.ESTALE if r.op in READING_OPS else errno.EIO, "it")
+            refuse(errno.ESTALE if r.op in READING_OPS else errno.EIO)
         return None
 
     async def respond(self, handler: Callable[[FuseRequest], Awaitable[Reply]], r: FuseRequest) -> Reply:

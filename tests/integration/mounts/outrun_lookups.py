@@ -14,7 +14,7 @@ handle_now = FuseDispatcher.handle_now
 
 def miss_lookup(dispatcher: FuseDispatcher, r: FuseRequest):
     if r.op == FuseOp.LOOKUP and r.body == b"raced\0":
-        refuse(errno.ENOENT, "it")
+        refuse(errno.ENOENT)
     return handle_now(dispatcher, r)
 
 

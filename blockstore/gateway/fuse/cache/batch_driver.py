@@ -83,13 +83,13 @@ class BatchDriver:
     def check(self) -> None:
         """Raise OSError if an acknowledged change could not be stored."""
         if self.failure is not None:
-            refuse(self.failure.code, "it")
+            refuse(self.failure.code)
 
     def report_skipped(self) -> None:
         """Raise EIO if changes have been skipped since the last call."""
         if self.n_skipped:
             self.n_skipped = 0
-            refuse(errno.EIO, "it")
+            refuse(errno.EIO)
 
     def may_survive_unlink(self, key: bytes) -> bool:
         """Return True if an unlink of `key` is pending or was skipped, so that the name may not be free."""

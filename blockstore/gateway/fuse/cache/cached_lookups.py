@@ -42,4 +42,4 @@ class CachedLookups:
         if key != found_at and not self.uses_handles(pid):
             [entry] = await self._access.fetch([key])
             if entry is None or entry.inode.ino != ino:
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)

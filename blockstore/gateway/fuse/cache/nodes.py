@@ -99,7 +99,7 @@ class FuseNodeTable:
     async def resolve(self, number: int) -> FuseNode:
         """Return the node with this ID, or raise ESTALE. An exported mount restores forgotten nodes."""
         if number not in self._nodes:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         return self._nodes[number]
 
     def find_file(self, ino: int) -> FuseNode | None:

@@ -246,7 +246,7 @@ class OpenFile(Generic[NodeT]):
     def append(self, data: bytes | memoryview, now: int) -> None:
         """Buffer data for wherever the file ends when it is flushed. Requires `may_change` or `changing`."""
         start = self.inode.size
-        check_size(start + len(data), "it")
+        check_size(start + len(data))
         if self._appended is None:
             self._appended = BufferedAppend(start)
         self._dirty.write(start, data)
@@ -255,7 +255,7 @@ class OpenFile(Generic[NodeT]):
     def write(self, start: int, data: bytes | memoryview, now: int) -> None:
         """Buffer a write at offset `start`. Requires `may_change` or `changing`."""
         end = start + len(data)
-        check_size(end, "it")
+        check_size(end)
         self._dirty.write(start, data)
         if self._size is not None:
             self._size = max(self._size, end)
@@ -263,7 +263,7 @@ class OpenFile(Generic[NodeT]):
 
     def truncate(self, size: int, now: int) -> None:
         """Buffer a change of the file's size. Requires `may_change` or `changing`."""
-        check_size(size, "it")
+        check_size(size)
         self._dirty.cut(size)
         self._truncated_to = size if self._truncated_to is None else min(size, self._truncated_to)
         self._size = size
@@ -271,7 +271,7 @@ class OpenFile(Generic[NodeT]):
 
     async def resize(self, size: int, now: int, *, may_shrink: bool = True) -> None:
         """Change the file's size. If the file is shared, store that change, but not the buffered writes."""
-        check_size(size, "it")
+        check_size(size)
         async with self.changing():
             if not self.is_shared:
                 if may_shrink or size > self.inode.size:
@@ -431,7 +431,7 @@ class OpenFile(Generic[NodeT]):
         """Reload the file's state from the owner. Raise ESTALE if another mount has removed the file."""
         result = await self._access.find(self.node, (0, SPAN_BYTES))
         if result is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         looked, (inode, sequence) = result
         self._merge(inode, sequence)
         if inode.size <= SPAN_BYTES and not inode.has_blocks:
@@ -653,7 +653,7 @@ class OpenFile(Generic[NodeT]):
             except PreconditionFailed:  # the file was replaced or modified during the read
                 result = await self._access.find(self.node)
                 if result is None:
-                    refuse(errno.ESTALE, "it")
+                    refuse(errno.ESTALE)
                 self._note_fetched(result[1].inode)
                 storage_key = self.node.storage_key
                 continue

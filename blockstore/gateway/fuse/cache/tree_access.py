@@ -159,7 +159,7 @@ class TreeAccess:
         key = entry_key(directory, name)
         [entry, folder] = await self.fetch([key, inode_key(directory)])
         if folder is None:
-            refuse(errno.ESTALE, "it")
+            refuse(errno.ESTALE)
         if entry is None:
             has_recalled = recalls and await self._recall_foreign_lease(folder.inode)
             return await self.fetch_entry(directory, name) if has_recalled else None
@@ -340,7 +340,7 @@ class TreeAccess:
             ):  # it has not changed since the fetch
                 self.leases.note_folder(seen.inode)
         if seen is None:
-            refuse(errno.ENOENT, "it")
+            refuse(errno.ENOENT)
         return seen.inode
 
     async def resolve(
@@ -478,7 +478,7 @@ class TreeAccess:
         if lost:
             await self.settle_locks()  # the lock may be in the middle of a normal release
             if not lost.isdisjoint(more()):
-                refuse(errno.EIO, "it")
+                refuse(errno.EIO)
             if not lost.isdisjoint(self.guards):
                 await self.reacquire_lock()
 

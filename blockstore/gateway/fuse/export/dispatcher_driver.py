@@ -144,11 +144,11 @@ class ExportDispatcher(FuseDispatcher):
         else:
             inode = await self._state.inode(node)
             if not inode.is_directory:
-                refuse(errno.ENOTDIR, "it")
+                refuse(errno.ENOTDIR)
             ino = node.ino if node.is_snapshot_list or node.ino == ROOT else inode.parent
             [seen] = await node.access.fetch([inode_key(ino)])
             if seen is None:
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)
             return self._state.entry(node.access, ResolvedEntry(seen.inode, inode_key(ino), 0, 0), node.via)
         return p.encode_entry(snapshot_list_inode(parent, self._state.mounted_at_ns), parent.id, 0)
 
@@ -165,4 +165,4 @@ def _is_dot_lookup(r: FuseRequest) -> bool:
 def _check_linked(node: FuseNode) -> None:
     """Raise ESTALE for an unlinked file that is not open here. Another client may be deleting its data."""
     if node.file is None and (node.storage_key.startswith(b"g") or node.removed_inode is not None):
-        refuse(errno.ESTALE, "it")
+        refuse(errno.ESTALE)

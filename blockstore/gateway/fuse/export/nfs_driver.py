@@ -48,7 +48,7 @@ class NfsConsistency:
             node = self._state.nodes.find(r.node)
             is_deleted = node.file is not None and not node.file.inode.links and not _is_orphan(node)
             if is_deleted and self._is_nfsd(r.pid):
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)
 
     async def fetch_inode(self, node: FuseNode) -> Inode:
         """Return the node's current inode. Raise ESTALE if it is deleted and not open here."""
@@ -57,7 +57,7 @@ class NfsConsistency:
         while (file := node.file) is not None and file.is_clean and file.busy.locked():  # noqa: ASYNC110
             await trio.sleep(BUSY_POLL_SECONDS)
         if file is None:
-            return refuse(errno.ESTALE, "it") if result is None else result[1].inode
+            return refuse(errno.ESTALE) if result is None else result[1].inode
         if not file.is_clean:
             return file.inode
         if result is None:

@@ -90,7 +90,7 @@ class ExportedNodeTable(FuseNodeTable):
         identity = VirtualIdentity(at, ino, is_list, via)
         number = derive_virtual_id(self.tree_digest, identity)
         if number in self._nodes and _identify(self._nodes[number]) != identity:
-            refuse(errno.EIO, "it")  # a hash collision
+            refuse(errno.EIO)  # a hash collision
         return number
 
     # --- lifetime
@@ -130,10 +130,10 @@ class ExportedNodeTable(FuseNodeTable):
         except NotFound:  # the tree or the snapshot was deleted
             node = None
         except BlockStoreError as error:
-            refuse(errno.EACCES if isinstance(error, PermissionDenied) else errno.EIO, "it")
+            refuse(errno.EACCES if isinstance(error, PermissionDenied) else errno.EIO)
         if number not in self._nodes:  # otherwise a concurrent request was faster
             if node is None:
-                refuse(errno.ESTALE, "it")
+                refuse(errno.ESTALE)
             node.n_lookups = n_lookups
             self._nodes[number] = node
             self._record(node)

@@ -102,7 +102,7 @@ class RecordedMountLock(MountLock):
             access.guards = [*access.node_guards]
             access.leases.begin(0)
             await super().exit()
-            refuse(errno.EIO, "it")
+            refuse(errno.EIO)
         await super().reacquire()
 
     async def exit(self) -> None:
@@ -155,7 +155,7 @@ class RecordedLocks(LockHandlers):
         self, holder: FuseLockHolder, held: Sequence[RangeLock], start: int, end: int, exclusive: bool | None
     ) -> list[RangeLock] | None:
         if exclusive is not None and self.mount_lock.node_lock.is_lost:
-            refuse(errno.EIO, "it")
+            refuse(errno.EIO)
         updated = await super()._request_change(holder, held, start, end, exclusive)
         if updated is None:
             self._note_proposal(holder, None)
