@@ -102,7 +102,7 @@ class NodeGenerations:
     async def read(
         self,
         disks: Mapping[DiskId, DiskIo],
-        shells: Mapping[DiskId, FragmentStore],
+        stores: Mapping[DiskId, FragmentStore],
         missing: Iterable[DiskId] = (),
     ) -> None:
         """Load the counters before the node serves requests.
@@ -113,7 +113,7 @@ class NodeGenerations:
         self._generation = DirectoryGeneration(stored.number, stored.is_copy or self._generation.is_copy)
         for number, disk in disks.items():
             generation = await disk.offload(partial(read_generation, disk, number))
-            entry = _DiskGeneration(number, disk, shells[number], generation)
+            entry = _DiskGeneration(number, disk, stores[number], generation)
             self._disks.append(entry)
             if generation.is_copy:
                 self._forget(entry)

@@ -9,7 +9,7 @@ TIERS = ("fast", "integration", "extended")
 
 FAST_FOLDERS = ("unit", "api", "regression", "smoke")
 FAST_VARIANTS = ("blocking", "blocking embedded")
-"""Parameters of the fixture `way` that `make test` runs: the blocking API on an embedded store."""
+"""Parameters of the fixture `store_variant` that `make test` runs: the blocking API on an embedded store."""
 
 
 def find_tier(item: pytest.Item) -> str:
@@ -18,6 +18,6 @@ def find_tier(item: pytest.Item) -> str:
     if folder in ("api", "integration") and item.get_closest_marker("extended_variant"):
         return "extended"
     parameters = item.callspec.params if hasattr(item, "callspec") else {}
-    if folder == "api" and "way" in parameters and parameters["way"] not in FAST_VARIANTS:
+    if folder == "api" and "store_variant" in parameters and parameters["store_variant"] not in FAST_VARIANTS:
         return "integration"
     return "fast" if folder in FAST_FOLDERS else folder

@@ -109,7 +109,7 @@ class RunBlockFetcher:
         """Return a block from a local disk if that does not block, otherwise None.
 
         The bytes are unverified. A block has its own checksum, which the run checks, and is only an eighth of
-        the enclosing checksummed piece. The block cache uses this method as `BlockCache.near`.
+        the enclosing checksummed piece. The block cache uses this method as `BlockCache.read_local`.
         """
         extents, start, end = run.extents_of(block, block + 1)
         extent = extents[0]

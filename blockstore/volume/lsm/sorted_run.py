@@ -1,8 +1,8 @@
 """An immutable sorted run, whose index is in memory and whose blocks are loaded on demand.
 
 Nothing here blocks. An uncached block is read directly if that is possible without waiting
-(`BlockCache.near`). Otherwise the caller gets `BlocksMissing`, fetches the blocks (`block_fetcher.py`) and
-retries. A block's checksum and position are verified before it is cached.
+(`BlockCache.read_local`). Otherwise the caller gets `BlocksMissing`, fetches the blocks (`block_fetcher.py`)
+and retries. A block's checksum and position are verified before it is cached.
 
 A clone reads the runs of other volumes as of the sequence at which it was created.
 

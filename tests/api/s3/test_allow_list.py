@@ -11,22 +11,22 @@ from tests.support.s3.harness import client, raises_s3_error, send
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
 @pytest.mark.parametrize("query", ["annotation=", "future=1", "Tagging=", "uploadid=1", "x-id=CopyObject"])
-def test_unknown_parameter_leaves_the_object_alone(ask, bucket, method, query):
+def test_unknown_parameter_leaves_the_object_alone(send_signed, bucket, method, query):
     bucket.put("x", b"original")
-    assert ask(method, f"/{bucket.name}/x?{query}").status == 501
+    assert send_signed(method, f"/{bucket.name}/x?{query}").status == 501
     assert bucket.get("x") == b"original"
 
 
-def test_unknown_parameter_neither_creates_nor_deletes_a_bucket(ask, store, bucket):
+def test_unknown_parameter_neither_creates_nor_deletes_a_bucket(send_signed, store, bucket):
     before = store.buckets()
-    assert ask("PUT", "/absent?future=").status == 501
-    assert ask("DELETE", f"/{bucket.name}?future=").status == 501
+    assert send_signed("PUT", "/absent?future=").status == 501
+    assert send_signed("DELETE", f"/{bucket.name}?future=").status == 501
     assert [view.name for view in store.buckets()] == [view.name for view in before]
 
 
-def test_deleting_one_part_does_not_abort_the_upload(ask, s3, bucket):
+def test_deleting_one_part_does_not_abort_the_upload(send_signed, s3, bucket):
     upload_id = s3.create_multipart_upload(Bucket=bucket.name, Key="x")["UploadId"]
-    assert ask("DELETE", f"/{bucket.name}/x?partNumber=1&uploadId={upload_id}").status == 501
+    assert send_signed("DELETE", f"/{bucket.name}/x?partNumber=1&uploadId={upload_id}").status == 501
     assert len(s3.list_multipart_uploads(Bucket=bucket.name)["Uploads"]) == 1
 
 
@@ -43,17 +43,17 @@ def test_deleting_one_part_does_not_abort_the_upload(ask, s3, bucket):
         ("DELETE", "x-amz-if-match-future", "1"),
     ],
 )
-def test_unknown_header_leaves_the_object_alone(ask, bucket, method, header, value):
+def test_unknown_header_leaves_the_object_alone(send_signed, bucket, method, header, value):
     bucket.put("x", b"original")
-    assert ask(method, f"/{bucket.name}/x", headers={header: value}).status == 501
-    assert ask(method, f"/{bucket.name}/x?{header.lower()}=1").status == 501
+    assert send_signed(method, f"/{bucket.name}/x", headers={header: value}).status == 501
+    assert send_signed(method, f"/{bucket.name}/x?{header.lower()}=1").status == 501
     assert bucket.get("x") == b"original"
 
 
-def test_copy_of_a_range_is_refused(ask, bucket):
+def test_copy_of_a_range_is_refused(send_signed, bucket):
     bucket.put("x", b"original")
     headers = {"x-amz-copy-source": f"{bucket.name}/x", "x-amz-copy-source-range": "bytes=0-1"}
-    assert ask("PUT", f"/{bucket.name}/y", headers=headers).status == 501
+    assert send_signed("PUT", f"/{bucket.name}/y", headers=headers).status == 501
 
 
 def test_expected_owner_is_checked(s3, bucket):
@@ -96,12 +96,12 @@ def test_presigned_urls_work(s3, port, key, bucket, version):
     assert not bucket.exists("x")
 
 
-def test_headers_in_the_query_take_effect(ask, bucket):
-    assert ask("PUT", f"/{bucket.name}/x?Cache-Control=no-store&x-amz-meta-a=1", b"1").status == 200
-    headers = ask("HEAD", f"/{bucket.name}/x").headers
+def test_headers_in_the_query_take_effect(send_signed, bucket):
+    assert send_signed("PUT", f"/{bucket.name}/x?Cache-Control=no-store&x-amz-meta-a=1", b"1").status == 200
+    headers = send_signed("HEAD", f"/{bucket.name}/x").headers
     assert (headers["Cache-Control"], headers["x-amz-meta-a"]) == ("no-store", "1")
 
 
-def test_reads_ignore_unknown_parameters(ask, bucket):
+def test_reads_ignore_unknown_parameters(send_signed, bucket):
     bucket.put("x", b"original")
-    assert ask("GET", f"/{bucket.name}/x?cache-buster=1").body == b"original"
+    assert send_signed("GET", f"/{bucket.name}/x?cache-buster=1").body == b"original"

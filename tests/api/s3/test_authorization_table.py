@@ -176,13 +176,13 @@ class Table:
                 self.reset_object(bucket, folder)
                 self.begin_upload(bucket, folder)
 
-    def ask(self, key, method, target, body=b"", headers=None):
+    def send_signed(self, key, method, target, body=b"", headers=None):
         if key is not None:
             headers = signed(self.port, self.keys[key], method, target, body, headers)
         return send(self.port, method, target, body, headers)
 
     def prepare(self, method, target, body="", headers=None):
-        response = self.ask("admin", method, target, body.replace("VALUE", "old").encode(), headers)
+        response = self.send_signed("admin", method, target, body.replace("VALUE", "old").encode(), headers)
         assert response.status < 300, response.body
         return response.body.decode()
 
@@ -210,7 +210,7 @@ class Table:
         if row is TABLE["PostObject"]:
             return self.post_form(caller, fill(row.body))
         headers = {name: fill(value) for name, value in row.headers.items()}
-        return self.ask(caller.key, method, target, fill(row.body).encode(), headers)
+        return self.send_signed(caller.key, method, target, fill(row.body).encode(), headers)
 
     def post_form(self, caller, name):
         fields = {"key": name}

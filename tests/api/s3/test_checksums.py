@@ -38,13 +38,13 @@ REFUSED = ["xxhash64", "xxhash3", "xxhash128", "future"]
 
 
 @pytest.fixture
-def put_chunked(ask, bucket):
+def put_chunked(send_signed, bucket):
     def put(trailer, declared, **headers):
         headers |= {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": "5"}
         if declared:
             headers["x-amz-trailer"] = declared
         body = f"5\r\nhello\r\n0\r\n{trailer}\r\n\r\n".encode()
-        return ask("PUT", f"/{bucket.name}/x", body, headers, "STREAMING-UNSIGNED-PAYLOAD-TRAILER")
+        return send_signed("PUT", f"/{bucket.name}/x", body, headers, "STREAMING-UNSIGNED-PAYLOAD-TRAILER")
 
     return put
 
@@ -52,13 +52,13 @@ def put_chunked(ask, bucket):
 class RawMultipartUpload:
     """A multipart upload that sends exactly the checksums it is given."""
 
-    def __init__(self, ask, s3, bucket):
+    def __init__(self, send_signed, s3, bucket):
         upload_id = s3.create_multipart_upload(Bucket=bucket.name, Key="x")["UploadId"]
-        self.ask, self.path, self.query = ask, f"/{bucket.name}/x", f"uploadId={upload_id}"
+        self.send_signed, self.path, self.query = send_signed, f"/{bucket.name}/x", f"uploadId={upload_id}"
         self.etags = {}
 
     def put(self, number, data, headers=None):
-        response = self.ask("PUT", f"{self.path}?partNumber={number}&{self.query}", data, headers)
+        response = self.send_signed("PUT", f"{self.path}?partNumber={number}&{self.query}", data, headers)
         self.etags[number] = response.headers["ETag"]
         return response
 
@@ -68,22 +68,22 @@ class RawMultipartUpload:
             for number, etag in self.etags.items()
         )
         body = f"<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>".encode()
-        return self.ask("POST", f"{self.path}?{self.query}", body, headers)
+        return self.send_signed("POST", f"{self.path}?{self.query}", body, headers)
 
 
 @pytest.fixture
-def upload(ask, s3, bucket, monkeypatch):
+def upload(send_signed, s3, bucket, monkeypatch):
     monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
-    return RawMultipartUpload(ask, s3, bucket)
+    return RawMultipartUpload(send_signed, s3, bucket)
 
 
 @pytest.mark.parametrize("algorithm", VERIFIED)
-def test_checksum_header_is_verified(ask, bucket, algorithm):
+def test_checksum_header_is_verified(send_signed, bucket, algorithm):
     header, target = f"x-amz-checksum-{algorithm}", f"/{bucket.name}/x"
     headers = {header: checksum(algorithm, b"hello")}
-    assert ask("PUT", target, b"jello", headers).code == "BadDigest"
+    assert send_signed("PUT", target, b"jello", headers).code == "BadDigest"
     assert not bucket.exists("x")
-    assert ask("PUT", target, b"hello", headers).headers[header] == headers[header]
+    assert send_signed("PUT", target, b"hello", headers).headers[header] == headers[header]
 
 
 @pytest.mark.parametrize("algorithm", VERIFIED)
@@ -95,12 +95,13 @@ def test_checksum_trailer_is_verified(put_chunked, bucket, algorithm):
 
 
 @pytest.mark.parametrize("algorithm", REFUSED)
-def test_unsupported_checksum_is_refused(ask, put_chunked, upload, bucket, algorithm):
+def test_unsupported_checksum_is_refused(send_signed, put_chunked, upload, bucket, algorithm):
     header, element = f"x-amz-checksum-{algorithm}", f"Checksum{algorithm.upper()}"
-    assert ask("PUT", f"/{bucket.name}/x", b"hello", {header: "AAAAAAAAAAA="}).status == 501
+    assert send_signed("PUT", f"/{bucket.name}/x", b"hello", {header: "AAAAAAAAAAA="}).status == 501
     assert put_chunked(f"{header}:AAAAAAAAAAA=", header).status == 501
     assert (
-        ask("POST", f"/{bucket.name}/x?uploads=", b"", {"x-amz-checksum-algorithm": algorithm}).status == 501
+        send_signed("POST", f"/{bucket.name}/x?uploads=", b"", {"x-amz-checksum-algorithm": algorithm}).status
+        == 501
     )
     assert upload.put(1, b"hello", {header: "AAAAAAAAAAA="}).status == 501
     upload.put(1, b"hello")
@@ -120,19 +121,21 @@ def test_trailer_does_not_override_the_header(put_chunked, bucket):
     assert put_chunked(trailer, header, **{header: checksum("crc32", b"jello")}).code == "BadDigest"
 
 
-def test_chunk_framing_is_never_stored_as_data(ask, bucket):
+def test_chunk_framing_is_never_stored_as_data(send_signed, bucket):
     headers = {"Content-Encoding": "aws-chunked", "x-amz-decoded-content-length": "5"}
-    response = ask("PUT", f"/{bucket.name}/x", b"5\r\nhello\r\n0\r\n\r\n", headers, "UNSIGNED-PAYLOAD")
+    response = send_signed(
+        "PUT", f"/{bucket.name}/x", b"5\r\nhello\r\n0\r\n\r\n", headers, "UNSIGNED-PAYLOAD"
+    )
     assert response.status == 400
     assert not bucket.exists("x")
 
 
 @pytest.mark.parametrize("algorithm", ["crc64nvme", "md5"])
-def test_checksum_of_a_delete_list_is_verified(ask, bucket, algorithm):
+def test_checksum_of_a_delete_list_is_verified(send_signed, bucket, algorithm):
     bucket.put("x", b"1")
     body = b"<Delete><Object><Key>x</Key></Object></Delete>"
     headers = {f"x-amz-checksum-{algorithm}": checksum(algorithm, b"another list")}
-    assert ask("POST", f"/{bucket.name}?delete=", body, headers).code == "BadDigest"
+    assert send_signed("POST", f"/{bucket.name}?delete=", body, headers).code == "BadDigest"
     assert bucket.exists("x")
 
 

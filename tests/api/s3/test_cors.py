@@ -45,8 +45,8 @@ def cors_headers(response):
     return {name[len(prefix) :]: value for name, value in response.headers.items() if name.startswith(prefix)}
 
 
-def test_configuration_round_trip(s3, ask, port, shared):
-    assert ask("PUT", f"/{shared}?cors", b"<CORSConfiguration/>").code == "MalformedXML"
+def test_configuration_round_trip(s3, send_signed, port, shared):
+    assert send_signed("PUT", f"/{shared}?cors", b"<CORSConfiguration/>").code == "MalformedXML"
     assert s3.get_bucket_cors(Bucket=shared)["CORSRules"] == RULES
     for _ in range(2):
         s3.delete_bucket_cors(Bucket=shared)
@@ -107,14 +107,14 @@ def test_rule_from_another_gateway_is_looked_up_before_a_refusal(s3, store_path,
 @pytest.mark.parametrize(
     ("headers", "allowed"), [({"Origin": APP}, APP), ({"Origin": "https://other.test"}, None), ({}, None)]
 )
-def test_every_response_has_cors_headers_and_varies(s3, ask, port, shared, headers, allowed):
-    stored = ask("PUT", f"/{shared}/a", b"data", headers)
+def test_every_response_has_cors_headers_and_varies(s3, send_signed, port, shared, headers, allowed):
+    stored = send_signed("PUT", f"/{shared}/a", b"data", headers)
     responses = [
         stored,
         post_form(port, shared, presign(s3, shared, "b"), headers=headers),
-        ask("GET", f"/{shared}/a", headers=headers | {"If-None-Match": stored.headers["ETag"]}),
+        send_signed("GET", f"/{shared}/a", headers=headers | {"If-None-Match": stored.headers["ETag"]}),
         send(port, "GET", f"/{shared}/a", None, headers),  # rules grant no access
-        ask("GET", f"/{shared}/missing", headers=headers),
+        send_signed("GET", f"/{shared}/missing", headers=headers),
     ]
     assert [response.status for response in responses] == [200, 204, 304, 403, 404]
     for response in responses:
@@ -122,7 +122,7 @@ def test_every_response_has_cors_headers_and_varies(s3, ask, port, shared, heade
         assert "Origin" in response.headers["Vary"].split(", ")
 
 
-def test_only_requests_with_an_origin_look_up_rules(ask, port, shared, monkeypatch):
+def test_only_requests_with_an_origin_look_up_rules(send_signed, port, shared, monkeypatch):
     lookups = []
 
     async def fail(self, bucket):
@@ -130,8 +130,12 @@ def test_only_requests_with_an_origin_look_up_rules(ask, port, shared, monkeypat
         raise Unavailable("The control plane does not respond.")
 
     monkeypatch.setattr(BucketSettingsCache, "find", fail)
-    assert (ask("PUT", f"/{shared}/a").status, ask("GET", f"/{shared}/a").status, lookups) == (200, 200, [])
-    response = ask("GET", f"/{shared}/a", headers={"Origin": APP})
+    assert (
+        send_signed("PUT", f"/{shared}/a").status,
+        send_signed("GET", f"/{shared}/a").status,
+        lookups,
+    ) == (200, 200, [])
+    response = send_signed("GET", f"/{shared}/a", headers={"Origin": APP})
     assert (response.status, cors_headers(response), len(lookups)) == (200, {}, 1)
     assert preflight(port, f"/{shared}/a").status == 503
 

@@ -30,17 +30,17 @@ def bucket_names(store):
         ("/copy.png", b"", {"x-amz-copy-source": "photos/avatar.png"}),
     ],
 )
-def test_put_to_an_unknown_host_creates_no_bucket(ask, store, target, body, headers):
+def test_put_to_an_unknown_host_creates_no_bucket(send_signed, store, target, body, headers):
     before = bucket_names(store)
-    response = ask("PUT", target, body, UNKNOWN_HOST | headers)
+    response = send_signed("PUT", target, body, UNKNOWN_HOST | headers)
     assert response.status in (400, 501)
     assert b"--domain" in response.body
     assert bucket_names(store) == before
 
 
-def test_put_named_like_an_existing_bucket_is_not_reported_as_already_owned(ask, bucket):
+def test_put_named_like_an_existing_bucket_is_not_reported_as_already_owned(send_signed, bucket):
     """Clients treat BucketAlreadyOwnedByYou as success."""
-    assert ask("PUT", f"/{bucket.name}", b"data", UNKNOWN_HOST).code == "MalformedXML"
+    assert send_signed("PUT", f"/{bucket.name}", b"data", UNKNOWN_HOST).code == "MalformedXML"
 
 
 def test_bucket_is_created_with_or_without_a_configuration(s3, port, key, store):
@@ -72,7 +72,7 @@ def test_host_is_matched_against_the_longest_domain(host, domains, expected):
 
 
 @pytest.mark.parametrize("query", ["encoding-type=url", "delimiter=%2F&prefix=a", "list-type=2"])
-def test_object_listing_for_an_unknown_host_is_not_answered_with_buckets(ask, query):
-    response = ask("GET", f"/?{query}", b"", UNKNOWN_HOST)
+def test_object_listing_for_an_unknown_host_is_not_answered_with_buckets(send_signed, query):
+    response = send_signed("GET", f"/?{query}", b"", UNKNOWN_HOST)
     assert response.status in (400, 501)
     assert b"--domain" in response.body

@@ -9,11 +9,11 @@ from blockstore.errors import InvalidRequest
 from tests.support import volume_pair
 
 
-def test_an_incomplete_mirror_never_looks_empty(store, store_path, bucket, s3, ask):
+def test_an_incomplete_mirror_never_looks_empty(store, store_path, bucket, s3, send_signed):
     store.bridge.run(lambda opened: volume_pair.create_mirror(opened, bucket.name, "incomplete"))
     for request in ("GET ", "GET ?list-type=2", "GET ?versions", "GET /key", "HEAD /key", "GET /key?tagging"):
         method, path = request.split(" ")
-        assert ask(method, f"/incomplete{path}").status == 503, request
+        assert send_signed(method, f"/incomplete{path}").status == 503, request
     copy, files = store.bucket("incomplete"), fsspec.filesystem("blockstore", store=str(store_path))
     for read in (
         lambda: copy.get("key"),
@@ -29,4 +29,4 @@ def test_an_incomplete_mirror_never_looks_empty(store, store_path, bucket, s3, a
             read()
     assert "incomplete" in [entry["Name"] for entry in s3.list_buckets()["Buckets"]]
     assert "incomplete" in [view.name for view in store.status().volumes]
-    assert ask("DELETE", "/incomplete").status == 204
+    assert send_signed("DELETE", "/incomplete").status == 204

@@ -8,7 +8,7 @@ from blockstore.ids import MiB
 from tests.support import volume_pair
 
 
-def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, ask):
+def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, send_signed):
     for name in (b"first", b"second"):
         etag = s3.put_object(Bucket=bucket.name, Key="key", Body=name)["ETag"]
         if name == b"first":
@@ -23,7 +23,7 @@ def test_mirror_serves_reads_and_refuses_writes(store, store_path, bucket, s3, a
         ("DELETE", "/copy/key"),
         ("POST", "/copy/key?uploads"),
     ):
-        response = ask(*request)
+        response = send_signed(*request)
         assert (response.status, response.code) == (403, "AccessDenied"), request[:2]
         assert b"is a mirror" in response.body
 

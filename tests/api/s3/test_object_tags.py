@@ -157,5 +157,5 @@ def test_tags_that_do_not_fit_are_refused(s3, bucket):
     assert bucket.stat("x") == info
 
 
-def test_tags_are_refused_where_they_have_no_effect(ask, bucket):
-    assert ask("PUT", "/tagged-bucket", headers={"x-amz-tagging": "a=1"}).status == 501
+def test_tags_are_refused_where_they_have_no_effect(send_signed, bucket):
+    assert send_signed("PUT", "/tagged-bucket", headers={"x-amz-tagging": "a=1"}).status == 501

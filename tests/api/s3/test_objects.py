@@ -77,13 +77,13 @@ def test_headers_and_metadata_round_trip(s3, bucket):
         s3.put_object(Bucket=bucket.name, Key="x", Metadata={"a": "x" * 8_000})
 
 
-def test_metadata_cannot_inject_headers(ask, bucket):
+def test_metadata_cannot_inject_headers(send_signed, bucket):
     bucket.put(
         "x",
         b"",
         metadata={"a": "1\r\nSet-Cookie: 1", "b\r\nSet-Cookie": "1", ":content-type": "\n", "c": "ü"},
     )
-    response = ask("GET", f"/{bucket.name}/x?response-cache-control=%0D%0ASet-Cookie%3A%201")
+    response = send_signed("GET", f"/{bucket.name}/x?response-cache-control=%0D%0ASet-Cookie%3A%201")
     assert (response.status, response.headers["Set-Cookie"], response.headers["x-amz-missing-meta"]) == (
         200,
         None,
@@ -130,12 +130,12 @@ def test_conditional_reads(s3, bucket):
             get(s3, bucket, "x", **failing_condition)
 
 
-def test_if_range_resumes_only_same_version(ask, bucket):
-    etag = ask("PUT", f"/{bucket.name}/x", b"12").headers["ETag"]
+def test_if_range_resumes_only_same_version(send_signed, bucket):
+    etag = send_signed("PUT", f"/{bucket.name}/x", b"12").headers["ETag"]
     rest = {"Range": "bytes=1-", "If-Range": etag}
-    assert ask("GET", f"/{bucket.name}/x", headers=rest).body == b"2"
+    assert send_signed("GET", f"/{bucket.name}/x", headers=rest).body == b"2"
     bucket.put("x", b"34")
-    assert ask("GET", f"/{bucket.name}/x", headers=rest).body == b"34"
+    assert send_signed("GET", f"/{bucket.name}/x", headers=rest).body == b"34"
 
 
 def test_conditional_writes(s3, bucket):
@@ -300,9 +300,9 @@ def test_unsupported_features_are_rejected(s3, bucket):
     ],
     ids=lambda value: value[:30] if isinstance(value, str) else "",
 )
-def test_invalid_request_returns_s3_error_code(ask, store, method, target, body, headers, code):
+def test_invalid_request_returns_s3_error_code(send_signed, store, method, target, body, headers, code):
     bucket = store.create_bucket("nonsense", exist_ok=True)
-    assert ask(method, target.replace("/B", "/nonsense"), body, headers).code == code
+    assert send_signed(method, target.replace("/B", "/nonsense"), body, headers).code == code
     assert not list(bucket.list())
 
 

@@ -45,7 +45,7 @@ def test_implemented_operations_are_dispatched_as_themselves():
     assert implemented_roles().keys() - IMPLEMENTED <= {"PostObject"}  # SDKs only presign forms.
 
 
-def test_all_other_operations_answer_501_and_change_nothing(ask, s3, store, bucket):
+def test_all_other_operations_answer_501_and_change_nothing(send_signed, s3, store, bucket):
     empty = store.create_bucket(f"{bucket.name}-empty")
     bucket.put("x", b"original")
     upload = {"Bucket": bucket.name, "Key": "x"}
@@ -60,7 +60,9 @@ def test_all_other_operations_answer_501_and_change_nothing(ask, s3, store, buck
     for name in sorted(set(MODEL.operation_names) - IMPLEMENTED):
         for bucket_name in (bucket.name, empty.name, "absent"):
             method, target, headers = build_request(name, bucket_name, upload["UploadId"])
-            status = ask(method, target, b"<Body/>" if method in ("PUT", "POST") else b"", headers).status
+            status = send_signed(
+                method, target, b"<Body/>" if method in ("PUT", "POST") else b"", headers
+            ).status
             if status != 501:
                 unexpected[name] = status
         assert read_state() == before, name
@@ -69,13 +71,13 @@ def test_all_other_operations_answer_501_and_change_nothing(ask, s3, store, buck
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "PUT", "POST", "DELETE"])
 @pytest.mark.parametrize("path", ["/", "/{}", "/{}/x"])
-def test_operation_of_a_later_model_answers_501(ask, bucket, method, path):
+def test_operation_of_a_later_model_answers_501(send_signed, bucket, method, path):
     bucket.put("x", b"original")
-    assert ask(method, f"{path.format(bucket.name)}?future").status == 501
+    assert send_signed(method, f"{path.format(bucket.name)}?future").status == 501
     assert bucket.get("x") == b"original"
 
 
-def test_empty_parameters_of_browsers_and_listings_select_nothing(ask, port, store, bucket):
+def test_empty_parameters_of_browsers_and_listings_select_nothing(send_signed, port, store, bucket):
     store.create_bucket("public").put("font", b"1")
     assert send(port, "GET", "/public/font?iefix").body == b"1"
-    assert ask("GET", f"/{bucket.name}?delimiter=&marker=&prefix=").status == 200
+    assert send_signed("GET", f"/{bucket.name}?delimiter=&marker=&prefix=").status == 200

@@ -23,8 +23,8 @@ def test_buckets_are_listed_in_pages(s3, store):
 
 
 @pytest.mark.parametrize("query", ["max-buckets=0", "max-buckets=10001", "continuation-token=%21"])
-def test_invalid_bucket_paging_is_refused(ask, query):
-    assert ask("GET", f"/?{query}").code == "InvalidArgument"
+def test_invalid_bucket_paging_is_refused(send_signed, query):
+    assert send_signed("GET", f"/?{query}").code == "InvalidArgument"
 
 
 def test_bucket_has_a_creation_date_and_a_region(s3, store):
@@ -37,13 +37,13 @@ def test_bucket_has_a_creation_date_and_a_region(s3, store):
 
 
 @pytest.mark.parametrize("selector", ["", "list-type=2&", "versions=&", "uploads=&"])
-def test_prefix_is_url_encoded_on_request(ask, bucket, selector):
-    response = ask("GET", f"/{bucket.name}?{selector}encoding-type=url&prefix=a%2Bb%01")
+def test_prefix_is_url_encoded_on_request(send_signed, bucket, selector):
+    response = send_signed("GET", f"/{bucket.name}?{selector}encoding-type=url&prefix=a%2Bb%01")
     assert ElementTree.fromstring(response.body).findtext("{*}Prefix") == "a%2Bb%01"
 
 
 @pytest.mark.parametrize("is_hosted", [False, True])
-def test_location_of_a_completed_upload_is_a_url(ask, s3, port, bucket, is_hosted):
+def test_location_of_a_completed_upload_is_a_url(send_signed, s3, port, bucket, is_hosted):
     target = {"Bucket": bucket.name, "Key": "a b"}
     upload_id = s3.create_multipart_upload(**target)["UploadId"]
     etag = s3.upload_part(**target, UploadId=upload_id, PartNumber=1, Body=b"1")["ETag"]
@@ -51,15 +51,15 @@ def test_location_of_a_completed_upload_is_a_url(ask, s3, port, bucket, is_hoste
     body = f"<CompleteMultipartUpload>{part}</CompleteMultipartUpload>".encode()
     host = f"{bucket.name}.{DOMAIN}" if is_hosted else f"127.0.0.1:{port}"
     path = "/a%20b" if is_hosted else f"/{bucket.name}/a%20b"
-    response = ask("POST", f"{path}?uploadId={upload_id}", body, {"Host": host})
+    response = send_signed("POST", f"{path}?uploadId={upload_id}", body, {"Host": host})
     assert ElementTree.fromstring(response.body).findtext("{*}Location") == f"http://{host}{path}"
 
 
 @pytest.mark.parametrize(("query", "expected"), [("", "max-age=60"), ("?response-cache-control=a", "a")])
-def test_not_modified_repeats_the_caching_headers(ask, bucket, query, expected):
+def test_not_modified_repeats_the_caching_headers(send_signed, bucket, query, expected):
     path, expires = f"/{bucket.name}/x", "Fri, 01 Jan 2100 00:00:00 GMT"
-    etag = ask("PUT", path, b"1", {"Cache-Control": "max-age=60", "Expires": expires}).headers["ETag"]
-    response = ask("GET", path + query, headers={"If-None-Match": etag})
+    etag = send_signed("PUT", path, b"1", {"Cache-Control": "max-age=60", "Expires": expires}).headers["ETag"]
+    response = send_signed("GET", path + query, headers={"If-None-Match": etag})
     assert response.status == 304
     assert (response.headers["Cache-Control"], response.headers["Expires"]) == (expected, expires)
 
@@ -87,9 +87,9 @@ def test_no_such_key_names_the_key(s3, bucket, name):
         ("a.png/b", "binary/octet-stream"),
     ],
 )
-def test_missing_content_type_is_guessed_from_the_name(ask, bucket, name, media_type):
+def test_missing_content_type_is_guessed_from_the_name(send_signed, bucket, name, media_type):
     bucket.put(name, b"1")
-    headers = ask("GET", f"/{bucket.name}/{name}").headers
+    headers = send_signed("GET", f"/{bucket.name}/{name}").headers
     assert (headers["Content-Type"], headers["Content-Encoding"]) == (media_type, None)
 
 
@@ -129,9 +129,11 @@ def test_unfinished_uploads_are_limited(s3, bucket, monkeypatch):
     s3.create_multipart_upload(**target)
 
 
-def test_upload_limit_is_found_through_a_sample(ask, bucket, monkeypatch):
+def test_upload_limit_is_found_through_a_sample(send_signed, bucket, monkeypatch):
     """With 128 as the limit, the uploads are counted once the sample has one key."""
     numbers = iter([*range(1 << 63, (1 << 63) + 127), 1])
     monkeypatch.setattr(multipart, "UPLOADS_MAX", 128)
     monkeypatch.setattr(multipart, "new_keys", lambda volume, _: new_keys(volume, next(numbers)))
-    assert [ask("POST", f"/{bucket.name}/x?uploads=").status for _ in range(129)] == [200] * 128 + [400]
+    assert [send_signed("POST", f"/{bucket.name}/x?uploads=").status for _ in range(129)] == [200] * 128 + [
+        400
+    ]

@@ -99,8 +99,8 @@ def test_presigned_url_applies_headers_signed_in_query(port, key, bucket):
         assert bucket.stat("x").metadata[":content-type"] == "image/png"
 
 
-def test_virtual_hosted_bucket_addressing(ask, bucket):
-    assert ask("PUT", "/a/b", b"1", {"Host": f"{bucket.name}.{DOMAIN}:9000"}).status == 200
+def test_virtual_hosted_bucket_addressing(send_signed, bucket):
+    assert send_signed("PUT", "/a/b", b"1", {"Host": f"{bucket.name}.{DOMAIN}:9000"}).status == 200
     assert bucket.get("a/b") == b"1"
 
 
@@ -163,25 +163,31 @@ def test_public_bucket_allows_only_reads_of_current_objects(port, store, bucket)
 
 
 @pytest.mark.parametrize("size", [3, 4 * MiB])
-def test_body_with_wrong_checksum_is_not_stored(ask, bucket, size):
+def test_body_with_wrong_checksum_is_not_stored(send_signed, bucket, size):
     value, target = bytes(size), f"/{bucket.name}/x"
-    assert ask("PUT", target, value, payload="0" * 64).code == "XAmzContentSHA256Mismatch"
+    assert send_signed("PUT", target, value, payload="0" * 64).code == "XAmzContentSHA256Mismatch"
     for header, n_bytes in {"crc32": 4, "crc32c": 4, "sha1": 20, "sha256": 32}.items():
         wrong = {f"x-amz-checksum-{header}": base64.b64encode(b"?" * n_bytes).decode()}
-        assert ask("PUT", target, value, wrong).code == "BadDigest"
+        assert send_signed("PUT", target, value, wrong).code == "BadDigest"
     assert (
-        ask("PUT", target, value, {"Content-MD5": base64.b64encode(bytes(16)).decode()}).code == "BadDigest"
+        send_signed("PUT", target, value, {"Content-MD5": base64.b64encode(bytes(16)).decode()}).code
+        == "BadDigest"
     )
     assert not bucket.exists("x")
     correct = {"x-amz-checksum-sha1": base64.b64encode(hashlib.sha1(value).digest()).decode()}
-    assert ask("PUT", target, value, correct).headers["x-amz-checksum-sha1"] == correct["x-amz-checksum-sha1"]
+    assert (
+        send_signed("PUT", target, value, correct).headers["x-amz-checksum-sha1"]
+        == correct["x-amz-checksum-sha1"]
+    )
 
 
-def test_trailing_checksum_is_verified(ask, bucket):
+def test_trailing_checksum_is_verified(send_signed, bucket):
     def put(body):
         headers = {"Content-Encoding": "aws-chunked", "x-amz-trailer": "x-amz-checksum-crc32"}
         headers["x-amz-decoded-content-length"] = "5"
-        return ask("PUT", f"/{bucket.name}/x", body, headers, "STREAMING-UNSIGNED-PAYLOAD-TRAILER").code
+        return send_signed(
+            "PUT", f"/{bucket.name}/x", body, headers, "STREAMING-UNSIGNED-PAYLOAD-TRAILER"
+        ).code
 
     crc = base64.b64encode(zlib.crc32(b"hello").to_bytes(4))
     valid_body = b"2\r\nhe\r\n3\r\nllo\r\n0\r\nx-amz-checksum-crc32:%s\r\n\r\n" % crc

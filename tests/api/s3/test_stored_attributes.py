@@ -23,11 +23,11 @@ def small_parts(monkeypatch):
 
 
 @pytest.fixture
-def reported(ask, bucket):
+def reported(send_signed, bucket):
     """A function that returns the checksum headers of a response, without their prefix."""
 
     def reported(name="x", query="", bucket=bucket, **headers):
-        response = ask("GET", f"/{bucket.name}/{name}{query}", headers=ENABLED | headers)
+        response = send_signed("GET", f"/{bucket.name}/{name}{query}", headers=ENABLED | headers)
         assert response.status in (200, 206)
         prefix = "x-amz-checksum-"
         return {
@@ -63,8 +63,12 @@ def read_part(s3, bucket, number, name="x"):
 
 
 @pytest.mark.parametrize("algorithm", VERIFIED)
-def test_checksum_of_a_put_is_reported_for_the_whole_object_only(ask, s3, bucket, reported, algorithm):
-    ask("PUT", f"/{bucket.name}/x", b"hello", {f"x-amz-checksum-{algorithm}": checksum(algorithm, b"hello")})
+def test_checksum_of_a_put_is_reported_for_the_whole_object_only(
+    send_signed, s3, bucket, reported, algorithm
+):
+    send_signed(
+        "PUT", f"/{bucket.name}/x", b"hello", {f"x-amz-checksum-{algorithm}": checksum(algorithm, b"hello")}
+    )
     assert reported() == reported(query="?partNumber=1") == full(algorithm, b"hello")
     assert reported(Range="bytes=0-1") == {}
     (listed,) = s3.list_objects_v2(Bucket=bucket.name)["Contents"]
@@ -110,7 +114,7 @@ def test_multipart_upload_has_the_requested_checksum(s3, bucket, reported, algor
     assert s3.get_object(Bucket=bucket.name, Key="x", ChecksumMode="ENABLED")["Body"].read() == WHOLE
 
 
-def test_impossible_checksum_types_are_refused(ask, s3, bucket):
+def test_impossible_checksum_types_are_refused(send_signed, s3, bucket):
     for options in (
         {"ChecksumAlgorithm": "SHA256", "ChecksumType": "FULL_OBJECT"},
         {"ChecksumAlgorithm": "CRC64NVME", "ChecksumType": "COMPOSITE"},
@@ -121,7 +125,7 @@ def test_impossible_checksum_types_are_refused(ask, s3, bucket):
     with raises_s3_error("BadDigest"):
         completion = upload_parts(s3, bucket, ChecksumAlgorithm="CRC32")
         s3.complete_multipart_upload(**completion, ChecksumType="FULL_OBJECT")
-    assert ask("PUT", f"/{bucket.name}/x", b"1", {"x-amz-checksum-type": "COMPOSITE"}).status == 400
+    assert send_signed("PUT", f"/{bucket.name}/x", b"1", {"x-amz-checksum-type": "COMPOSITE"}).status == 400
     assert not bucket.exists("x")
 
 
@@ -156,15 +160,15 @@ def test_largest_metadata_leaves_room_for_the_largest_checksum(s3, bucket, repor
     assert read_part(s3, bucket, 2) == PARTS[1]
 
 
-def test_parts_are_read_by_number(ask, s3, bucket):
+def test_parts_are_read_by_number(send_signed, s3, bucket):
     s3.complete_multipart_upload(**upload_parts(s3, bucket, ChecksumAlgorithm="CRC32"))
     assert [read_part(s3, bucket, number) for number in (1, 2, 3)] == PARTS
-    head = ask("HEAD", f"/{bucket.name}/x?partNumber=2")
+    head = send_signed("HEAD", f"/{bucket.name}/x?partNumber=2")
     names = ("Content-Range", "Content-Length", "x-amz-mp-parts-count")
     assert (head.status, *map(head.headers.get, names)) == (206, "bytes 10-15/30", "6", "3")
     for number, status in (("4", 416), ("0", 400), ("", 400), ("10001", 400)):
-        assert ask("GET", f"/{bucket.name}/x?partNumber={number}").status == status
-    assert ask("GET", f"/{bucket.name}/x?partNumber=1", headers={"Range": "bytes=0-1"}).status == 400
+        assert send_signed("GET", f"/{bucket.name}/x?partNumber={number}").status == status
+    assert send_signed("GET", f"/{bucket.name}/x?partNumber=1", headers={"Range": "bytes=0-1"}).status == 400
 
 
 @pytest.mark.parametrize("value", [b"", b"value"])

@@ -26,7 +26,7 @@ def http_date(moment):
     ("condition", "error"),
     [("size", "PreconditionFailed"), ("time", "PreconditionFailed"), ("bad", "InvalidArgument")],
 )
-def test_delete_checks_size_and_time(ask, bucket, head, condition, error):
+def test_delete_checks_size_and_time(send_signed, bucket, head, condition, error):
     size, time = "x-amz-if-match-size", "x-amz-if-match-last-modified-time"
     matching = {"If-Match": head["ETag"], size: "8", time: http_date(head["LastModified"])}
     wrong = {
@@ -35,14 +35,14 @@ def test_delete_checks_size_and_time(ask, bucket, head, condition, error):
         "bad": {time: "now"},
     }
     for headers in (wrong[condition], matching | wrong[condition]):
-        assert ask("DELETE", f"/{bucket.name}/x", headers=headers).code == error
+        assert send_signed("DELETE", f"/{bucket.name}/x", headers=headers).code == error
     assert bucket.exists("x")
-    assert ask("DELETE", f"/{bucket.name}/x", headers=matching).status == 204
+    assert send_signed("DELETE", f"/{bucket.name}/x", headers=matching).status == 204
     assert not bucket.exists("x")
-    assert ask("DELETE", f"/{bucket.name}/x", headers={size: "8"}).status == 204
+    assert send_signed("DELETE", f"/{bucket.name}/x", headers={size: "8"}).status == 204
 
 
-def test_delete_removes_only_the_version_that_matched(ask, bucket, head, monkeypatch):
+def test_delete_removes_only_the_version_that_matched(send_signed, bucket, head, monkeypatch):
     stat_object = conditions.stat_object
 
     async def replace_after_stat(open_bucket, name):
@@ -51,14 +51,14 @@ def test_delete_removes_only_the_version_that_matched(ask, bucket, head, monkeyp
         return version
 
     monkeypatch.setattr(conditions, "stat_object", replace_after_stat)
-    assert ask("DELETE", f"/{bucket.name}/x", headers={"x-amz-if-match-size": "8"}).status == 412
+    assert send_signed("DELETE", f"/{bucket.name}/x", headers={"x-amz-if-match-size": "8"}).status == 412
     assert bucket.get("x") == b"replaced meanwhile"
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-def test_if_unmodified_since_is_checked(ask, bucket, head, method):
+def test_if_unmodified_since_is_checked(send_signed, bucket, head, method):
     def send(date):
-        return ask(method, f"/{bucket.name}/x", headers={"If-Unmodified-Since": date})
+        return send_signed(method, f"/{bucket.name}/x", headers={"If-Unmodified-Since": date})
 
     assert send(http_date(head["LastModified"] - SECOND)).status == 412
     assert send("yesterday").code == "InvalidArgument"
@@ -66,9 +66,9 @@ def test_if_unmodified_since_is_checked(ask, bucket, head, method):
     assert send(http_date(head["LastModified"])).status < 300
 
 
-def test_copy_refuses_an_unreadable_date(ask, bucket, head):
+def test_copy_refuses_an_unreadable_date(send_signed, bucket, head):
     headers = {"x-amz-copy-source": f"{bucket.name}/x", "x-amz-copy-source-if-unmodified-since": "yesterday"}
-    assert ask("PUT", f"/{bucket.name}/y", headers=headers).code == "InvalidArgument"
+    assert send_signed("PUT", f"/{bucket.name}/y", headers=headers).code == "InvalidArgument"
 
 
 def test_delete_objects_checks_the_conditions_of_each_object(s3, bucket):
@@ -101,14 +101,14 @@ def test_delete_objects_checks_the_conditions_of_each_object(s3, bucket):
         "<Key>x</Key><Size/>",
     ],
 )
-def test_delete_objects_does_not_guess(ask, bucket, head, content):
+def test_delete_objects_does_not_guess(send_signed, bucket, head, content):
     body = f"<Delete><Object>{content}</Object></Delete>".encode()
-    assert b"<Error>" in ask("POST", f"/{bucket.name}?delete=", body).body
+    assert b"<Error>" in send_signed("POST", f"/{bucket.name}?delete=", body).body
     assert bucket.exists("x")
 
 
-def test_conditions_on_multipart_requests_are_checked_or_refused(ask, s3, bucket, head):
-    assert ask("POST", f"/{bucket.name}/x?uploads=", headers={"If-None-Match": "*"}).status == 412
+def test_conditions_on_multipart_requests_are_checked_or_refused(send_signed, s3, bucket, head):
+    assert send_signed("POST", f"/{bucket.name}/x?uploads=", headers={"If-None-Match": "*"}).status == 412
     target = {"Bucket": bucket.name, "Key": "x"}
     upload_id = s3.create_multipart_upload(**target)["UploadId"]
     with raises_s3_error("NotImplemented"):

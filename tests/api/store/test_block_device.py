@@ -30,7 +30,7 @@ SIZE = 4 * MiB + 700
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 
@@ -134,13 +134,13 @@ async def test_truncated_data_does_not_reappear(device: aio.BlockDevice) -> None
         assert await device.read(0, len(image)) == image[:size].ljust(len(image), b"\0"), size
 
 
-async def test_data_survives_reopening(way: StoreVariant) -> None:
+async def test_data_survives_reopening(store_variant: StoreVariant) -> None:
     model = BlockDeviceModel(SIZE, seed=4)
-    async with way.open() as store:
+    async with store_variant.open() as store:
         device = await store.create_block_device("vm", SIZE)
         for _ in range(25):
             await model.step(device)
-    async with way.open() as store:
+    async with store_variant.open() as store:
         for writable in (False, True):
             device = await store.block_device("vm", writable=writable)
             assert (device.size, device.writable) == (len(model.image), writable)

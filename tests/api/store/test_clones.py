@@ -24,7 +24,7 @@ LARGE = random.Random(1).randbytes(3 * MiB)
 
 
 @pytest.fixture(params=["blocking embedded", "aio embedded", "blocking cluster"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     api, deployment = request.param.split()
     if deployment == "embedded":
         return StoreVariant(api, {"location": tmp_path / "store"})

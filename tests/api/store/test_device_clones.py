@@ -22,7 +22,9 @@ DATA = random.Random(1).randbytes(MiB)
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoreVariant:
+def store_variant(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> StoreVariant:
     """The API under test, with short intervals for background maintenance."""
     monkeypatch.setattr(tasks, "CHECKPOINT_POLL_SECONDS", 0.02)
     monkeypatch.setattr(clones, "ANCHOR_CHECK_SECONDS", 0.02)

@@ -31,7 +31,7 @@ N_BLOCKS = 12
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 

@@ -26,7 +26,7 @@ from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 
@@ -225,8 +225,8 @@ def tidies_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("tidies_often")
-async def test_snapshot_deletion_and_discard_reclaim_space(way: StoreVariant) -> None:
-    async with way.open() as store:
+async def test_snapshot_deletion_and_discard_reclaim_space(store_variant: StoreVariant) -> None:
+    async with store_variant.open() as store:
         await check_space_is_reclaimed(store)
 
 

@@ -19,7 +19,7 @@ from tests.support.waiting import LIMIT_SECONDS
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 

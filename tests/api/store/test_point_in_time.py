@@ -13,7 +13,7 @@ from tests.support.store.variants import StoreVariant
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request, tmp_path):
+def store_variant(request, tmp_path):
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 

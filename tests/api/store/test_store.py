@@ -501,9 +501,9 @@ async def test_writers_race_and_one_wins(bucket: aio.Bucket) -> None:
     assert await bucket.get("x") == b"%d" % won[0]
 
 
-async def test_exception_in_store_block_propagates_unchanged(way: StoreVariant) -> None:
+async def test_exception_in_store_block_propagates_unchanged(store_variant: StoreVariant) -> None:
     async def fail() -> None:
-        async with way.open() as store:
+        async with store_variant.open() as store:
             await store.buckets()
             raise KeyError("mine")
 

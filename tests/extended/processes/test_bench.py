@@ -16,7 +16,7 @@ from blockstore_cli import main
 from blockstore_cli.bench import objects
 
 
-def bench(capfd: pytest.CaptureFixture[str], *arguments: object) -> tuple[dict[str, Any], str]:
+def run_bench(capfd: pytest.CaptureFixture[str], *arguments: object) -> tuple[dict[str, Any], str]:
     """Run the benchmark and return its JSON report and its progress output."""
     code = main.run(["bench", "--json", *map(str, arguments)])
     output = capfd.readouterr()
@@ -29,7 +29,7 @@ def test_object_benchmark_survives_owner_restart(
 ) -> None:
     monkeypatch.setattr(objects, "ROUNDS", 5)
     began = time.monotonic()
-    report, progress = bench(capfd, "--objects", 1_000, "--dir", tmp_path)
+    report, progress = run_bench(capfd, "--objects", 1_000, "--dir", tmp_path)
     assert (report["objects"], report["nodes"], report["object_bytes"]) == (1_000, 6, 1_024)
     assert (report["keys_after_restart"], report["wrong"]) == (2_000, 0)
     assert len(report["puts_per_second"]) == 2

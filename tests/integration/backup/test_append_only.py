@@ -26,9 +26,9 @@ def test_backups_succeed_and_a_privileged_prune_cleans_up(
 ) -> None:
     monkeypatch.setattr(prune_module, "GRACE_SECONDS", 0.0)
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, AppendOnly(tmp_path / "repository"), tmp_path)
+        harness = BackupHarness(store, AppendOnly(tmp_path / "repository"), tmp_path)
         for number in range(400):
-            bench.bucket.put(f"{number:03}", bytes([number % 251]) * 100 * KiB)
+            harness.bucket.put(f"{number:03}", bytes([number % 251]) * 100 * KiB)
 
         def fall(keys: int, n_bytes: int) -> None:
             nonlocal left
@@ -38,18 +38,18 @@ def test_backups_succeed_and_a_privileged_prune_cleans_up(
 
         left = 300
         with pytest.raises(KeyboardInterrupt):
-            bench.back_up(on_progress=fall, partial_seconds=0.0)
-        assert any(entry.version.until is not None for entry in bench.repository.versions())
-        first = bench.back_up().path
-        bench.bucket.put("new", b"1")
-        bench.repository.retire_packs("photos", [])
-        bench.back_up()
-        assert bench.content() == bench.present()
+            harness.back_up(on_progress=fall, partial_seconds=0.0)
+        assert any(entry.version.until is not None for entry in harness.repository.versions())
+        first = harness.back_up().path
+        harness.bucket.put("new", b"1")
+        harness.repository.retire_packs("photos", [])
+        harness.back_up()
+        assert harness.content() == harness.present()
 
         files = DirectoryStore(tmp_path / "repository")
         with pytest.raises(PermissionDenied):
-            prune(bench.repository, [first], now=True)
-        elsewhere = Repository(files, bench.repository.ident, bench.repository._data_key)
+            prune(harness.repository, [first], now=True)
+        elsewhere = Repository(files, harness.repository.ident, harness.repository._data_key)
         notes = {entry.name for entry in files.list("leave")}
         prune(elsewhere, [first], now=True)
         assert [entry.version.until for entry in elsewhere.versions()] == [None]
@@ -57,4 +57,4 @@ def test_backups_succeed_and_a_privileged_prune_cleans_up(
         assert notes.isdisjoint(entry.name for entry in files.list("leave")), (
             "the prune may have written new notes"
         )
-        assert bench.content() == bench.present()
+        assert harness.content() == harness.present()

@@ -39,8 +39,8 @@ def interrupt() -> None:
     raise Interrupted
 
 
-def archive(bench: BackupHarness, name: str = "cold") -> blockstore.ArchiveView:
-    return bench.store.archive(name, bench.directory, key=SECRET)
+def archive(harness: BackupHarness, name: str = "cold") -> blockstore.ArchiveView:
+    return harness.store.archive(name, harness.directory, key=SECRET)
 
 
 def before_read_back(monkeypatch: pytest.MonkeyPatch, action) -> None:
@@ -56,158 +56,160 @@ def before_read_back(monkeypatch: pytest.MonkeyPatch, action) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_archive_survives_prune_and_comes_back(bench: BackupHarness, kind: str) -> None:
-    store = bench.store
+def test_archive_survives_prune_and_comes_back(harness: BackupHarness, kind: str) -> None:
+    store = harness.store
     fill(store, kind, "cold")
     expected = read_states(store, kind, "cold")
-    record = archive(bench)
+    record = archive(harness)
     assert store.archives() == [record]
     assert (record.state, record.kind, record.snapshots) == ("archived", kind, 2)
     assert [view.name for view in store.status().volumes] == ["photos"]
     with pytest.raises(errors.Archived, match="archive recall cold") as raised:
         read_states(store, kind, "cold")
     assert s3_error_of(raised.value).code == "InvalidObjectState"
-    bench.bucket.snapshot("s")
+    harness.bucket.snapshot("s")
     for reuse in (
         lambda: store.create_bucket("cold", exist_ok=True),
-        lambda: bench.bucket.clone("s", "cold"),
+        lambda: harness.bucket.clone("s", "cold"),
     ):
         with pytest.raises(errors.AlreadyExists):
             reuse()
-    prune(bench.repository, [file.path for file in bench.repository.versions()], now=True)
+    prune(harness.repository, [file.path for file in harness.repository.versions()], now=True)
     store.recall("cold", key=SECRET, to="copy")
     assert store.archives()[0].state == "archived"
     store.recall("cold", key=SECRET)
     assert read_states(store, kind, "cold") == read_states(store, kind, "copy") == expected
     store.forget_archive("cold", key=SECRET)
-    prune(bench.repository, [], now=True)
-    assert (store.archives(), list(bench.repository.files.list("packs"))) == ([], [])
+    prune(harness.repository, [], now=True)
+    assert (store.archives(), list(harness.repository.files.list("packs"))) == ([], [])
 
 
-def test_client_may_die_after_any_step(bench: BackupHarness) -> None:
+def test_client_may_die_after_any_step(harness: BackupHarness) -> None:
     """`tests/search/long/test_archive_kills.py` kills processes, for all kinds and with S3."""
 
     def attempt(name: str, n_steps: int) -> bool:
         try:
             with stopped_after(n_steps, interrupt):
-                run_command(bench.store, name, "cold", str(bench.directory))
+                run_command(harness.store, name, "cold", str(harness.directory))
         except Interrupted:
             return True
         return False
 
-    counts = interrupt_every_step(lambda: nullcontext(bench.store), "bucket", str(bench.directory), attempt)
+    counts = interrupt_every_step(
+        lambda: nullcontext(harness.store), "bucket", str(harness.directory), attempt
+    )
     assert min(counts.values()) >= 7, counts
 
 
 @pytest.mark.parametrize("harm", [damage, Path.unlink])
 @pytest.mark.parametrize("folder", ["packs", "listings", "versions", "holds"])
 def test_damaged_repository_stops_the_archive(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch, folder: str, harm
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch, folder: str, harm
 ) -> None:
-    fill(bench.store, "bucket", "cold")
-    expected = read_states(bench.store, "bucket", "cold")
+    fill(harness.store, "bucket", "cold")
+    expected = read_states(harness.store, "bucket", "cold")
 
     def harm_one_file() -> None:
-        files = [path for path in (bench.directory / folder).rglob("*") if path.is_file()]
+        files = [path for path in (harness.directory / folder).rglob("*") if path.is_file()]
         (Path.unlink if folder == "holds" else harm)(max(files, key=lambda path: path.stat().st_size))
 
     before_read_back(monkeypatch, harm_one_file)
     with pytest.raises(errors.Corrupt):
-        archive(bench)
-    assert read_states(bench.store, "bucket", "cold") == expected
+        archive(harness)
+    assert read_states(harness.store, "bucket", "cold") == expected
     with pytest.raises(errors.PermissionDenied):
-        bench.store.bucket("cold").put("late", b"")
-    bench.store.forget_archive("cold", key=SECRET)
-    bench.store.bucket("cold").put("late", b"")
-    bench.store.bucket("cold").delete("late")
-    archive(bench)
-    bench.store.recall("cold", key=SECRET)
-    assert read_states(bench.store, "bucket", "cold") == expected
+        harness.store.bucket("cold").put("late", b"")
+    harness.store.forget_archive("cold", key=SECRET)
+    harness.store.bucket("cold").put("late", b"")
+    harness.store.bucket("cold").delete("late")
+    archive(harness)
+    harness.store.recall("cold", key=SECRET)
+    assert read_states(harness.store, "bucket", "cold") == expected
 
 
 def test_key_that_the_backup_missed_stops_the_archive(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fill(bench.store, "bucket", "cold")
+    fill(harness.store, "bucket", "cold")
     monkeypatch.setattr(creating._RenamedVolume, "entries", lambda *_: iter(()))
     with pytest.raises(errors.Corrupt):
-        archive(bench)
-    assert bench.store.bucket("cold").exists("d")
+        archive(harness)
+    assert harness.store.bucket("cold").exists("d")
 
 
 @pytest.mark.parametrize("change", ["cancel", "clone", "snapshot", "write"])
 def test_concurrent_change_stops_the_deletion(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch, change: str
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    fill(bench.store, "bucket", "cold")
-    cold = bench.store.bucket("cold")
+    fill(harness.store, "bucket", "cold")
+    cold = harness.store.bucket("cold")
     actions = {
-        "cancel": lambda: change_record(bench.store.bridge, "forget", bench.store.archives()[0]),
+        "cancel": lambda: change_record(harness.store.bridge, "forget", harness.store.archives()[0]),
         "clone": lambda: cold.clone("v1", "child"),
         "snapshot": lambda: cold.snapshot("v3"),
-        "write": lambda: (bench.volume("cold").run(lambda session: thaw(session, 30)), cold.put("e", b"1")),
+        "write": lambda: (harness.volume("cold").run(lambda session: thaw(session, 30)), cold.put("e", b"1")),
     }
     before_read_back(monkeypatch, actions[change])
     with pytest.raises((errors.PreconditionFailed, errors.InvalidRequest)):
-        archive(bench)
-    assert bench.store.bucket("cold").exists("d")
+        archive(harness)
+    assert harness.store.bucket("cold").exists("d")
     if change in ("snapshot", "write"):  # The next attempt includes the change.
-        archive(bench)
-        bench.store.recall("cold", key=SECRET)
-        cold = bench.store.bucket("cold")
+        archive(harness)
+        harness.store.recall("cold", key=SECRET)
+        cold = harness.store.bucket("cold")
         assert cold.exists("e") if change == "write" else cold.at("v3").exists("d")
 
 
-def test_late_cancellation_keeps_the_finished_archive(bench: BackupHarness) -> None:
+def test_late_cancellation_keeps_the_finished_archive(harness: BackupHarness) -> None:
     with pytest.raises(Interrupted), stopped_after(1, interrupt):
-        archive(bench, "photos")
-    [unfinished] = bench.store.archives()
-    finished = archive(bench, "photos")
+        archive(harness, "photos")
+    [unfinished] = harness.store.archives()
+    finished = archive(harness, "photos")
     with pytest.raises(errors.PreconditionFailed):
-        change_record(bench.store.bridge, "forget", unfinished)
-    assert bench.store.archives() == [finished]
+        change_record(harness.store.bridge, "forget", unfinished)
+    assert harness.store.archives() == [finished]
 
 
-def test_damaged_archive_never_becomes_a_volume(bench: BackupHarness) -> None:
-    fill(bench.store, "bucket", "cold")
-    record = archive(bench)
-    damage(max((bench.directory / "packs").glob("*/*"), key=lambda path: path.stat().st_size))
+def test_damaged_archive_never_becomes_a_volume(harness: BackupHarness) -> None:
+    fill(harness.store, "bucket", "cold")
+    record = archive(harness)
+    damage(max((harness.directory / "packs").glob("*/*"), key=lambda path: path.stat().st_size))
     with pytest.raises(errors.Corrupt):
-        bench.store.recall("cold", key=SECRET)
-    assert [view.name for view in bench.store.buckets()] == ["photos"]
-    lost = bench.repository.read_manifest(record.manifest).version
-    (bench.directory / lost).unlink()
-    assert lost in verify_files(bench.repository, read_data=False, on_progress=lambda *_: None)
-    bench.store.forget_archive("cold", keep_data=True)
-    assert [view.name for view in bench.store.status().volumes] == ["photos"]
+        harness.store.recall("cold", key=SECRET)
+    assert [view.name for view in harness.store.buckets()] == ["photos"]
+    lost = harness.repository.read_manifest(record.manifest).version
+    (harness.directory / lost).unlink()
+    assert lost in verify_files(harness.repository, read_data=False, on_progress=lambda *_: None)
+    harness.store.forget_archive("cold", keep_data=True)
+    assert [view.name for view in harness.store.status().volumes] == ["photos"]
 
 
 def test_superseded_recall_cannot_open_its_successor(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    archive(bench, "photos")
+    archive(harness, "photos")
 
     def start_another(*_: object) -> None:
         with pytest.raises(Interrupted), stopped_after(1, interrupt):
-            bench.store.recall("photos", key=SECRET)
+            harness.store.recall("photos", key=SECRET)
 
     monkeypatch.setattr(recalling, "_restore", start_another)
     with pytest.raises(errors.PreconditionFailed):
-        bench.store.recall("photos", key=SECRET)
-    assert bench.store.buckets() == []
+        harness.store.recall("photos", key=SECRET)
+    assert harness.store.buckets() == []
 
 
-def test_settings_and_metadata_come_back(bench: BackupHarness) -> None:
-    store = bench.store
-    info = bench.bucket.put("a", b"1", metadata={"color": "red"})
-    bench.bucket.set_quota(bytes=10_000)
-    bench.bucket.set_rules([blockstore.Expiry(prefix="tmp/", days=3)])
-    bench.volume().restore_setting(SavedSetting("cors", "[]"))
+def test_settings_and_metadata_come_back(harness: BackupHarness) -> None:
+    store = harness.store
+    info = harness.bucket.put("a", b"1", metadata={"color": "red"})
+    harness.bucket.set_quota(bytes=10_000)
+    harness.bucket.set_rules([blockstore.Expiry(prefix="tmp/", days=3)])
+    harness.volume().restore_setting(SavedSetting("cors", "[]"))
     store.set_schedule("photos", "daily=3", at="04:30")
     store.set_delete_logging("photos", True)
 
     def read_settings() -> object:
-        volume: BackupVolume = bench.volume()
+        volume: BackupVolume = harness.volume()
         schedules = [(entry.name, entry.keep, entry.zone, entry.minute) for entry in store.schedules()]
         return (
             creating.fetch_volume_settings(volume), volume.fetch_settings(), schedules,
@@ -215,7 +217,7 @@ def test_settings_and_metadata_come_back(bench: BackupHarness) -> None:
         )  # fmt: skip
 
     expected = read_settings()
-    archive(bench, "photos")
+    archive(harness, "photos")
     store.recall("photos", key=SECRET)
     assert read_settings() == expected
     recalled = store.bucket("photos").stat("a")
@@ -223,33 +225,33 @@ def test_settings_and_metadata_come_back(bench: BackupHarness) -> None:
     assert len(store.audit_trail(kind="archive").events) == 3
 
 
-def test_new_files_do_not_damage_a_recalled_tree(bench: BackupHarness) -> None:
-    tree = bench.store.create_file_tree("cold")
+def test_new_files_do_not_damage_a_recalled_tree(harness: BackupHarness) -> None:
+    tree = harness.store.create_file_tree("cold")
     for number in range(5):
         tree.mkdir(f"old{number}")
         tree.write(f"old{number}/file", b"old")
-    archive(bench)
-    bench.store.recall("cold", key=SECRET)
-    tree = bench.store.file_tree("cold")
+    archive(harness)
+    harness.store.recall("cold", key=SECRET)
+    tree = harness.store.file_tree("cold")
     for number in range(10):
         tree.mkdir(f"new{number}")
         assert tree.listdir(f"new{number}") == []
     assert all(tree.read(f"old{number}/file") == b"old" for number in range(5))
 
 
-def test_refusals_leave_the_volume_writable(bench: BackupHarness) -> None:
-    bench.bucket.snapshot("s")
-    bench.bucket.clone("s", "child")
+def test_refusals_leave_the_volume_writable(harness: BackupHarness) -> None:
+    harness.bucket.snapshot("s")
+    harness.bucket.clone("s", "child")
     with pytest.raises(errors.InvalidRequest):
-        archive(bench, "photos")
-    bench.store.bucket("child").snapshot("kept")
-    bench.store.bucket("child").hold_snapshot("kept")
+        archive(harness, "photos")
+    harness.store.bucket("child").snapshot("kept")
+    harness.store.bucket("child").hold_snapshot("kept")
     with pytest.raises(errors.SnapshotHeld):
-        archive(bench, "child")
+        archive(harness, "child")
     with pytest.raises(errors.NotFound):
-        archive(bench, "missing")
-    assert bench.store.archives() == []
-    bench.bucket.put("a", b"")
+        archive(harness, "missing")
+    assert harness.store.archives() == []
+    harness.bucket.put("a", b"")
 
 
 def test_commands_and_rebuild(site: BackupSite) -> None:

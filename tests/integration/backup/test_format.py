@@ -24,24 +24,24 @@ READER = ROOT / "tests/support/backup/reader.py"
 CONTENT = {"ü/small": b"x" * 70, "ü/empty": b"", "medium": b"ab" * 90 * KiB, "large": b"abc" * MiB}
 
 
-def test_independent_reader_restores_a_bucket(bench: BackupHarness, tmp_path: Path) -> None:
+def test_independent_reader_restores_a_bucket(harness: BackupHarness, tmp_path: Path) -> None:
     for name, value in {**CONTENT, "large": b"before", "gone": b"1"}.items():
-        bench.bucket.put(name, value)
-    bench.back_up()
-    bench.bucket.put("large", CONTENT["large"])
-    bench.bucket.delete("gone")
-    bench.back_up()
-    for secret in (SECRET, bench.recovery):
+        harness.bucket.put(name, value)
+    harness.back_up()
+    harness.bucket.put("large", CONTENT["large"])
+    harness.bucket.delete("gone")
+    harness.back_up()
+    for secret in (SECRET, harness.recovery):
         target = tmp_path / secret
-        command = [sys.executable, "-I", str(READER), str(bench.directory), secret, "photos", str(target)]
+        command = [sys.executable, "-I", str(READER), str(harness.directory), secret, "photos", str(target)]
         subprocess.run(command, check=True)
         restored = {path.relative_to(target).as_posix(): path for path in target.rglob("*") if path.is_file()}
         assert {name: path.read_bytes() for name, path in restored.items()} == CONTENT
 
 
-def test_independent_reader_restores_devices_and_trees(bench: BackupHarness, tmp_path: Path) -> None:
+def test_independent_reader_restores_devices_and_trees(harness: BackupHarness, tmp_path: Path) -> None:
     rng, source = random.Random(1), tmp_path / "there"
-    device = bench.store.create_block_device("disk", 5 * MiB + 4096)
+    device = harness.store.create_block_device("disk", 5 * MiB + 4096)
     for start in (0, MiB + 5, 3 * MiB, 5 * MiB + 9):
         device.write(start, rng.randbytes(2000))
     device.write(2 * MiB, rng.randbytes(MiB))
@@ -49,10 +49,10 @@ def test_independent_reader_restores_devices_and_trees(bench: BackupHarness, tmp
     fill(source, rng, 60)
     (source / "pipe").unlink()
     (source / "large").write_bytes(rng.randbytes(3 * MiB + 7))
-    bench.store.create_file_tree("home").copy_in(source, "/in")
-    for view in (*bench.store.block_devices(), *bench.store.file_trees()):
-        BackupRun(BackupVolume(bench.store.bridge, view), bench.repository).execute()
-        command = [sys.executable, "-I", str(READER), str(bench.directory), SECRET, view.name]
+    harness.store.create_file_tree("home").copy_in(source, "/in")
+    for view in (*harness.store.block_devices(), *harness.store.file_trees()):
+        BackupRun(BackupVolume(harness.store.bridge, view), harness.repository).execute()
+        command = [sys.executable, "-I", str(READER), str(harness.directory), SECRET, view.name]
         subprocess.run([*command, str(tmp_path / view.name)], check=True)
     assert (tmp_path / "disk").read_bytes() == device.read(0, device.size)
     assert plain(tmp_path / "home" / "in") == plain(source)
@@ -66,13 +66,13 @@ def plain(root: Path) -> dict[str, tuple[object, ...]]:
     }
 
 
-def test_passphrases_and_recovery_keys_are_normalized(bench: BackupHarness) -> None:
-    bench.repository.add_key_slot("typed", "Grüße")
-    for secret in ("Gru\u0308ße", " Grüße \n", bench.recovery.lower(), bench.recovery.replace("-", " ")):
-        assert open_repository(bench.files, secret).ident == bench.repository.ident
+def test_passphrases_and_recovery_keys_are_normalized(harness: BackupHarness) -> None:
+    harness.repository.add_key_slot("typed", "Grüße")
+    for secret in ("Gru\u0308ße", " Grüße \n", harness.recovery.lower(), harness.recovery.replace("-", " ")):
+        assert open_repository(harness.files, secret).ident == harness.repository.ident
     for wrong in ("grüße", "Grüsse", "", SECRET + "."):
         with pytest.raises(PermissionDenied):
-            open_repository(bench.files, wrong)
+            open_repository(harness.files, wrong)
 
 
 @pytest.mark.parametrize(
@@ -95,12 +95,12 @@ def test_a_key_file_may_be_random_bytes_but_not_empty() -> None:
         key_slots.read_secret(b"\xef\xbb\xbf\r\n", "The key file")
 
 
-def test_create_refuses_a_non_empty_location(bench: BackupHarness, tmp_path: Path) -> None:
+def test_create_refuses_a_non_empty_location(harness: BackupHarness, tmp_path: Path) -> None:
     from blockstore.backup.repository import create
     from blockstore.runtime.object_store import DirectoryStore
 
     with pytest.raises(AlreadyExists, match="backup repository"):
-        create(bench.files, SECRET)
+        create(harness.files, SECRET)
     (tmp_path / "other").mkdir()
     (tmp_path / "other" / "diary.txt").write_text("mine")
     with pytest.raises(AlreadyExists, match="something in"):

@@ -217,51 +217,51 @@ def rewrite_as_legacy(repository: Repository, path: str, taken: float) -> None:
     )
 
 
-def read_with_independent_reader(bench: BackupHarness) -> dict[str, bytes]:
+def read_with_independent_reader(harness: BackupHarness) -> dict[str, bytes]:
     """Return the content of the newest version according to docs/formats/backup.md."""
-    opened = reader.IndependentReader(bench.directory, SECRET)
+    opened = reader.IndependentReader(harness.directory, SECRET)
     return {key.decode(): value() for key, _, value in opened.items(opened.newest("photos"))}
 
 
 @pytest.mark.parametrize("is_early", [False, True])
 def test_version_with_a_future_timestamp_does_not_stay_newest(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch, is_early: bool
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch, is_early: bool
 ) -> None:
     in_2040, take = 2.2e9, BackupVolume.take
-    bench.bucket.put("a", b"then")
+    harness.bucket.put("a", b"then")
     with monkeypatch.context() as patched:
         patched.setattr(BackupVolume, "take", lambda *args: replace(take(*args), created=in_2040))
-        path = bench.back_up().path
+        path = harness.back_up().path
     if is_early:
-        rewrite_as_legacy(bench.repository, path, in_2040)
+        rewrite_as_legacy(harness.repository, path, in_2040)
     for number in range(3):
-        bench.bucket.put("a", b"%d" % number)
-        result = bench.back_up()
+        harness.bucket.put("a", b"%d" % number)
+        result = harness.back_up()
         assert result.n_read_bytes == 1
-        assert bench.content() == {"a": b"%d" % number}
-        assert read_with_independent_reader(bench) == {"a": b"%d" % number}
-    reasons = find_retention_reasons(bench.repository.versions(), {"last": 1})
-    prune(bench.repository, [path for path, why in reasons.items() if not why], now=True)
-    assert [version.path for version in bench.repository.versions()] == [result.path]
+        assert harness.content() == {"a": b"%d" % number}
+        assert read_with_independent_reader(harness) == {"a": b"%d" % number}
+    reasons = find_retention_reasons(harness.repository.versions(), {"last": 1})
+    prune(harness.repository, [path for path, why in reasons.items() if not why], now=True)
+    assert [version.path for version in harness.repository.versions()] == [result.path]
 
 
-def test_versions_from_older_nodes_are_ordered_correctly(bench: BackupHarness) -> None:
+def test_versions_from_older_nodes_are_ordered_correctly(harness: BackupHarness) -> None:
     for number in range(4):
-        bench.bucket.put("a", b"%d" % number)
-        path = bench.back_up().path
+        harness.bucket.put("a", b"%d" % number)
+        path = harness.back_up().path
         if number % 2 == 0:
-            rewrite_as_legacy(bench.repository, path, bench.repository.read_version(path).taken)
-        assert bench.content() == read_with_independent_reader(bench) == {"a": b"%d" % number}
-    [history] = group_histories(bench.repository.versions())
+            rewrite_as_legacy(harness.repository, path, harness.repository.read_version(path).taken)
+        assert harness.content() == read_with_independent_reader(harness) == {"a": b"%d" % number}
+    [history] = group_histories(harness.repository.versions())
     assert [version.version.sequence for version in history.versions] == sorted(
         version.version.sequence for version in history.versions
     )
 
 
-def test_version_sets_are_ordered_by_creation_despite_a_wrong_clock(bench: BackupHarness) -> None:
+def test_version_sets_are_ordered_by_creation_despite_a_wrong_clock(harness: BackupHarness) -> None:
     for taken in (1.0e9, 2.2e9, 1.1e9, 1.2e9):
-        bench.repository.put_set(VersionSet(taken, (), ()))
-    assert [version_set.taken for version_set in bench.repository.sets()] == [1.0e9, 2.2e9, 1.1e9, 1.2e9]
+        harness.repository.put_set(VersionSet(taken, (), ()))
+    assert [version_set.taken for version_set in harness.repository.sets()] == [1.0e9, 2.2e9, 1.1e9, 1.2e9]
 
 
 def test_numbered_version_sorts_after_all_existing_versions() -> None:

@@ -26,40 +26,40 @@ from tests.support.backup.fixtures import SECRET, BackupHarness
 EXTENT_BYTES = 200
 
 
-def check_backup_and_restore(bench: BackupHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def check_backup_and_restore(harness: BackupHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     data = random.Random(1).randbytes((config.VALUE_EXTENTS_MAX + 100) * EXTENT_BYTES)
     commit, committed = ExtentCollector.commit, []
     monkeypatch.setattr(
         ExtentCollector, "commit", lambda *args: (committed.append(args[1].key), commit(*args))[1]
     )
     monkeypatch.setattr(striping, "APPEND_BYTES_MAX", EXTENT_BYTES)
-    bench.bucket.put("large", data)
-    assert not bench.back_up().unread
-    assert bench.content() == {"large": data}
-    bench.bucket.delete("large")
-    repository = bench.repository
+    harness.bucket.put("large", data)
+    assert not harness.back_up().unread
+    assert harness.content() == {"large": data}
+    harness.bucket.delete("large")
+    repository = harness.repository
     version = select_version(repository.versions(), "photos", "").version
     items = [entry.item for entry in list_backed_up_objects(repository, version)]
-    plan = RestorePlan(repository, version, bench.volume(), lambda: iter(items), b"", b"", delete=True)
-    assert apply_restore(plan.find_steps(), bench.volume(), repository, lambda *_: None)[1] == []
-    assert bench.bucket.get("large") == data
+    plan = RestorePlan(repository, version, harness.volume(), lambda: iter(items), b"", b"", delete=True)
+    assert apply_restore(plan.find_steps(), harness.volume(), repository, lambda *_: None)[1] == []
+    assert harness.bucket.get("large") == data
     assert committed == [b"large", b"large"]
 
 
 def test_segmented_object_is_backed_up_and_restored(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(config, "VALUE_EXTENTS_MAX", 1_000)
-    check_backup_and_restore(bench, monkeypatch)
+    check_backup_and_restore(harness, monkeypatch)
 
 
 def test_object_beyond_the_backup_limit_is_reported(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot_reader, "OBJECT_BYTES_MAX", 5 * MiB)
-    bench.bucket.put("fits", bytes(5 * MiB))
-    bench.bucket.put("large", bytes(5 * MiB + 1))
-    assert list(bench.back_up().unread) == [b"large"]
+    harness.bucket.put("fits", bytes(5 * MiB))
+    harness.bucket.put("large", bytes(5 * MiB + 1))
+    assert list(harness.back_up().unread) == [b"large"]
 
 
 @pytest.mark.parametrize("damaged_bucket", ["first", "second"])

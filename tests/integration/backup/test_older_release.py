@@ -17,10 +17,10 @@ from tests.support.processes.release import released
 
 
 def test_both_releases_write_to_one_repository(
-    bench: BackupHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", SECRET)
-    location = str(bench.directory)
+    location = str(harness.directory)
 
     def older(*line: str) -> None:
         command = [*released("199d93c"), sys.executable, "-m", "blockstore_cli.main"]
@@ -28,13 +28,13 @@ def test_both_releases_write_to_one_repository(
 
     rng = random.Random(1)
     for number in range(3):
-        bench.bucket.put(f"{number}", rng.randbytes(400 * KiB))
-    first = bench.back_up().path
+        harness.bucket.put(f"{number}", rng.randbytes(400 * KiB))
+    first = harness.back_up().path
     for number in range(3):
-        bench.bucket.rename(f"{number}", f"new {number}")
-    bench.bucket.put("more", rng.randbytes(MiB))
-    assert bench.back_up().n_stored_bytes < MiB + KiB
-    content = bench.present()
+        harness.bucket.rename(f"{number}", f"new {number}")
+    harness.bucket.put("more", rng.randbytes(MiB))
+    assert harness.back_up().n_stored_bytes < MiB + KiB
+    content = harness.present()
 
     older("bucket", "create", "theirs")
     (tmp_path / "x").write_bytes(content["new 1"])
@@ -44,9 +44,9 @@ def test_both_releases_write_to_one_repository(
     older("backup", "restore", location, "photos:", str(tmp_path / "restored"))
     assert {path.name: path.read_bytes() for path in (tmp_path / "restored").iterdir()} == content
     older("backup", "prune", location, first.rpartition("/")[2], "--now", "--yes")
-    assert bench.content() == content
-    bench.bucket.put("again", content["more"])
-    assert bench.back_up().n_stored_bytes == 0
-    prune(bench.repository, [], now=True)
-    assert bench.content() == bench.present()
-    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+    assert harness.content() == content
+    harness.bucket.put("again", content["more"])
+    assert harness.back_up().n_stored_bytes == 0
+    prune(harness.repository, [], now=True)
+    assert harness.content() == harness.present()
+    assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}

@@ -201,81 +201,81 @@ def later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(prune_module, "GRACE_SECONDS", 0.0)
 
 
-def fill(bench: BackupHarness, seed: int, n: int = 20) -> dict[str, bytes]:
+def fill(harness: BackupHarness, seed: int, n: int = 20) -> dict[str, bytes]:
     rng = random.Random(seed)
     for number in range(n):
-        bench.bucket.put(str(number), rng.randbytes(20 * KiB))
-    return bench.present()
+        harness.bucket.put(str(number), rng.randbytes(20 * KiB))
+    return harness.present()
 
 
-def test_pruning_versions_frees_their_exclusive_files(bench: BackupHarness, later: None) -> None:
+def test_pruning_versions_frees_their_exclusive_files(harness: BackupHarness, later: None) -> None:
     paths = []
     for seed in range(3):
-        content = fill(bench, seed)
-        paths.append(bench.back_up().path)
-    before = sum(entry.size for entry in bench.files.list("packs"))
-    marked = prune(bench.repository, paths[:2])
+        content = fill(harness, seed)
+        paths.append(harness.back_up().path)
+    before = sum(entry.size for entry in harness.files.list("packs"))
+    marked = prune(harness.repository, paths[:2])
     assert (marked.dropped, marked.deleted, marked.freed_bytes) == (tuple(sorted(paths[:2])), [], 0)
-    assert sum(entry.size for entry in bench.files.list("packs")) == before
-    result = prune(bench.repository, ())
+    assert sum(entry.size for entry in harness.files.list("packs")) == before
+    result = prune(harness.repository, ())
     assert sorted(result.deleted) == sorted(paths[:2])
     assert result.freed_bytes > 2 * before // 3 - 10 * KiB
-    assert [entry.path for entry in bench.repository.versions()] == [paths[2]]
-    assert bench.content() == content
-    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+    assert [entry.path for entry in harness.repository.versions()] == [paths[2]]
+    assert harness.content() == content
+    assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}
 
 
-def test_held_version_survives_until_released(bench: BackupHarness, later: None) -> None:
-    first = fill(bench, 1)
-    held = bench.back_up().path
-    fill(bench, 2)
-    bench.back_up()
-    prune(bench.repository, [held])  # marked before it is held
-    bench.repository.hold(held)
-    prune(bench.repository, [held])
-    prune(bench.repository, [])
-    assert bench.content(held.rpartition("/")[2]) == first
-    bench.repository.release(held)
-    prune(bench.repository, [held])
-    prune(bench.repository, [])
-    assert held not in [version.path for version in bench.repository.versions()]
+def test_held_version_survives_until_released(harness: BackupHarness, later: None) -> None:
+    first = fill(harness, 1)
+    held = harness.back_up().path
+    fill(harness, 2)
+    harness.back_up()
+    prune(harness.repository, [held])  # marked before it is held
+    harness.repository.hold(held)
+    prune(harness.repository, [held])
+    prune(harness.repository, [])
+    assert harness.content(held.rpartition("/")[2]) == first
+    harness.repository.release(held)
+    prune(harness.repository, [held])
+    prune(harness.repository, [])
+    assert held not in [version.path for version in harness.repository.versions()]
 
 
-def test_second_prune_must_wait_twenty_hours(bench: BackupHarness) -> None:
-    fill(bench, 1)
-    first = bench.back_up().path
-    fill(bench, 2)
-    bench.back_up()
-    prune(bench.repository, [first])
+def test_second_prune_must_wait_twenty_hours(harness: BackupHarness) -> None:
+    fill(harness, 1)
+    first = harness.back_up().path
+    fill(harness, 2)
+    harness.back_up()
+    prune(harness.repository, [first])
     with pytest.raises(Busy, match="20 h"):
-        prune(bench.repository, ())
-    assert prune(bench.repository, [first], now=True).freed_bytes > 300 * KiB
-    assert bench.content() == bench.present()
+        prune(harness.repository, ())
+    assert prune(harness.repository, [first], now=True).freed_bytes > 300 * KiB
+    assert harness.content() == harness.present()
 
 
-def test_run_after_prune_vacates_mostly_dead_packs(bench: BackupHarness, later: None) -> None:
-    fill(bench, 1, n=40)
-    first = bench.back_up().path
+def test_run_after_prune_vacates_mostly_dead_packs(harness: BackupHarness, later: None) -> None:
+    fill(harness, 1, n=40)
+    first = harness.back_up().path
     for number in range(37):
-        bench.bucket.put(str(number), b"small now")
-    bench.back_up()
-    prune(bench.repository, [first])
-    bench.back_up()  # moves the three live objects out of the first pack
-    rest = [entry.path for entry in bench.repository.versions()]
-    newest = select_version(bench.repository.versions(), "photos").path
-    prune(bench.repository, [entry for entry in rest if entry != newest])
-    prune(bench.repository, ())
-    assert sum(entry.size for entry in bench.files.list("packs")) < 300 * KiB
-    assert bench.content() == bench.present()
+        harness.bucket.put(str(number), b"small now")
+    harness.back_up()
+    prune(harness.repository, [first])
+    harness.back_up()  # moves the three live objects out of the first pack
+    rest = [entry.path for entry in harness.repository.versions()]
+    newest = select_version(harness.repository.versions(), "photos").path
+    prune(harness.repository, [entry for entry in rest if entry != newest])
+    prune(harness.repository, ())
+    assert sum(entry.size for entry in harness.files.list("packs")) < 300 * KiB
+    assert harness.content() == harness.present()
 
 
 @pytest.mark.parametrize("when", ["read", "publish"])
 def test_stalled_run_restarts_if_its_base_is_pruned(
-    bench: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch, when: str
+    harness: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
-    content = fill(bench, 1)
-    base = bench.back_up().path
-    bench.bucket.put("new", b"1")
+    content = fill(harness, 1)
+    base = harness.back_up().path
+    harness.bucket.put("new", b"1")
     asleep = {"read": BackupVolume, "publish": Repository}[when]
     original, n_calls = getattr(asleep, when), 0
 
@@ -284,76 +284,76 @@ def test_stalled_run_restarts_if_its_base_is_pruned(
         n_calls += 1
         if n_calls == 1:
             for dropped in ([base], [], []):
-                prune(bench.repository, dropped)
+                prune(harness.repository, dropped)
         return original(self, *arguments)
 
     monkeypatch.setattr(asleep, when, sleep_first)
-    bench.back_up()
+    harness.back_up()
     assert n_calls > 1
-    assert bench.content() == {**content, "new": b"1"}
-    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+    assert harness.content() == {**content, "new": b"1"}
+    assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}
 
 
-def test_next_run_repairs_a_damaged_pack(bench: BackupHarness) -> None:
-    content = fill(bench, 1)
-    bench.back_up()
-    [pack] = bench.directory.glob("packs/*/*")
+def test_next_run_repairs_a_damaged_pack(harness: BackupHarness) -> None:
+    content = fill(harness, 1)
+    harness.back_up()
+    [pack] = harness.directory.glob("packs/*/*")
     pack.write_bytes(pack.read_bytes()[:-30_000])
-    damaged = verify_files(bench.repository, read_data=False, on_progress=lambda *_: None)
-    schedule_repair(bench.repository, damaged.keys())
-    bench.bucket.put("later", b"1")
-    bench.back_up()
-    assert bench.content() == {**content, "later": b"1"}
-    assert bench.back_up().n_read_bytes == 0
+    damaged = verify_files(harness.repository, read_data=False, on_progress=lambda *_: None)
+    schedule_repair(harness.repository, damaged.keys())
+    harness.bucket.put("later", b"1")
+    harness.back_up()
+    assert harness.content() == {**content, "later": b"1"}
+    assert harness.back_up().n_read_bytes == 0
 
 
-def test_a_damaged_listing_or_version_does_not_stop_the_next_run(bench: BackupHarness) -> None:
-    fill(bench, 1)
-    bench.back_up()
+def test_a_damaged_listing_or_version_does_not_stop_the_next_run(harness: BackupHarness) -> None:
+    fill(harness, 1)
+    harness.back_up()
     for folder in ("listings", "versions"):
-        [path] = list(bench.directory.glob(f"{folder}/*/*"))[:1]
+        [path] = list(harness.directory.glob(f"{folder}/*/*"))[:1]
         damage(path)
-        bench.back_up()
-        assert bench.content() == bench.present()
+        harness.back_up()
+        assert harness.content() == harness.present()
 
 
 @pytest.mark.parametrize("folder", ["marks", "leave"])
 @pytest.mark.parametrize("content", [b"", None], ids=["empty", "changed"])
 def test_damaged_notes_stop_neither_runs_nor_prunes(
-    bench: BackupHarness, later: None, folder: str, content: bytes | None
+    harness: BackupHarness, later: None, folder: str, content: bytes | None
 ) -> None:
-    fill(bench, 1)
-    first = bench.back_up().path
-    fill(bench, 2, n=18)
-    newer = bench.back_up().path
-    prune(bench.repository, [first])
-    bench.repository.retire_packs("photos", [b"1" * 32])
-    for path in bench.directory.glob(f"{folder}/**/*"):
+    fill(harness, 1)
+    first = harness.back_up().path
+    fill(harness, 2, n=18)
+    newer = harness.back_up().path
+    prune(harness.repository, [first])
+    harness.repository.retire_packs("photos", [b"1" * 32])
+    for path in harness.directory.glob(f"{folder}/**/*"):
         if path.is_file():
             damage(path) if content is None else path.write_bytes(content)
-    (bench.directory / folder / "Thumbs.db").write_bytes(b"of a file manager")
-    bench.bucket.put("new", b"1")
-    bench.back_up()
-    assert bench.content() == bench.present()
+    (harness.directory / folder / "Thumbs.db").write_bytes(b"of a file manager")
+    harness.bucket.put("new", b"1")
+    harness.back_up()
+    assert harness.content() == harness.present()
     is_mark = folder == "marks"
-    assert prune(bench.repository, []).deleted == ([] if is_mark else [first]), (
+    assert prune(harness.repository, []).deleted == ([] if is_mark else [first]), (
         "a damaged mark permits no deletion"
     )
-    assert first in [version.path for version in bench.repository.versions()] or not is_mark
-    prune(bench.repository, [first])
-    prune(bench.repository, [])
-    assert first not in [version.path for version in bench.repository.versions()]
-    assert newer in [version.path for version in bench.repository.versions()]
-    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+    assert first in [version.path for version in harness.repository.versions()] or not is_mark
+    prune(harness.repository, [first])
+    prune(harness.repository, [])
+    assert first not in [version.path for version in harness.repository.versions()]
+    assert newer in [version.path for version in harness.repository.versions()]
+    assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}
 
 
 @pytest.mark.parametrize("damaged", [[2], [1, 2]])
 def test_run_avoids_files_being_deleted_when_marks_are_damaged(
-    bench: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch, damaged: list[int]
+    harness: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch, damaged: list[int]
 ) -> None:
-    fill(bench, 1)
-    base = bench.back_up().path
-    prune(bench.repository, [base])
+    fill(harness, 1)
+    base = harness.back_up().path
+    prune(harness.repository, [base])
     delete, n_calls = DirectoryStore.delete, 0
 
     def run_first(self, name):
@@ -361,80 +361,83 @@ def test_run_avoids_files_being_deleted_when_marks_are_damaged(
         n_calls += 1
         if n_calls == 1:
             for number in damaged:
-                (bench.directory / f"marks/{number:08}").write_bytes(b"")
-            bench.back_up()
+                (harness.directory / f"marks/{number:08}").write_bytes(b"")
+            harness.back_up()
         delete(self, name)
 
     monkeypatch.setattr(DirectoryStore, "delete", run_first)
-    prune(bench.repository, [])
+    prune(harness.repository, [])
     assert n_calls > 1
-    assert bench.content() == bench.present()
+    assert harness.content() == harness.present()
 
 
-def test_prune_ignores_the_mark_before_a_damaged_one(bench: BackupHarness, later: None) -> None:
-    fill(bench, 1)
-    first = bench.back_up().path
-    fill(bench, 2)
-    bench.back_up()
-    prune(bench.repository, [first])
-    bench.repository.hold(first)
-    prune(bench.repository, [])  # the hold keeps it out of this mark
-    bench.repository.release(first)
-    (bench.directory / "marks/00000002").write_bytes(b"")
-    assert prune(bench.repository, []).deleted == []
-    assert prune(bench.repository, []).deleted == []
+def test_prune_ignores_the_mark_before_a_damaged_one(harness: BackupHarness, later: None) -> None:
+    fill(harness, 1)
+    first = harness.back_up().path
+    fill(harness, 2)
+    harness.back_up()
+    prune(harness.repository, [first])
+    harness.repository.hold(first)
+    prune(harness.repository, [])  # the hold keeps it out of this mark
+    harness.repository.release(first)
+    (harness.directory / "marks/00000002").write_bytes(b"")
+    assert prune(harness.repository, []).deleted == []
+    assert prune(harness.repository, []).deleted == []
 
 
 def test_deleted_object_is_freed_while_its_neighbors_stay(
-    bench: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("blockstore.backup.pack_writer.PACK_BYTES", 200 * KiB)
-    fill(bench, 1, n=24)  # two full frames, so no pack mixes these objects with the video
-    bench.bucket.put("video", random.Random(9).randbytes(3 * MiB))
-    bench.back_up()
-    bench.bucket.delete("video")
+    fill(harness, 1, n=24)  # two full frames, so no pack mixes these objects with the video
+    harness.bucket.put("video", random.Random(9).randbytes(3 * MiB))
+    harness.back_up()
+    harness.bucket.delete("video")
     for _ in range(4):
-        newest = bench.back_up().path
-        prune(bench.repository, [entry.path for entry in bench.repository.versions() if entry.path != newest])
-    assert sum(entry.size for entry in bench.files.list("packs")) < MiB
-    assert bench.content() == bench.present()
+        newest = harness.back_up().path
+        prune(
+            harness.repository,
+            [entry.path for entry in harness.repository.versions() if entry.path != newest],
+        )
+    assert sum(entry.size for entry in harness.files.list("packs")) < MiB
+    assert harness.content() == harness.present()
 
 
-def test_prune_removes_stale_sets_marks_and_temporary_files(bench: BackupHarness, later: None) -> None:
+def test_prune_removes_stale_sets_marks_and_temporary_files(harness: BackupHarness, later: None) -> None:
     for cluster in "ab":
-        bench.repository.put_set(VersionSet(1.0, ("versions/x/gone",), (), cluster=cluster))
+        harness.repository.put_set(VersionSet(1.0, ("versions/x/gone",), (), cluster=cluster))
     for number in range(4):
-        bench.bucket.put("a", b"%d" % number)
-        path = bench.back_up().path
-        bench.repository.put_set(VersionSet(2.0 + number, (path,), (), cluster="a"))
-        prune(bench.repository, [])
+        harness.bucket.put("a", b"%d" % number)
+        path = harness.back_up().path
+        harness.repository.put_set(VersionSet(2.0 + number, (path,), (), cluster="a"))
+        prune(harness.repository, [])
     for number in range(5, MARKS_KEPT + 4):
-        bench.repository.put_mark(number, PruneMark((), ()))
-    year_ago = bench.files.clock() - 366 * DAY
+        harness.repository.put_mark(number, PruneMark((), ()))
+    year_ago = harness.files.clock() - 366 * DAY
     for number in (1, 2, MARKS_KEPT):  # the third mark stays recent
-        os.utime(bench.directory / f"marks/{number:08}", (year_ago, year_ago))
-    old, new = bench.directory / "packs" / ".part-old", bench.directory / "packs" / ".part-new"
+        os.utime(harness.directory / f"marks/{number:08}", (year_ago, year_ago))
+    old, new = harness.directory / "packs" / ".part-old", harness.directory / "packs" / ".part-new"
     for part in (old, new):
         part.write_bytes(b"1")
     os.utime(old, (year_ago, year_ago))
-    prune(bench.repository, [])
+    prune(harness.repository, [])
     assert (old.exists(), new.exists()) == (False, True)
-    assert [entry.taken for entry in bench.repository.sets()] == [1.0, 2.0, 3.0, 4.0, 5.0]
-    existing = sorted(int(entry.name[-8:]) for entry in bench.files.list("marks"))
+    assert [entry.taken for entry in harness.repository.sets()] == [1.0, 2.0, 3.0, 4.0, 5.0]
+    existing = sorted(int(entry.name[-8:]) for entry in harness.files.list("marks"))
     assert existing == [*range(3, MARKS_KEPT + 5)]
-    prune(bench.repository, [], now=True)
+    prune(harness.repository, [], now=True)
     assert not new.exists()
 
 
 def test_stalled_prune_deletes_nothing_after_newer_prunes(
-    bench: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This holds even if the mark with the number it wants has been deleted."""
-    fill(bench, 1)
-    first = bench.back_up().path
-    fill(bench, 2)
-    bench.back_up()
-    prune(bench.repository, [first])
+    fill(harness, 1)
+    first = harness.back_up().path
+    fill(harness, 2)
+    harness.back_up()
+    prune(harness.repository, [first])
     put_mark, n_calls = Repository.put_mark, 0
 
     def sleep_first(self, number, mark):
@@ -444,25 +447,25 @@ def test_stalled_prune_deletes_nothing_after_newer_prunes(
             self.hold(first)
             for _ in range(3):
                 prune(self, [])
-            (bench.directory / f"marks/{number:08}").unlink()
+            (harness.directory / f"marks/{number:08}").unlink()
         return put_mark(self, number, mark)
 
     monkeypatch.setattr(Repository, "put_mark", sleep_first)
     with pytest.raises(Busy):
-        prune(bench.repository, [])
-    assert first in [version.path for version in bench.repository.versions()]
+        prune(harness.repository, [])
+    assert first in [version.path for version in harness.repository.versions()]
 
 
 def test_normal_prune_frees_space_on_a_full_disk(
-    bench: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, later: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    fill(bench, 1)
-    first = bench.back_up().path
-    fill(bench, 2)
-    second = bench.back_up().path
-    bench.bucket.put("new", b"1")
-    bench.back_up()
-    prune(bench.repository, [first])
+    fill(harness, 1)
+    first = harness.back_up().path
+    fill(harness, 2)
+    second = harness.back_up().path
+    harness.bucket.put("new", b"1")
+    harness.back_up()
+    prune(harness.repository, [first])
     create, delete, n_free = DirectoryStore.create, DirectoryStore.delete, 0
 
     def create_if_there_is_room(self, name, parts):
@@ -477,21 +480,21 @@ def test_normal_prune_frees_space_on_a_full_disk(
 
     monkeypatch.setattr(DirectoryStore, "create", create_if_there_is_room)
     monkeypatch.setattr(DirectoryStore, "delete", make_room)
-    assert prune(bench.repository, [second]).freed_bytes > 300 * KiB
-    assert second in [version.path for version in bench.repository.versions()], "it was only just marked"
-    assert bench.content() == bench.present()
+    assert prune(harness.repository, [second]).freed_bytes > 300 * KiB
+    assert second in [version.path for version in harness.repository.versions()], "it was only just marked"
+    assert harness.content() == harness.present()
 
 
-def test_daily_prune_tolerates_timer_jitter(bench: BackupHarness) -> None:
+def test_daily_prune_tolerates_timer_jitter(harness: BackupHarness) -> None:
     """Timers can fire a few seconds earlier than the day before, and pruning takes time."""
     for day in range(1, 5):
-        fill(bench, day)
-        newest = bench.back_up().path
+        fill(harness, day)
+        newest = harness.back_up().path
         prune(
-            bench.repository,
-            [version.path for version in bench.repository.versions() if version.path != newest],
+            harness.repository,
+            [version.path for version in harness.repository.versions() if version.path != newest],
         )
-        for path in (*bench.directory.glob("marks/*"), *bench.directory.glob("versions/*/*")):
+        for path in (*harness.directory.glob("marks/*"), *harness.directory.glob("versions/*/*")):
             yesterday = path.stat().st_mtime - DAY + 3
             os.utime(path, (yesterday, yesterday))
-    assert len(list(bench.repository.versions())) == 2
+    assert len(list(harness.repository.versions())) == 2

@@ -49,24 +49,24 @@ def test_create_read_range_list_and_delete(s3: SeaweedServer) -> None:
 
 def test_backup_export_and_prune_work_on_s3(s3: SeaweedServer, tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, s3.location("backup"), tmp_path)
-        bench.bucket.put("x", b"1" * 200_000)
-        bench.bucket.put("large", b"abc" * 4 * MiB)
-        first = bench.back_up()
-        bench.bucket.put("y", b"2")
-        assert bench.back_up().n_read_bytes == 1
-        assert bench.content() == bench.present()
-        assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+        harness = BackupHarness(store, s3.location("backup"), tmp_path)
+        harness.bucket.put("x", b"1" * 200_000)
+        harness.bucket.put("large", b"abc" * 4 * MiB)
+        first = harness.back_up()
+        harness.bucket.put("y", b"2")
+        assert harness.back_up().n_read_bytes == 1
+        assert harness.content() == harness.present()
+        assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}
         carried = DirectoryStore(tmp_path / "carried")
-        copied = copy_repository(bench.files, carried, lambda *_: None)
+        copied = copy_repository(harness.files, carried, lambda *_: None)
         assert copied.files == 2 + 2 + 2 + 2  # key slots, packs, listings, versions
-        assert copy_repository(bench.files, carried, lambda *_: None).files == 0
+        assert copy_repository(harness.files, carried, lambda *_: None).files == 0
         assert (
-            content_of(Repository(carried, bench.repository.ident, bench.repository._data_key))
-            == bench.present()
+            content_of(Repository(carried, harness.repository.ident, harness.repository._data_key))
+            == harness.present()
         )
-        prune(bench.repository, [first.path], now=True)
-        assert bench.content() == bench.present()
+        prune(harness.repository, [first.path], now=True)
+        assert harness.content() == harness.present()
 
 
 def test_import_copies_s3_objects_into_a_bucket(

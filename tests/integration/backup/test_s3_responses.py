@@ -44,20 +44,20 @@ def denied_per_key(request: ProxyRequest) -> ProxyResponse | None:
 def test_run_without_delete_permission_leaves_cleanup_to_prune(proxy: S3Proxy, tmp_path: Path) -> None:
     proxy.rule = denied_per_key
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, proxy.location("append-only"), tmp_path)
+        harness = BackupHarness(store, proxy.location("append-only"), tmp_path)
         for number in range(3):
-            bench.bucket.put(str(number), bytes([number]) * 5 * MiB)
-        bench.back_up(partial_seconds=0.0)
+            harness.bucket.put(str(number), bytes([number]) * 5 * MiB)
+        harness.back_up(partial_seconds=0.0)
         assert any(map(deletes, proxy.requests)), "there were parts to delete"
-        assert any(version.version.until is not None for version in bench.repository.versions())
-        bench.bucket.put("new", b"1")
-        newest = bench.back_up()
-        assert bench.content() == bench.present()
+        assert any(version.version.until is not None for version in harness.repository.versions())
+        harness.bucket.put("new", b"1")
+        newest = harness.back_up()
+        assert harness.content() == harness.present()
         with pytest.raises(PermissionDenied, match="Access Denied"):
-            prune(bench.repository, [newest.path], now=True)
+            prune(harness.repository, [newest.path], now=True)
         proxy.rule = lambda request: None
-        prune(bench.repository, [], now=True)
-        assert all(version.version.until is None for version in bench.repository.versions())
+        prune(harness.repository, [], now=True)
+        assert all(version.version.until is None for version in harness.repository.versions())
 
 
 def test_denied_delete_request_raises_permission_denied(proxy: S3Proxy) -> None:

@@ -38,12 +38,12 @@ def clock() -> RetryClock:
 @needs_server
 def test_run_survives_a_busy_server(proxy: S3Proxy, clock: RetryClock, tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
-        bench = BackupHarness(store, proxy.location("busy", clock.retry), tmp_path)
-        bench.bucket.put("x", b"1" * 100 * KiB)
+        harness = BackupHarness(store, proxy.location("busy", clock.retry), tmp_path)
+        harness.bucket.put("x", b"1" * 100 * KiB)
         until = clock.now + 10
         proxy.rule = lambda request: error_response(503, "SlowDown") if clock.now < until else None
-        bench.back_up()
-        assert bench.content() == bench.present()
+        harness.back_up()
+        assert harness.content() == harness.present()
         assert clock.now >= until
 
 

@@ -132,19 +132,19 @@ def test_unavailable_volume_does_not_block_other_backups(
 
 
 def test_backup_keeps_a_value_that_the_store_has_lost(
-    bench: BackupHarness, monkeypatch: pytest.MonkeyPatch
+    harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The pack is mostly dead and would be vacated, but it may hold the last copy."""
     monkeypatch.setattr(prune_module, "GRACE_SECONDS", 0.0)
     rng = random.Random(1)
     for number in range(40):
-        bench.bucket.put(str(number), rng.randbytes(20 * KiB))
-    first = bench.back_up().path
+        harness.bucket.put(str(number), rng.randbytes(20 * KiB))
+    first = harness.back_up().path
     for number in range(37):
-        bench.bucket.put(str(number), b"small now")
-    content = bench.present()
-    second = bench.back_up().path
-    prune(bench.repository, [first])
+        harness.bucket.put(str(number), b"small now")
+    content = harness.present()
+    second = harness.back_up().path
+    prune(harness.repository, [first])
     read = BackupVolume.read
 
     def refuse(self, keys, at):
@@ -153,11 +153,11 @@ def test_backup_keeps_a_value_that_the_store_has_lost(
         return read(self, keys, at)
 
     monkeypatch.setattr(BackupVolume, "read", refuse)
-    assert [*bench.back_up().unread] == [b"38"]
+    assert [*harness.back_up().unread] == [b"38"]
     for _ in range(2):
-        prune(bench.repository, [second])
-    assert bench.content() == content
-    assert verify_files(bench.repository, read_data=True, on_progress=lambda *_: None) == {}
+        prune(harness.repository, [second])
+    assert harness.content() == content
+    assert verify_files(harness.repository, read_data=True, on_progress=lambda *_: None) == {}
 
 
 def test_scheduled_backup_reports_damage_after_finishing(

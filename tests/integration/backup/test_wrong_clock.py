@@ -93,7 +93,7 @@ async def test_snapshot_from_the_future_displaces_none(autojump_clock, nursery, 
     future = FIRST_DAY + days_ahead * DAY
     name = slot_name(future)
     owner.snapshots[name] = SnapshotRecord(name, 0, future, held=True, scheduled=True)
-    nursery.start_soon(owner.shell.run)
+    nursery.start_soon(owner.scheduler.run)
     await trio.sleep(3.5 * DAY)
     real = [entry for entry in owner.snapshots.values() if not entry.held]
     assert sorted((entry.created - FIRST_DAY) // DAY for entry in real)[-3:] == [1, 2, 3]

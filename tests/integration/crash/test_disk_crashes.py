@@ -31,7 +31,7 @@ class DiskHistory:
     """A record of the operations that were requested and acknowledged."""
 
     def __init__(self, seed: int) -> None:
-        self.bench = DiskHarness(seed)
+        self.harness = DiskHarness(seed)
         self.rng = Random(seed)
         self.requested_length = dict[ChunkId, int]()
         self.acked_length = dict[ChunkId, int]()
@@ -49,8 +49,10 @@ class DiskHistory:
             assert outcome == offset + length, outcome
             self.acked_length[chunk_id] = max(self.acked_length.get(chunk_id, 0), offset + length)
 
-        self.bench.outcomes.clear()
-        self.bench.append(object(), chunk_id, offset, stream(chunk_id)[offset : offset + length], take=on_ack)
+        self.harness.outcomes.clear()
+        self.harness.append(
+            object(), chunk_id, offset, stream(chunk_id)[offset : offset + length], take=on_ack
+        )
 
     def seal(self, chunk_id: ChunkId, epoch: int) -> None:
         length = self.acked_length.get(chunk_id, 0)
@@ -60,7 +62,7 @@ class DiskHistory:
             assert error is None, error
             self.seals_acked[chunk_id] = length
 
-        self.bench.shell.seal(chunk_id, epoch, length, on_ack)
+        self.harness.store.seal(chunk_id, epoch, length, on_ack)
 
     def delete(self, chunk_id: ChunkId, epoch: int) -> None:
         self.deletes_requested.add(chunk_id)
@@ -69,32 +71,32 @@ class DiskHistory:
             assert error is None, error
             self.deletes_acked.add(chunk_id)
 
-        self.bench.shell.delete(chunk_id, epoch, on_ack)
+        self.harness.store.delete(chunk_id, epoch, on_ack)
 
     def fence(self, epoch: int, *chunks: ChunkId) -> None:
         def on_ack(states: object) -> None:
             assert isinstance(states, tuple), states
             self.fence_acked = max(self.fence_acked, epoch)
 
-        self.bench.shell.fence(VOLUME, epoch, chunks, on_ack)
+        self.harness.store.fence(VOLUME, epoch, chunks, on_ack)
 
     # --- after the crash
 
     def killed_before_the_power_fails(self) -> None:
         """Kill only the process. The lengths that its successor reports count as acknowledged."""
-        self.bench.kill()
-        states, complete = self.bench.shell.inventory.page(None, 100)
+        self.harness.kill()
+        states, complete = self.harness.store.inventory.page(None, 100)
         assert complete
         for state in states:
             if not state.sealed:
                 self.acked_length[state.chunk] = max(state.length, self.acked_length.get(state.chunk, 0))
 
     def check(self) -> None:
-        bench = self.bench
-        bad = [event for event in bench.events if event[0] != "fragment-doubtful"]
+        harness = self.harness
+        bad = [event for event in harness.events if event[0] != "fragment-doubtful"]
         assert not bad, bad
         for chunk_id, requested in self.requested_length.items():
-            state = bench.state(chunk_id)
+            state = harness.state(chunk_id)
             acked = self.acked_length.get(chunk_id, 0)
             if chunk_id in self.deletes_acked:
                 assert state is None
@@ -109,33 +111,33 @@ class DiskHistory:
             else:
                 assert acked <= state.length <= requested
             if state.length:
-                assert bench.read(chunk_id, 0, state.length) == stream(chunk_id)[: state.length]
+                assert harness.read(chunk_id, 0, state.length) == stream(chunk_id)[: state.length]
         for epoch in range(1, self.fence_acked):
-            assert isinstance(bench.appended(chunk(99, epoch), 0, b"late"), StaleEpoch)
+            assert isinstance(harness.appended(chunk(99, epoch), 0, b"late"), StaleEpoch)
         for chunk_id in self.deletes_acked:
-            late = bench.appended(chunk_id, 0, stream(chunk_id)[:10])
+            late = harness.appended(chunk_id, 0, stream(chunk_id)[:10])
             assert isinstance(late, FragmentSealed | StaleEpoch), late
 
     def go_on(self) -> None:
         """Check that every unsealed fragment accepts an append that survives another crash."""
-        bench = self.bench
-        states, complete = bench.shell.inventory.page(None, 100)
+        harness = self.harness
+        states, complete = harness.store.inventory.page(None, 100)
         assert complete
         longer = dict[ChunkId, int]()
         for state in states:
             if not state.sealed:
                 end = state.length + 20 * KiB
                 more = stream(state.chunk)[state.length : end]
-                epoch = bench.shell.highest_epoch(VOLUME)
-                assert bench.appended(state.chunk, state.length, more, epoch=epoch) == end
+                epoch = harness.store.highest_epoch(VOLUME)
+                assert harness.appended(state.chunk, state.length, more, epoch=epoch) == end
                 longer[state.chunk] = end
-        bench.disk.crash(Random(1))
-        bench.open()
+        harness.disk.crash(Random(1))
+        harness.open()
         for chunk_id, end in longer.items():
-            recovered = bench.state(chunk_id)
+            recovered = harness.state(chunk_id)
             assert recovered is not None
             assert recovered.length == end
-            assert bench.read(chunk_id, 0, end) == stream(chunk_id)[:end]
+            assert harness.read(chunk_id, 0, end) == stream(chunk_id)[:end]
 
 
 A, B, C, D = chunk(1), chunk(2), chunk(3), chunk(4, epoch=3)
@@ -190,8 +192,8 @@ SCENARIOS = (appends_in_flight, a_takeover, a_slot_used_again)
 
 def run(story: DiskHistory, scenario: Callable[[DiskHistory], Iterator[None]]) -> None:
     for _ in scenario(story):
-        story.bench.disk.settle()
-    story.bench.disk.settle()
+        story.harness.disk.settle()
+    story.harness.disk.settle()
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
@@ -199,15 +201,15 @@ def test_acknowledged_operations_survive_a_crash_at_any_step(
     scenario: Callable[[DiskHistory], Iterator[None]],
 ) -> None:
     whole = DiskHistory(0)
-    whole.bench.disk.settle()
-    before = whole.bench.disk.n_steps
+    whole.harness.disk.settle()
+    before = whole.harness.disk.n_steps
     run(whole, scenario)
-    n_steps = whole.bench.disk.n_steps - before
+    n_steps = whole.harness.disk.n_steps - before
     for cut in range(n_steps + 1):
         for loss in range(LOSSES):
             story = DiskHistory(loss)
-            story.bench.disk.settle()
-            story.bench.disk.cut_after(cut)
+            story.harness.disk.settle()
+            story.harness.disk.cut_after(cut)
             if cut < n_steps:
                 with pytest.raises(PowerLost):
                     run(story, scenario)
@@ -216,7 +218,7 @@ def test_acknowledged_operations_survive_a_crash_at_any_step(
             try:
                 if loss == 0:
                     story.killed_before_the_power_fails()
-                story.bench.crash(Random(cut * LOSSES + loss))
+                story.harness.crash(Random(cut * LOSSES + loss))
                 story.check()
                 story.go_on()
             except BaseException:
@@ -229,18 +231,18 @@ def test_crash_during_recovery_is_recovered() -> None:
     for seed in range(6):
         for cut in range(12):
             story = DiskHistory(seed)
-            story.bench.disk.settle()
-            story.bench.disk.cut_after(14 + seed)
+            story.harness.disk.settle()
+            story.harness.disk.cut_after(14 + seed)
             with pytest.raises(PowerLost):
                 run(story, appends_in_flight)
-            story.bench.disk.crash(Random(seed))
-            story.bench.disk.cut_after(cut)
+            story.harness.disk.crash(Random(seed))
+            story.harness.disk.cut_after(cut)
             try:
-                story.bench.open()
-                story.bench.disk.settle()
+                story.harness.open()
+                story.harness.disk.settle()
             except PowerLost:
                 pass
-            story.bench.crash(Random(cut))
+            story.harness.crash(Random(cut))
             story.check()
             story.go_on()
 
@@ -248,36 +250,36 @@ def test_crash_during_recovery_is_recovered() -> None:
 def test_state_reported_after_a_process_kill_is_durable() -> None:
     """An unsynced seal or delete that is visible after a kill must survive a later power failure."""
     for n_steps, loss in product(range(6), range(8)):
-        bench = DiskHarness(loss)
-        bench.disk.settle()
-        bench.appended(A, 0, stream(A)[:100])
-        bench.appended(B, 0, stream(B)[:100])
-        bench.shell.seal(A, 1, 100, bench.value_callback("seal"))
-        bench.shell.delete(B, 1, bench.value_callback("delete"))
+        harness = DiskHarness(loss)
+        harness.disk.settle()
+        harness.appended(A, 0, stream(A)[:100])
+        harness.appended(B, 0, stream(B)[:100])
+        harness.store.seal(A, 1, 100, harness.value_callback("seal"))
+        harness.store.delete(B, 1, harness.value_callback("delete"))
         for _ in range(n_steps):
-            bench.disk.step()
-        bench.kill()
-        before = bench.shell.inventory.page(None, 10)
-        bench.crash(Random(loss))
-        assert bench.shell.inventory.page(None, 10) == before
+            harness.disk.step()
+        harness.kill()
+        before = harness.store.inventory.page(None, 10)
+        harness.crash(Random(loss))
+        assert harness.store.inventory.page(None, 10) == before
 
 
 def test_surplus_slot_left_by_a_crash_is_reclaimed() -> None:
-    bench = DiskHarness()
-    bench.disk.settle()
+    harness = DiskHarness()
+    harness.disk.settle()
     chunks = [chunk(number) for number in range(1, 9)]
     for chunk_id in chunks:
-        bench.appended(chunk_id, 0, b"x")
-    n_free = len(bench.disk.names("fragments")) - len(chunks)
+        harness.appended(chunk_id, 0, b"x")
+    n_free = len(harness.disk.names("fragments")) - len(chunks)
     for chunk_id in chunks:
-        bench.shell.delete(chunk_id, 1, bench.value_callback(chunk_id))
-    while len(bench.outcomes) < len(chunks):
-        bench.disk.step()
-    n_left = len(bench.disk.names("fragments"))
-    bench.crash(Random(0))
-    bench.disk.settle()
-    n_slots = len(bench.disk.names("fragments"))
+        harness.store.delete(chunk_id, 1, harness.value_callback(chunk_id))
+    while len(harness.outcomes) < len(chunks):
+        harness.disk.step()
+    n_left = len(harness.disk.names("fragments"))
+    harness.crash(Random(0))
+    harness.disk.settle()
+    n_slots = len(harness.disk.names("fragments"))
     assert n_slots < n_left
     assert n_slots < n_free + len(chunks)
-    bench.restart()
-    assert len(bench.disk.names("fragments")) == n_slots
+    harness.restart()
+    assert len(harness.disk.names("fragments")) == n_slots

@@ -17,8 +17,10 @@ from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.ids import MiB
 from blockstore.mirroring.fetcher_driver import ValueFetcher
 from blockstore.mirroring.window import Window
-from tests.support.backup.fixtures import BackupHarness, bench, damage, guesses_are_cheap  # noqa: F401
+from tests.support.backup.fixtures import BackupHarness, damage, guesses_are_cheap, harness
 from tests.support.equal_checksums import checksummed
+
+__all__ = ["guesses_are_cheap", "harness"]
 
 SIZES = (0, 1, 5_000, 100_000, 300_000, 9 * MiB + 1)
 VALUES = {b"k%d" % index: random.Random(size).randbytes(size) for index, size in enumerate(SIZES)}
@@ -69,8 +71,8 @@ class Source:
 
 
 @pytest.fixture
-def source(bench: BackupHarness) -> Source:  # noqa: F811
-    return Source(bench)
+def source(harness: BackupHarness) -> Source:
+    return Source(harness)
 
 
 def test_values_of_every_size_are_read_from_the_snapshot(source: Source) -> None:

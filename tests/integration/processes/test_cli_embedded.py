@@ -187,7 +187,7 @@ credential list
 credential create x --role read --out x.pem
 credential revoke x --yes
 """.strip().splitlines()
-"""The commands that apply to an embedded store. `demo`, `dev` and `bench` are tested separately."""
+"""The commands that apply to an embedded store. `demo`, `dev` and `harness` are tested separately."""
 
 
 def test_every_command_handles_embedded_store(

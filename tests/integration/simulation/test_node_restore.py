@@ -94,7 +94,7 @@ def test_restored_unused_disk_is_marked_current_again() -> None:
         await trio.sleep(5)
         assert sim_node.node is not None
         assert sim_node.node.control._generations.restore_reason
-        assert not any(shell.inventory.is_copy for shell in sim_node.node.disks.values())
+        assert not any(store.inventory.is_copy for store in sim_node.node.disks.values())
         cluster.kill(sim_node, power=True)
         cluster.start(sim_node)
         await trio.sleep(5)
@@ -255,7 +255,7 @@ def has_started(sim_node: SimNode) -> bool:
 def test_power_loss_during_startup_is_not_mistaken_for_a_restore(directory: str) -> None:
     def check(node: StorageNode, when: str) -> None:
         assert not node.control._generations.restore_reason, when
-        assert not any(shell.inventory.is_copy for shell in node.disks.values()), when
+        assert not any(store.inventory.is_copy for store in node.disks.values()), when
 
     async def script(case: SimScenario) -> None:
         await cut_at_each_step(case, directory, lambda sim_node: None, lambda sim_node, when: None, check)
@@ -266,7 +266,7 @@ def test_power_loss_during_startup_is_not_mistaken_for_a_restore(directory: str)
 @pytest.mark.parametrize("directory", [CONTROL, "disk-1"])
 def test_restore_mark_survives_power_loss_during_startup(directory: str) -> None:
     def check(node: StorageNode, when: str) -> None:
-        assert all(shell.inventory.is_copy for shell in node.disks.values()), when
+        assert all(store.inventory.is_copy for store in node.disks.values()), when
 
     async def script(case: SimScenario) -> None:
         sim_node = case.cluster.node(3)
@@ -324,7 +324,7 @@ def test_restore_from_before_generation_files_is_detected() -> None:
             disk.remove("age")
         cluster.start(sim_node)
         await async_wait_until(lambda: sim_node.node is not None and sim_node.node.control.has_started)
-        assert all(shell.inventory.is_copy for shell in sim_node.node.disks.values())
+        assert all(store.inventory.is_copy for store in sim_node.node.disks.values())
         await case.settled()
         assert sim_node.node is not None
         assert sim_node.node.control._generations.restore_reason

@@ -110,9 +110,9 @@ def test_moved_value_is_looked_up_once_and_cached_again(monkeypatch: pytest.Monk
     asked: list[Lookup] = []
     look_up = LookupHandler.lookup
 
-    def note(shell: LookupHandler, call: IncomingCall, op: Lookup) -> None:
+    def note(handler: LookupHandler, call: IncomingCall, op: Lookup) -> None:
         asked.append(op)
-        look_up(shell, call, op)
+        look_up(handler, call, op)
 
     monkeypatch.setattr(LookupHandler, "lookup", note)
 

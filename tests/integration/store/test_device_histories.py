@@ -24,7 +24,7 @@ SIZE = 3 * MiB + 5 * BLOCK_BYTES + 700
 
 
 @pytest.fixture(params=["aio", "blocking"])
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     return StoreVariant(request.param, {"location": tmp_path / "store"})
 
 

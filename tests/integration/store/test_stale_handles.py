@@ -24,12 +24,12 @@ GONE = "for this handle"
 
 
 @pytest.fixture
-async def other(store: aio.Store, way: StoreVariant) -> AsyncGenerator[aio.Store]:
+async def other(store: aio.Store, store_variant: StoreVariant) -> AsyncGenerator[aio.Store]:
     """The store that reuses the name: a second client for a cluster, otherwise the same store."""
-    if "credentials" not in way.arguments:
+    if "credentials" not in store_variant.arguments:
         yield store
         return
-    async with way.open() as second:
+    async with store_variant.open() as second:
         yield second
 
 

@@ -20,7 +20,9 @@ HERE = Address("127.0.0.1", 7440, "/run/node", "this machine")
 
 
 @pytest.fixture(params=["real", "sim"])
-async def near(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[tuple[DiskIo, LocalFiles]]:
+async def disk_and_files(
+    request: pytest.FixtureRequest, tmp_path: Path
+) -> AsyncIterator[tuple[DiskIo, LocalFiles]]:
     if request.param == "real":
         async with open_real_disk(tmp_path) as disk:
             yield disk, RealLocalFiles("this machine")
@@ -29,8 +31,8 @@ async def near(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[
         yield simulated, SimLocalFiles(lambda: [simulated])
 
 
-async def test_parts_of_a_file_are_read(near: tuple[DiskIo, LocalFiles]) -> None:
-    disk, files = near
+async def test_parts_of_a_file_are_read(disk_and_files: tuple[DiskIo, LocalFiles]) -> None:
+    disk, files = disk_and_files
     disk.open("data", 64 * KiB).write([FileWrite(10, (b"some bytes",))])
     first, second = memoryview(bytearray(4)), memoryview(bytearray(5))
     result = [files.read_now(f"{disk.path}/data", ((10, first), (15, second))) for _ in range(10)]
@@ -38,20 +40,20 @@ async def test_parts_of_a_file_are_read(near: tuple[DiskIo, LocalFiles]) -> None
     assert (bytes(first), bytes(second)) == (b"some", b"bytes")
 
 
-async def test_read_past_end_fails(near: tuple[DiskIo, LocalFiles]) -> None:
-    disk, files = near
+async def test_read_past_end_fails(disk_and_files: tuple[DiskIo, LocalFiles]) -> None:
+    disk, files = disk_and_files
     disk.open("data", 64 * KiB)
     assert not files.read_now(f"{disk.path}/data", ((64 * KiB - 2, memoryview(bytearray(4))),))
 
 
-async def test_missing_file_raises(near: tuple[DiskIo, LocalFiles]) -> None:
-    disk, files = near
+async def test_missing_file_raises(disk_and_files: tuple[DiskIo, LocalFiles]) -> None:
+    disk, files = disk_and_files
     with pytest.raises(BlockStoreError):
         files.read_now(f"{disk.path}/other", ((0, memoryview(bytearray(4))),))
 
 
-async def test_nodes_on_this_machine_are_local(near: tuple[DiskIo, LocalFiles]) -> None:
-    _, files = near
+async def test_nodes_on_this_machine_are_local(disk_and_files: tuple[DiskIo, LocalFiles]) -> None:
+    _, files = disk_and_files
     assert files.is_local(HERE)
 
 

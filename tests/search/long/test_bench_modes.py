@@ -8,11 +8,11 @@ import pytest
 
 from blockstore_cli.bench import repair as bench_repair
 from blockstore_cli.bench.command import MB
-from tests.extended.processes.test_bench import bench
+from tests.extended.processes.test_bench import run_bench
 
 
 def test_space_benchmark_reports_plausible_figures(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    stats, _ = bench(capfd, "--space", 1_000, "--seconds", 0.1, "--dir", tmp_path)
+    stats, _ = run_bench(capfd, "--space", 1_000, "--seconds", 0.1, "--dir", tmp_path)
     assert 1.5 < stats["disk_bytes"] / stats["put_bytes"] < 3.5, "overhead of parity and uncompacted data"
     assert 2.9 < stats["written_bytes"] / stats["put_bytes"] < 5.5
     assert stats["system_written_bytes"] == 0 or stats["system_written_bytes"] > 2.5 * stats["put_bytes"]

@@ -19,7 +19,7 @@ from tests.extended.store.test_terabyte_object import WRITERS, check_bounds
 from tests.integration.backup.test_large_objects import check_backup_and_restore
 from tests.integration.simulation.test_large_objects import run_model
 from tests.integration.simulation.test_segment_races import run_concurrent_writers
-from tests.support.backup.fixtures import BackupHarness, bench  # noqa: F401
+from tests.support.backup.fixtures import BackupHarness, harness  # noqa: F401
 from tests.support.processes.release import released
 from tests.support.waiting import wait_until
 
@@ -30,10 +30,10 @@ def test_terabyte_object(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_object_of_over_24000_extents_is_backed_up_and_restored(
-    bench: BackupHarness,  # noqa: F811
+    harness: BackupHarness,  # noqa: F811
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    check_backup_and_restore(bench, monkeypatch)
+    check_backup_and_restore(harness, monkeypatch)
 
 
 @pytest.mark.parametrize("seed", range(2, 12))

@@ -19,7 +19,7 @@ from blockstore.runtime.object_store import DirectoryStore, ObjectStore
 from tests.support.backup.s3_proxy import proxy
 from tests.support.backup.s3_server import s3
 
-__all__ = ["bench", "guesses_are_cheap", "proxy", "s3"]
+__all__ = ["guesses_are_cheap", "harness", "proxy", "s3"]
 
 SECRET = "correct horse"
 
@@ -68,7 +68,7 @@ def content_of(repository: Repository, name: str = "") -> dict[str, bytes]:
 
 
 @pytest.fixture
-def bench(tmp_path: Path) -> Iterator[BackupHarness]:
+def harness(tmp_path: Path) -> Iterator[BackupHarness]:
     with blockstore.open(tmp_path / "store") as store:
         yield BackupHarness(store, DirectoryStore(tmp_path / "repository"), tmp_path / "repository")
 

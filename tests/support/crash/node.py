@@ -64,10 +64,10 @@ class NodeCrashWorkload:
         self.disk = disk
         self.chunks = dict(facts.chunks)
         self.acked_epoch, self.requested_epoch = facts.acked_epoch, facts.requested_epoch
-        self.shell = FragmentStore(disk, DISK, CLUSTER, _no_event)
-        self.shell.recover()
-        self.shell.start()
-        self.shell.create_spares()
+        self.store = FragmentStore(disk, DISK, CLUSTER, _no_event)
+        self.store.recover()
+        self.store.start()
+        self.store.create_spares()
         disk.settle()
 
     def facts(self) -> NodeExpectation:
@@ -102,7 +102,7 @@ class NodeCrashWorkload:
             self._record_acked_epoch(epoch)
 
         spec = SPEC if offset == 0 else None
-        self.shell.append(chunk_id, epoch, offset, memoryview(data), crc32c(data), spec, told)
+        self.store.append(chunk_id, epoch, offset, memoryview(data), crc32c(data), spec, told)
 
     def seal(self, chunk_id: ChunkId, length: int, epoch: int) -> None:
         self._record_requested_epoch(epoch)
@@ -118,7 +118,7 @@ class NodeCrashWorkload:
             self._set(chunk_id, acked_seal=length, told=length, ends=(*current.ends, length))
             self._record_acked_epoch(epoch)
 
-        self.shell.seal(chunk_id, epoch, length, told)
+        self.store.seal(chunk_id, epoch, length, told)
 
     def delete(self, chunk_id: ChunkId, epoch: int) -> None:
         self._record_requested_epoch(epoch)
@@ -133,7 +133,7 @@ class NodeCrashWorkload:
             self._set(chunk_id, delete_acked=True)
             self._record_acked_epoch(epoch)
 
-        self.shell.delete(chunk_id, epoch, told)
+        self.store.delete(chunk_id, epoch, told)
 
     def fence(self, epoch: int, *chunks: ChunkId) -> None:
         before = self.requested_epoch
@@ -150,11 +150,11 @@ class NodeCrashWorkload:
                 assert state.length in now.ends
                 self._set(state.chunk, told=max(now.told, state.length))
 
-        self.shell.fence(VOLUME, epoch, chunks, told)
+        self.store.fence(VOLUME, epoch, chunks, told)
 
     def read(self, chunk_id: ChunkId) -> None:
         """Read all bytes of the chunk that are durable so far."""
-        states = self.shell.inventory.states((chunk_id,))
+        states = self.store.inventory.states((chunk_id,))
         length = states[0].length if states else 0
         if not length:
             return
@@ -169,7 +169,7 @@ class NodeCrashWorkload:
             if current.acked_seal is None and not current.seals_asked:
                 self._set(chunk_id, told=max(current.told, length))
 
-        self.shell.reads.submit_read(chunk_id, 0, length, told)
+        self.store.reads.submit_read(chunk_id, 0, length, told)
 
     def _of(self, chunk_id: ChunkId) -> ChunkExpectation:
         return self.chunks.get(chunk_id, ChunkExpectation())
@@ -238,8 +238,8 @@ class NodeSubject:
         )
 
     def recover(self, disk: WatchedDisk, facts: NodeExpectation) -> NodeExpectation:
-        shell, recovered = _recover_and_check(disk, facts)
-        shell.close()
+        store, recovered = _recover_and_check(disk, facts)
+        store.close()
         return recovered
 
     def go_on(self, disk: WatchedDisk, facts: NodeExpectation) -> NodeExpectation:
@@ -261,7 +261,7 @@ class NodeSubject:
                 or expected.told == max(expected.ends)
             )
         assert story.acked_epoch == facts.acked_epoch + 1
-        story.shell.close()
+        story.store.close()
         return story.facts()
 
 
@@ -283,7 +283,7 @@ def _start(start: str) -> tuple[DiskState, NodeExpectation]:
         disk.settle()
         story.delete(chunk_id, 1)
     disk.settle()
-    story.shell.close()
+    story.store.close()
     facts = story.facts()
     return disk.freeze(), NodeExpectation(
         tuple((chunk_id, _settled(expected)) for chunk_id, expected in facts.chunks)
@@ -300,36 +300,36 @@ def _settled(expected: ChunkExpectation) -> ChunkExpectation:
 def _recover_and_check(disk: WatchedDisk, facts: NodeExpectation) -> tuple[FragmentStore, NodeExpectation]:
     chunks = dict(facts.chunks)
     events = list[tuple[str, str]]()
-    shell = FragmentStore(disk, DISK, CLUSTER, lambda code, text: events.append((code, text)))
-    shell.recover()
-    early = shell._early_events or []
-    states, is_complete = shell.inventory.page(None, 100)
+    store = FragmentStore(disk, DISK, CLUSTER, lambda code, text: events.append((code, text)))
+    store.recover()
+    early = store._early_events or []
+    states, is_complete = store.inventory.page(None, 100)
     assert is_complete
-    assert not shell.suspect
+    assert not store.suspect
     for code, text in (*events, *early):
         assert code == "fragment-doubtful", text
         assert any(max(expected.ends, default=0) > expected.told for expected in chunks.values()), text
     recovered = {state.chunk: state for state in states}
-    n_free = sum(map(len, shell._slots.slots._free.values()))
+    n_free = sum(map(len, store._slots.slots._free.values()))
     assert len(disk.names("fragments")) == len(recovered) + n_free, "a slot is neither used nor free"
     assert len(recovered) == len(states)
     for chunk_id in recovered:
         assert chunk_id in chunks, f"{chunk_id} appeared from nowhere"
     after = {
-        chunk_id: _check_chunk(shell, disk, chunk_id, expected, recovered.get(chunk_id))
+        chunk_id: _check_chunk(store, disk, chunk_id, expected, recovered.get(chunk_id))
         for chunk_id, expected in chunks.items()
     }
-    epoch = shell.highest_epoch(VOLUME)
+    epoch = store.highest_epoch(VOLUME)
     assert facts.acked_epoch <= epoch <= facts.requested_epoch, f"epoch {epoch}"
     assert all(epoch >= chunk_id.epoch for chunk_id in recovered)
     refused = list[object]()
-    shell.append(chunk(99, epoch - 1), epoch - 1, 0, memoryview(b""), 0, SPEC, refused.append)
+    store.append(chunk(99, epoch - 1), epoch - 1, 0, memoryview(b""), 0, SPEC, refused.append)
     assert isinstance(refused[0], StaleEpoch)
-    return shell, NodeExpectation(tuple(sorted(after.items())), epoch, epoch)
+    return store, NodeExpectation(tuple(sorted(after.items())), epoch, epoch)
 
 
 def _check_chunk(
-    shell: FragmentStore,
+    store: FragmentStore,
     disk: WatchedDisk,
     chunk_id: ChunkId,
     expected: ChunkExpectation,
@@ -339,7 +339,7 @@ def _check_chunk(
     if expected.delete_acked:
         assert state is None, f"{chunk_id} was deleted"
         late = list[object]()
-        shell.append(chunk_id, chunk_id.epoch, 0, memoryview(b"late"), crc32c(b"late"), SPEC, late.append)
+        store.append(chunk_id, chunk_id.epoch, 0, memoryview(b"late"), crc32c(b"late"), SPEC, late.append)
         assert late, f"{chunk_id} is created again"
         assert isinstance(late[0], (FragmentSealed, StaleEpoch))
         return expected
@@ -356,7 +356,7 @@ def _check_chunk(
         assert state.length >= expected.told, f"{chunk_id} has {state.length} bytes of {expected.told}"
     if state.length:
         data = list[memoryview | BlockStoreError]()
-        shell.reads.submit_read(chunk_id, 0, state.length, data.append)
+        store.reads.submit_read(chunk_id, 0, state.length, data.append)
         disk.settle()
         assert not isinstance(data[0], BlockStoreError), data[0]
         assert data[0] == stream(chunk_id)[: state.length], f"{chunk_id} has other bytes"

@@ -47,12 +47,12 @@ def bucket(store):
 
 
 @pytest.fixture
-def ask(port, key):
+def send_signed(port, key):
     """A function that signs a request and sends it unmodified."""
 
-    def ask(method, target, body=b"", headers=None, payload=None):
+    def send_signed(method, target, body=b"", headers=None, payload=None):
         return harness.send(
             port, method, target, body, harness.signed(port, key, method, target, body, headers, payload)
         )
 
-    return ask
+    return send_signed

@@ -508,9 +508,9 @@ class ClusterFaultInjector:
 
     def _file_in_use(self, sim_node: SimNode) -> tuple[SimDisk, str] | None:
         """Choose an unsealed fragment, or any corruptible file if there is none."""
-        shells = sim_node.node.disks.values() if sim_node.node is not None else ()
+        stores = sim_node.node.disks.values() if sim_node.node is not None else ()
         slots = [
-            fragment.slot for shell in shells for fragment in shell._fragments.values() if not fragment.sealed
+            fragment.slot for store in stores for fragment in store._fragments.values() if not fragment.sealed
         ]
         if not slots:
             return self._rotten_file(sim_node)

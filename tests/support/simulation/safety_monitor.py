@@ -91,7 +91,7 @@ class SafetyMonitor:
         now = self.cluster.world.clock.now()
         numbers = frozenset(one.number for one, _ in running)
         fragments = {
-            disk: shell.inventory.by_chunk for _, node in running for disk, shell in node.disks.items()
+            disk: store.inventory.by_chunk for _, node in running for disk, store in node.disks.items()
         }
         for one, node in running:
             for former in [disk for disk, (number, _) in self._last_had.items() if number == one.number]:
@@ -103,16 +103,16 @@ class SafetyMonitor:
         failing = {
             disk
             for _, node in running
-            for disk, shell in node.disks.items()
-            if shell.suspect
-            or shell.inventory.unreadable
-            or shell.inventory.is_copy
+            for disk, store in node.disks.items()
+            if store.suspect
+            or store.inventory.unreadable
+            or store.inventory.is_copy
             or any(map(_is_bad, fragments[disk].values()))
         }
         # Damage that was found and removed since the last observation still shows in the disk's heartbeats.
         failing |= {disk for disk in fragments if any(node.control.n_damaged(disk) for _, node in running)}
         self._restored_disks = {
-            disk for _, node in running for disk, shell in node.disks.items() if shell.inventory.is_copy
+            disk for _, node in running for disk, store in node.disks.items() if store.inventory.is_copy
         }
         there, sound, ever = dict[ChunkId, Chunk](), dict[ChunkId, Chunk](), dict[ChunkId, Chunk]()
         missing = dict[tuple[DiskId, ChunkId], float]()
@@ -154,7 +154,7 @@ class SafetyMonitor:
             (
                 [(one.number, one.machine.life) for one, _ in running],
                 [disk.disk for disk in running[0][1].control.views.disks()],
-                sorted(disk for _, node in running for disk, shell in node.disks.items() if shell.suspect),
+                sorted(disk for _, node in running for disk, store in node.disks.items() if store.suspect),
                 self.cluster.world.bus.n_lost + self.cluster.world.bus.n_cut,
                 self.n_resets,
             ),

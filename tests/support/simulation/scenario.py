@@ -58,7 +58,7 @@ class SimScenario:
 
     def n_fragments(self, number: int) -> int:
         node = self.cluster.node(number).node
-        return 0 if node is None else sum(len(shell._fragments) for shell in node.disks.values())
+        return 0 if node is None else sum(len(store._fragments) for store in node.disks.values())
 
 
 def run(

@@ -33,7 +33,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Generator[LocalCluster]
         "asyncio cluster",
     ]
 )
-def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
+def store_variant(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
     """Every API variant, both embedded and on a cluster. Modules may override this with fewer."""
     variant, deployment = request.param.split()
     if deployment == "embedded":
@@ -45,7 +45,7 @@ def way(request: pytest.FixtureRequest, tmp_path: Path) -> StoreVariant:
 @pytest.fixture(autouse=True)
 def small_parts(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Use tiny pages for the async variants, and the default sizes for the blocking one."""
-    if "way" in request.fixturenames and request.getfixturevalue("way").api != "blocking":
+    if "store_variant" in request.fixturenames and request.getfixturevalue("store_variant").api != "blocking":
         use_small_pages(monkeypatch)
 
 
@@ -65,10 +65,10 @@ async def bucket(store: aio.Store) -> aio.Bucket:
 
 
 @pytest.fixture
-async def store(way: StoreVariant) -> AsyncGenerator[aio.Store]:
-    async with way.open() as opened:
+async def store(store_variant: StoreVariant) -> AsyncGenerator[aio.Store]:
+    async with store_variant.open() as opened:
         yield opened
-        if "credentials" in way.arguments:
+        if "credentials" in store_variant.arguments:
             await _delete_all(opened)
 
 

@@ -24,7 +24,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import BlockStoreError, Busy, ConnectionLost, PermissionDenied, QuorumLost
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
-from blockstore.node import repair as repair_shell
+from blockstore.node import repair as node_repair
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.repair import FragmentRepairer
 from blockstore.node.server import FragmentServer
@@ -42,9 +42,9 @@ class RepairCluster(FragmentCluster):
     """Nodes that repair as well."""
 
     def _serve(self, number: int, server: FragmentServer) -> None:
-        self.shells: dict[int, FragmentStore] = getattr(self, "shells", {})
+        self.stores: dict[int, FragmentStore] = getattr(self, "stores", {})
         self.repairers: dict[int, FragmentRepairer] = getattr(self, "repairers", {})
-        self.shells[number] = server.disks[DiskId(number)]
+        self.stores[number] = server.disks[DiskId(number)]
         caller = TrioCaller(self.network.as_peer(NODE, f"node-{number}"), self.clock)
         repairer = self.repairers[number] = FragmentRepairer(
             server.disks, caller, lambda disk: self.nodes.address_of_disk(disk), BackgroundThrottle()
@@ -64,7 +64,7 @@ class RepairCluster(FragmentCluster):
         (chunk,) = {extent.chunk for extent in extents}
         length = max(extent.offset + extent.unit for extent in extents)
         for disk in self.placements[chunk].disks:
-            await self._seal(self.shells[disk], chunk, length)
+            await self._seal(self.stores[disk], chunk, length)
         return extents, chunk, length
 
     async def _seal(self, store: FragmentStore, chunk: ChunkId, length: int) -> None:
@@ -138,7 +138,7 @@ async def test_repair_combines_intact_parts_of_damaged_sources(
                 cluster.disks[disk].flip(f"fragments/{name}", DATA_START + index * 32 * KiB + 17)
         sources = (0, *disks[1:])
         assert isinstance(await cluster.repair(cluster.request(chunk, length, 0, 8, sources)), Ok)
-        assert cluster.shells[8].stats().n_damaged == 0
+        assert cluster.stores[8].stats().n_damaged == 0
         cluster.cut_off = set(disks[:m])
         assert await cluster.read(extents, len(VALUE)) == VALUE
 
@@ -162,7 +162,7 @@ async def test_repair_uses_damaged_sources_if_one_is_offline(
 async def test_repair_resumes_when_sources_return(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(repair_shell, "READ_BYTES", 16 * KiB)
+    monkeypatch.setattr(node_repair, "READ_BYTES", 16 * KiB)
     async with repair_cluster(8, 4, 2) as cluster:
         _, chunk, length = await cluster.write_sealed()
         disks = cluster.placements[chunk].disks
@@ -175,7 +175,7 @@ async def test_repair_resumes_when_sources_return(
         async with trio.open_nursery() as nursery:
             nursery.start_soon(cut_off_soon)
             assert isinstance(await cluster.repair(message), QuorumLost | ConnectionLost)
-        assert cluster.shells[7].inventory.states((chunk,)) == ()
+        assert cluster.stores[7].inventory.states((chunk,)) == ()
         done = cluster.repairers[7].written_bytes
         assert 0 < done < length
         cluster.cut_off = set()
@@ -228,15 +228,13 @@ async def test_inconsistent_fragment_is_detected_and_rebuilt(
 
         assert await differing() == ()
         assert cluster.repairers[8].read_bytes == 0, "that is no repair"
-        store, spec = cluster.shells[disks[1]], FragmentSpec(1, k, m, 4 * MiB)
-        fragment = await repair_shell._await_callback(
+        store, spec = cluster.stores[disks[1]], FragmentSpec(1, k, m, 4 * MiB)
+        fragment = await node_repair._await_callback(
             partial(store.begin_rebuild, chunk, 1, spec, length, force=True)
         )
         assert fragment is not None
-        await repair_shell._await_callback(
-            partial(store.rebuilds.append, fragment, memoryview(bytes(length)))
-        )
-        await repair_shell._await_callback(partial(store.end_rebuild, fragment, 1, length))
+        await node_repair._await_callback(partial(store.rebuilds.append, fragment, memoryview(bytes(length))))
+        await node_repair._await_callback(partial(store.end_rebuild, fragment, 1, length))
         assert await differing() == (1,)
         message = cluster.request(
             chunk, length, 1, disks[1], [0 if disk == disks[1] else disk for disk in disks]

@@ -27,7 +27,7 @@ from tests.unit.consensus.raft_group import A, B, C, D, E, entries
 NOW = 100.0
 
 
-class Bench:
+class ElectionHarness:
     """Node A of five in term 3, with entries of terms 1 and 2 and no recent leader contact."""
 
     def __init__(self, vote: NodeId = NO_NODE, doubt: int = 0) -> None:
@@ -54,11 +54,11 @@ class Bench:
 
 
 def test_pre_vote_majority_starts_election_and_vote_majority_wins() -> None:
-    bench = Bench()
-    voting = bench.voting
+    harness = ElectionHarness()
+    voting = harness.voting
     assert not voting.start_pre_vote(NOW)
-    assert {to for to, _ in bench.at_once} == {B, C, D, E}
-    assert {message for _, message in bench.at_once} == {PreVote(4, 2, 2)}
+    assert {to for to, _ in harness.at_once} == {B, C, D, E}
+    assert {message for _, message in harness.at_once} == {PreVote(4, 2, 2)}
     assert (voting.term, voting.role) == (3, RaftRole.PRE_CANDIDATE)
     for answer in (PreVoteResponse(4, True), PreVoteResponse(4, True), PreVoteResponse(3, False)):
         assert not voting.on_pre_vote_response(B, answer, NOW)
@@ -66,7 +66,7 @@ def test_pre_vote_majority_starts_election_and_vote_majority_wins() -> None:
     assert voting.role is RaftRole.PRE_CANDIDATE
     assert not voting.on_pre_vote_response(C, PreVoteResponse(4, True), NOW)
     assert (voting.term, voting.vote, voting.role) == (4, A, RaftRole.CANDIDATE)
-    assert {message for _, message in bench.sent} == {RequestVote(4, 2, 2)}
+    assert {message for _, message in harness.sent} == {RequestVote(4, 2, 2)}
     for sender, vote in (
         (B, VoteResponse(4, True)),
         (B, VoteResponse(4, True)),
@@ -81,7 +81,7 @@ def test_pre_vote_majority_starts_election_and_vote_majority_wins() -> None:
 
 
 def test_unsolicited_vote_responses_are_ignored() -> None:
-    voting = Bench().voting
+    voting = ElectionHarness().voting
     for sender in (B, C, D):
         assert not voting.on_pre_vote_response(sender, PreVoteResponse(4, True), NOW)
         assert not voting.on_vote_response(sender, VoteResponse(3, True), NOW)
@@ -90,7 +90,7 @@ def test_unsolicited_vote_responses_are_ignored() -> None:
 
 @pytest.mark.parametrize("is_pre_vote", [True, False])
 def test_later_term_in_response_makes_candidate_a_follower(is_pre_vote: bool) -> None:
-    voting = Bench(vote=A).voting
+    voting = ElectionHarness(vote=A).voting
     voting.campaign(NOW)
     if is_pre_vote:
         assert not voting.on_pre_vote_response(B, PreVoteResponse(9, False), NOW)
@@ -100,7 +100,7 @@ def test_later_term_in_response_makes_candidate_a_follower(is_pre_vote: bool) ->
 
 
 def test_each_attempt_resets_election_timer() -> None:
-    voting = Bench().voting
+    voting = ElectionHarness().voting
     voting.on_leader_message(3, B, NOW - 1)
     for begin in (voting.start_pre_vote, voting.campaign):
         voting.election_at = 0.0
@@ -110,31 +110,31 @@ def test_each_attempt_resets_election_timer() -> None:
 
 
 def test_vote_is_granted_once_per_term_and_never_for_old_terms() -> None:
-    bench = Bench()
-    assert bench.asked(RequestVote(2, 9, 9)) is False
-    assert bench.voting.vote == NO_NODE
-    bench.voting.election_at = 0.0
-    assert bench.asked(RequestVote(3, 2, 2)) is True
-    assert bench.voting.election_at >= NOW + ELECTION_SECONDS_MIN, "it lets the one it chose begin"
-    assert bench.asked(RequestVote(3, 9, 9), C) is False
-    assert bench.asked(RequestVote(3, 2, 2), B) is True
-    assert bench.asked(RequestVote(4, 2, 2), C) is True
-    assert (bench.voting.term, bench.voting.vote) == (4, C)
-    assert bench.asked(RequestVote(5, 1, 2), D) is False, "its log is shorter"
-    assert (bench.voting.term, bench.voting.vote) == (5, NO_NODE)
+    harness = ElectionHarness()
+    assert harness.asked(RequestVote(2, 9, 9)) is False
+    assert harness.voting.vote == NO_NODE
+    harness.voting.election_at = 0.0
+    assert harness.asked(RequestVote(3, 2, 2)) is True
+    assert harness.voting.election_at >= NOW + ELECTION_SECONDS_MIN, "it lets the one it chose begin"
+    assert harness.asked(RequestVote(3, 9, 9), C) is False
+    assert harness.asked(RequestVote(3, 2, 2), B) is True
+    assert harness.asked(RequestVote(4, 2, 2), C) is True
+    assert (harness.voting.term, harness.voting.vote) == (4, C)
+    assert harness.asked(RequestVote(5, 1, 2), D) is False, "its log is shorter"
+    assert (harness.voting.term, harness.voting.vote) == (5, NO_NODE)
 
 
 def test_member_with_live_leader_withholds_vote_and_rejects_old_terms() -> None:
-    bench = Bench()
-    bench.voting.on_leader_message(3, C, NOW)
-    assert bench.asked(RequestVote(3, 9, 9)) is None
-    assert bench.asked(RequestVote(4, 9, 9)) is None
-    assert bench.asked(RequestVote(3, 9, 9, handover=True)) is None
-    assert bench.asked(RequestVote(2, 9, 9)) is False
-    assert bench.voting.term == 3
-    assert bench.asked(RequestVote(4, 9, 9, handover=True)) is True
-    bench.voting.on_leader_message(4, C, NOW)
-    assert bench.asked(RequestVote(5, 9, 9), now=NOW + ELECTION_SECONDS_MIN) is True
+    harness = ElectionHarness()
+    harness.voting.on_leader_message(3, C, NOW)
+    assert harness.asked(RequestVote(3, 9, 9)) is None
+    assert harness.asked(RequestVote(4, 9, 9)) is None
+    assert harness.asked(RequestVote(3, 9, 9, handover=True)) is None
+    assert harness.asked(RequestVote(2, 9, 9)) is False
+    assert harness.voting.term == 3
+    assert harness.asked(RequestVote(4, 9, 9, handover=True)) is True
+    harness.voting.on_leader_message(4, C, NOW)
+    assert harness.asked(RequestVote(5, 9, 9), now=NOW + ELECTION_SECONDS_MIN) is True
 
 
 @pytest.mark.parametrize(
@@ -146,18 +146,18 @@ def test_member_with_live_leader_withholds_vote_and_rejects_old_terms() -> None:
     ],
 )  # fmt: skip
 def test_a_pre_vote_is_answered_and_changes_nothing(asked: PreVote, answer: PreVoteResponse) -> None:
-    bench = Bench()
-    before = bench.voting.hard_state, bench.voting.election_at
-    bench.voting.on_pre_vote(B, asked, NOW)
-    assert (bench.at_once, bench.sent) == ([(B, answer)], [])
-    assert (bench.voting.hard_state, bench.voting.election_at) == before
-    bench.voting.on_leader_message(3, C, NOW)
-    bench.voting.on_pre_vote(B, asked, NOW)
-    assert bench.at_once[-1] == (B, PreVoteResponse(3, False))
+    harness = ElectionHarness()
+    before = harness.voting.hard_state, harness.voting.election_at
+    harness.voting.on_pre_vote(B, asked, NOW)
+    assert (harness.at_once, harness.sent) == ([(B, answer)], [])
+    assert (harness.voting.hard_state, harness.voting.election_at) == before
+    harness.voting.on_leader_message(3, C, NOW)
+    harness.voting.on_pre_vote(B, asked, NOW)
+    assert harness.at_once[-1] == (B, PreVoteResponse(3, False))
 
 
 def test_vote_is_kept_within_a_term_and_cleared_after_it() -> None:
-    voting = Bench(vote=B).voting
+    voting = ElectionHarness(vote=B).voting
     voting.follow(3, C, NOW)
     assert (voting.vote, voting.leader) == (B, C)
     voting.follow(4, C, NOW)
@@ -171,7 +171,7 @@ def win(voting: RaftElection, now: float, *, handover: bool = False) -> None:
 
 
 def test_only_an_ordinary_election_proves_that_earlier_leases_ended() -> None:
-    voting = Bench().voting
+    voting = ElectionHarness().voting
     win(voting, NOW)
     assert voting.earlier_leases_ended_by == NOW
     voting.follow(voting.term + 1, NO_NODE, NOW)
@@ -193,11 +193,11 @@ def test_restarted_sole_voter_may_be_within_its_own_earlier_lease() -> None:
 
 
 def test_resigned_leader_votes_only_for_a_successor_until_its_lease_has_run_out() -> None:
-    bench = Bench()
-    win(bench.voting, NOW)
-    bench.voting.follow(4, NO_NODE, NOW)
-    assert bench.asked(RequestVote(5, 9, 9), now=NOW + 0.99 * ELECTION_SECONDS_MIN) is None
-    assert bench.asked(RequestVote(5, 9, 9, True), now=NOW) is True
+    harness = ElectionHarness()
+    win(harness.voting, NOW)
+    harness.voting.follow(4, NO_NODE, NOW)
+    assert harness.asked(RequestVote(5, 9, 9), now=NOW + 0.99 * ELECTION_SECONDS_MIN) is None
+    assert harness.asked(RequestVote(5, 9, 9, True), now=NOW) is True
 
 
 @pytest.mark.parametrize("n_voters", [3, 5, 50])

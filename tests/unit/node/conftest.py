@@ -8,7 +8,7 @@ from tests.unit.node.disks import DiskHarness
 
 
 @pytest.fixture
-def bench() -> DiskHarness:
-    bench = DiskHarness()
-    bench.disk.settle()
-    return bench
+def harness() -> DiskHarness:
+    harness = DiskHarness()
+    harness.disk.settle()
+    return harness

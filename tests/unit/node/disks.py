@@ -39,17 +39,17 @@ class DiskHarness:
         self.open()
 
     def open(self) -> None:
-        self.shell = FragmentStore(
+        self.store = FragmentStore(
             self.disk, DISK, CLUSTER, lambda code, text: self.events.append((code, text))
         )
-        self.shell.recover()
-        self.shell.start()
-        self.shell.create_spares()
+        self.store.recover()
+        self.store.start()
+        self.store.create_spares()
 
     def restart(self) -> None:
         """Shut down cleanly and reopen."""
         self.disk.settle()
-        self.shell.close()
+        self.store.close()
         self.open()
         self.disk.settle()
 
@@ -79,7 +79,7 @@ class DiskHarness:
         crc: int | None = None,
         take: Callable[[object], None] | None = None,
     ) -> None:
-        self.shell.append(
+        self.store.append(
             where,
             where.epoch if epoch is None else epoch,
             offset,
@@ -108,13 +108,13 @@ class DiskHarness:
 
     def sealed(self, where: ChunkId, length: int, epoch: int | None = None) -> object:
         tag = object()
-        self.shell.seal(where, where.epoch if epoch is None else epoch, length, self.value_callback(tag))
+        self.store.seal(where, where.epoch if epoch is None else epoch, length, self.value_callback(tag))
         self.disk.settle()
         return self.outcomes.pop(tag)
 
     def deleted(self, where: ChunkId, epoch: int | None = None) -> object:
         tag = object()
-        self.shell.delete(where, where.epoch if epoch is None else epoch, self.value_callback(tag))
+        self.store.delete(where, where.epoch if epoch is None else epoch, self.value_callback(tag))
         self.disk.settle()
         return self.outcomes.pop(tag)
 
@@ -122,7 +122,7 @@ class DiskHarness:
         self, epoch: int, *chunks: ChunkId, volume: VolumeId = VOLUME
     ) -> tuple[FragmentState, ...] | BlockStoreError:
         results = list[tuple[FragmentState, ...] | BlockStoreError]()
-        self.shell.fence(volume, epoch, chunks, results.append)
+        self.store.fence(volume, epoch, chunks, results.append)
         self.disk.settle()
         (outcome,) = results
         if isinstance(outcome, tuple):
@@ -132,11 +132,11 @@ class DiskHarness:
     def read(self, where: ChunkId, offset: int, length: int) -> bytes | BlockStoreError:
         results = list[memoryview | BlockStoreError]()
         try:
-            data = self.shell.reads.read_now(where, offset, length)
+            data = self.store.reads.read_now(where, offset, length)
         except BlockStoreError as error:
             return error
         if data is None:
-            self.shell.reads.submit_read(where, offset, length, results.append)
+            self.store.reads.submit_read(where, offset, length, results.append)
             self.disk.settle()
         else:
             results.append(data)
@@ -144,17 +144,17 @@ class DiskHarness:
         return outcome if isinstance(outcome, BlockStoreError) else bytes(outcome)
 
     def state(self, where: ChunkId) -> FragmentState | None:
-        states = self.shell.inventory.states((where,))
+        states = self.store.inventory.states((where,))
         return states[0] if states else None
 
 
-def file_of(bench: DiskHarness, chunk_id: ChunkId) -> str:
+def file_of(harness: DiskHarness, chunk_id: ChunkId) -> str:
     """Return the slot file that holds the chunk."""
     number = chunk_id.number.to_bytes(8, "little")
     names = [
         name
-        for name in bench.disk.names("fragments")
-        if bench.disk.peek(f"fragments/{name}", 64, 8) == number
+        for name in harness.disk.names("fragments")
+        if harness.disk.peek(f"fragments/{name}", 64, 8) == number
     ]
     (name,) = names
     return f"fragments/{name}"

@@ -19,10 +19,10 @@ VALUE = bytes_for(1, 5_000)
 
 
 async def dropped(
-    bench: DiskHarness, monkeypatch: pytest.MonkeyPatch, *, is_short: bool = True, n_looks: int = 40
+    harness: DiskHarness, monkeypatch: pytest.MonkeyPatch, *, is_short: bool = True, n_looks: int = 40
 ) -> list[ChunkId]:
     """The chunks whose pages were dropped here."""
-    files = {file_name(fragment.slot): chunk for chunk, fragment in bench.shell.inventory.by_chunk.items()}
+    files = {file_name(fragment.slot): chunk for chunk, fragment in harness.store.inventory.by_chunk.items()}
     evicted: list[ChunkId] = []
     looks: list[None] = []
     looked = trio.Event()
@@ -42,7 +42,7 @@ async def dropped(
     monkeypatch.setattr(cache_eviction, "FRAGMENTS_PER_STEP", 4)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(
-            evict_cold_fragments, {DISK: bench.shell}, {DISK: bench.disk}, OWNED.__eq__, is_memory_short
+            evict_cold_fragments, {DISK: harness.store}, {DISK: harness.disk}, OWNED.__eq__, is_memory_short
         )
         await looked.wait()
         nursery.cancel_scope.cancel()
@@ -50,13 +50,13 @@ async def dropped(
     return evicted
 
 
-def write(bench: DiskHarness, volume: VolumeId, n_chunks: int, spec: FragmentSpec) -> None:
+def write(harness: DiskHarness, volume: VolumeId, n_chunks: int, spec: FragmentSpec) -> None:
     """Sealed fragments of a volume."""
     for number in range(1, n_chunks + 1):
         chunk = ChunkId(volume, 1, number)
-        bench.append(chunk, chunk, 0, VALUE, spec=spec)
-        bench.disk.settle()
-        bench.sealed(chunk, len(VALUE))
+        harness.append(chunk, chunk, 0, VALUE, spec=spec)
+        harness.disk.settle()
+        harness.sealed(chunk, len(VALUE))
 
 
 COPY = FragmentSpec(shard_index=1, k=1, m=2, capacity=65_536)
@@ -65,19 +65,19 @@ PARITY = FragmentSpec(shard_index=4, k=4, m=2, capacity=65_536)
 
 
 async def test_only_unread_copies_of_remote_volumes_are_evicted(
-    bench: DiskHarness, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+    harness: DiskHarness, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    write(bench, OWNED, NEWEST_CHUNKS_CACHED + 2, COPY)
-    write(bench, ELSEWHERE, NEWEST_CHUNKS_CACHED + 3, COPY)
-    assert bench.read(ChunkId(ELSEWHERE, 1, 2), 0, 10) == VALUE[:10]
-    assert await dropped(bench, monkeypatch, is_short=False) == []
-    assert await dropped(bench, monkeypatch) == [ChunkId(ELSEWHERE, 1, 1), ChunkId(ELSEWHERE, 1, 3)]
-    assert await dropped(bench, monkeypatch) == []
+    write(harness, OWNED, NEWEST_CHUNKS_CACHED + 2, COPY)
+    write(harness, ELSEWHERE, NEWEST_CHUNKS_CACHED + 3, COPY)
+    assert harness.read(ChunkId(ELSEWHERE, 1, 2), 0, 10) == VALUE[:10]
+    assert await dropped(harness, monkeypatch, is_short=False) == []
+    assert await dropped(harness, monkeypatch) == [ChunkId(ELSEWHERE, 1, 1), ChunkId(ELSEWHERE, 1, 3)]
+    assert await dropped(harness, monkeypatch) == []
 
 
 async def test_parity_is_evicted_regardless_of_owner(
-    bench: DiskHarness, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
+    harness: DiskHarness, monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock
 ) -> None:
-    write(bench, CODED, NEWEST_CHUNKS_CACHED + 1, PARITY)
-    write(bench, ELSEWHERE, NEWEST_CHUNKS_CACHED + 1, DATA)
-    assert await dropped(bench, monkeypatch) == [ChunkId(CODED, 1, 1)]
+    write(harness, CODED, NEWEST_CHUNKS_CACHED + 1, PARITY)
+    write(harness, ELSEWHERE, NEWEST_CHUNKS_CACHED + 1, DATA)
+    assert await dropped(harness, monkeypatch) == [ChunkId(CODED, 1, 1)]

@@ -43,15 +43,15 @@ def test_each_stat_has_its_own_metric() -> None:
     }  # fmt: skip
 
 
-def test_metrics_count_appends_and_queue_drains(bench: DiskHarness) -> None:
+def test_metrics_count_appends_and_queue_drains(harness: DiskHarness) -> None:
     data = bytes_for(1, 5_000)
-    bench.append("a", chunk(1), 0, data)
-    bench.append("b", chunk(1), 5_000, data)
-    bench.append("refused", chunk(1), 1, data)
-    bench.append("wrong", chunk(2), 0, data, crc=1)
-    assert bench.shell.load.n_queued
-    bench.disk.settle()
-    values = {metric.name: metric.value for metric in bench.shell.metrics()}
+    harness.append("a", chunk(1), 0, data)
+    harness.append("b", chunk(1), 5_000, data)
+    harness.append("refused", chunk(1), 1, data)
+    harness.append("wrong", chunk(2), 0, data, crc=1)
+    assert harness.store.load.n_queued
+    harness.disk.settle()
+    values = {metric.name: metric.value for metric in harness.store.metrics()}
     assert (values["disk_appends_total"], values["disk_appended_bytes_total"]) == (2, 10_000)
     assert (values["disk_queued_appends"], values["disk_queued_bytes"]) == (0, 0)
     assert values["disk_fragments"] == 1
@@ -73,14 +73,14 @@ def test_a_disk_is_formatted_once_and_known_by_its_superblock() -> None:
         format_disk(disk, DISK, CLUSTER)
 
 
-def test_disk_with_fences_and_no_slots_was_wiped(bench: DiskHarness) -> None:
-    assert not is_emptied(bench.disk, DISK)
-    bench.append("a", chunk(1), 0, b"data", spec=SPEC)
-    bench.disk.settle()
-    bench.fenced(7)
-    bench.disk.settle()
-    bench.shell.close()
-    assert not is_emptied(bench.disk, DISK)
-    for name in bench.disk.names("fragments"):
-        bench.disk.remove(f"fragments/{name}")
-    assert is_emptied(bench.disk, DISK)
+def test_disk_with_fences_and_no_slots_was_wiped(harness: DiskHarness) -> None:
+    assert not is_emptied(harness.disk, DISK)
+    harness.append("a", chunk(1), 0, b"data", spec=SPEC)
+    harness.disk.settle()
+    harness.fenced(7)
+    harness.disk.settle()
+    harness.store.close()
+    assert not is_emptied(harness.disk, DISK)
+    for name in harness.disk.names("fragments"):
+        harness.disk.remove(f"fragments/{name}")
+    assert is_emptied(harness.disk, DISK)

@@ -19,22 +19,22 @@ VALUE = bytes_for(1, 90_000)
 
 
 @pytest.fixture(params=["open", "sealed", "restarted"])
-def filled(request: pytest.FixtureRequest, bench: DiskHarness) -> DiskHarness:
-    bench.appended(chunk(), 0, VALUE[:100])
-    bench.appended(chunk(), 100, VALUE[100:])
+def filled(request: pytest.FixtureRequest, harness: DiskHarness) -> DiskHarness:
+    harness.appended(chunk(), 0, VALUE[:100])
+    harness.appended(chunk(), 100, VALUE[100:])
     if request.param != "open":
-        bench.sealed(chunk(), len(VALUE))
+        harness.sealed(chunk(), len(VALUE))
     if request.param == "restarted":
-        bench.restart()
-    return bench
+        harness.restart()
+    return harness
 
 
-def read(bench: DiskHarness, mode: str, offset: int, length: int) -> bytes | BlockStoreError:
-    reads, results = bench.shell.reads, list[object]()
+def read(harness: DiskHarness, mode: str, offset: int, length: int) -> bytes | BlockStoreError:
+    reads, results = harness.store.reads, list[object]()
     if mode == "now":
-        return bench.read(chunk(), offset, length)
+        return harness.read(chunk(), offset, length)
     reads.submit_read(chunk(), offset, length, results.append)
-    bench.disk.settle()
+    harness.disk.settle()
     assert reads.n_queued == 0
     [outcome] = results
     return outcome if isinstance(outcome, BlockStoreError) else bytes(outcome)  # type: ignore[call-overload]
@@ -65,13 +65,13 @@ def test_flipped_bit_is_reported_once(filled: DiskHarness, mode: str) -> None:
     for _ in range(2):
         assert isinstance(read(filled, mode, 49_000, 2_000), Corrupt)
     assert [code for code, _ in filled.events] == ["fragment-damaged"]
-    assert filled.shell.stats().n_damaged == 1
+    assert filled.store.stats().n_damaged == 1
     assert read(filled, mode, 0, 100) == VALUE[:100]
     assert read(filled, mode, 80_000, 100) == VALUE[80_000:80_100]
 
 
 def test_read_with_known_checksum_never_waits(filled: DiskHarness) -> None:
-    reads = filled.shell.reads
+    reads = filled.store.reads
     crc = crc32c(VALUE[10:500])
     results = reads.read_matching_now(chunk(), 10, 490, crc)
     assert results is not None
@@ -87,7 +87,7 @@ def test_read_with_known_checksum_never_waits(filled: DiskHarness) -> None:
 
 
 def test_any_read_clears_the_unread_flag(filled: DiskHarness) -> None:
-    reads, fragment = filled.shell.reads, filled.shell.inventory.by_chunk[chunk()]
+    reads, fragment = filled.store.reads, filled.store.inventory.by_chunk[chunk()]
     for ask in (
         lambda: filled.read(chunk(), 0, 1),
         lambda: read(filled, "in a thread", 0, 1),
@@ -101,47 +101,47 @@ def test_any_read_clears_the_unread_flag(filled: DiskHarness) -> None:
 
 
 def test_too_many_reads_are_refused_and_the_next_is_taken(
-    bench: DiskHarness, monkeypatch: pytest.MonkeyPatch
+    harness: DiskHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(config, "DISK_QUEUED_READS_MAX", 3)
-    bench.appended(chunk(), 0, VALUE)
+    harness.appended(chunk(), 0, VALUE)
     results = list[object]()
     for _ in range(5):
-        bench.shell.reads.submit_read(chunk(), 0, 10, results.append)
+        harness.store.reads.submit_read(chunk(), 0, 10, results.append)
     assert [type(item) for item in results] == [Busy, Busy]
-    bench.disk.settle()
+    harness.disk.settle()
     assert len(results) == 5
-    assert read(bench, "in a thread", 0, 10) == VALUE[:10]
+    assert read(harness, "in a thread", 0, 10) == VALUE[:10]
 
 
 def test_locate_returns_the_slot_path(filled: DiskHarness) -> None:
     results = list[object]()
-    filled.shell.reads.locate(chunk(), results.append)
-    filled.shell.reads.locate(chunk(9), results.append)
+    filled.store.reads.locate(chunk(), results.append)
+    filled.store.reads.locate(chunk(9), results.append)
     filled.disk.settle()
     location = next(item for item in results if isinstance(item, FragmentLocation))
     assert PurePath(location.path).name == PurePath(file_of(filled, chunk())).name == f"{location.slot:08d}"
     assert any(isinstance(item, NotFound) for item in results)
 
 
-def test_check_during_seal_reports_no_damage(bench: DiskHarness) -> None:
+def test_check_during_seal_reports_no_damage(harness: DiskHarness) -> None:
     """A slow disk can return the old header and store the new one before the rest is read."""
     for n_steps in range(12):
-        bench.appended(chunk(n_steps), 0, VALUE)
+        harness.appended(chunk(n_steps), 0, VALUE)
         results = list[object]()
-        bench.shell.seal(chunk(n_steps), 1, len(VALUE), results.append)
+        harness.store.seal(chunk(n_steps), 1, len(VALUE), results.append)
         for _ in range(n_steps):
-            bench.disk.step()
-        bench.shell.reads.check_stored(chunk(n_steps), 0, len(VALUE), results.append)
-        bench.disk.settle()
+            harness.disk.step()
+        harness.store.reads.check_stored(chunk(n_steps), 0, len(VALUE), results.append)
+        harness.disk.settle()
         assert results == [None, None], n_steps
-    assert not bench.shell.stats().n_damaged
+    assert not harness.store.stats().n_damaged
 
 
 def test_check_verifies_data_and_repairs_headers(filled: DiskHarness) -> None:
     def check(start: int = 0, end: int = len(VALUE)) -> BlockStoreError | None:
         results = list[BlockStoreError | None]()
-        filled.shell.reads.check_stored(chunk(), start, end, results.append)
+        filled.store.reads.check_stored(chunk(), start, end, results.append)
         filled.disk.settle()
         return results[0]
 
@@ -158,13 +158,13 @@ def test_check_verifies_data_and_repairs_headers(filled: DiskHarness) -> None:
     assert isinstance(check(60_000), Corrupt)
 
 
-def test_index_cache_is_bounded(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_index_cache_is_bounded(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragment_reads, "INDEXES_MAX", 3)
     for number in range(8):
-        bench.appended(chunk(number), 0, b"%d" % number)
-        bench.sealed(chunk(number), 1)
-    fragments = bench.shell.inventory.by_chunk
+        harness.appended(chunk(number), 0, b"%d" % number)
+        harness.sealed(chunk(number), 1)
+    fragments = harness.store.inventory.by_chunk
     for number in (*range(8), 2, 7, 0):
-        assert bench.read(chunk(number), 0, 1) == b"%d" % number
+        assert harness.read(chunk(number), 0, 1) == b"%d" % number
         assert sum(item.index is not None for item in fragments.values()) <= 3
     assert {item.chunk.number for item in fragments.values() if item.index is not None} == {2, 7, 0}

@@ -26,31 +26,31 @@ CLOCK = cast(Any, SimpleNamespace(now=trio.current_time, wall=trio.current_time)
 
 
 @pytest.fixture
-def files(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+def files(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The files of seven fragments, which are checked two at a time."""
     monkeypatch.setattr(missing_files_driver, "FILES_PER_BATCH", 2)
     for number in range(1, 8):
-        bench.appended(chunk(number), 0, b"data")
-    return [file_of(bench, chunk(number)) for number in range(1, 8)]
+        harness.appended(chunk(number), 0, b"data")
+    return [file_of(harness, chunk(number)) for number in range(1, 8)]
 
 
-def damaged(bench: DiskHarness) -> set[int]:
-    numbers = {state.chunk.number for state in bench.shell.inventory.page(None, 9)[0] if state.damaged}
-    assert bench.shell.stats().n_damaged == len(numbers)
+def damaged(harness: DiskHarness) -> set[int]:
+    numbers = {state.chunk.number for state in harness.store.inventory.page(None, 9)[0] if state.damaged}
+    assert harness.store.stats().n_damaged == len(numbers)
     return numbers
 
 
-async def check(bench: DiskHarness, n_checks: int = 1) -> None:
-    detector = MissingFileDetector(bench.shell, bench.disk, CLOCK)
+async def check(harness: DiskHarness, n_checks: int = 1) -> None:
+    detector = MissingFileDetector(harness.store, harness.disk, CLOCK)
     for _ in range(n_checks):
         await trio.sleep(FILE_CHECK_SECONDS + 1)
         await detector.check_if_due()
         await detector.check_if_due()  # not due
 
 
-def after_lookup(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
+def after_lookup(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
     """Run `action` once, between the first lookup and the delivery of its result."""
-    look_up, actions = bench.disk.missing_files, [action]
+    look_up, actions = harness.disk.missing_files, [action]
 
     async def missing_files(names: Sequence[str]) -> list[str]:
         missing = await look_up(names)
@@ -58,55 +58,55 @@ def after_lookup(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch, action: Ca
             actions.pop()()
         return missing
 
-    monkeypatch.setattr(bench.disk, "missing_files", missing_files)
+    monkeypatch.setattr(harness.disk, "missing_files", missing_files)
 
 
 async def test_idle_scrubber_finds_all_deleted_files_within_a_minute(
-    bench: DiskHarness, files: list[str], autojump_clock: trio.testing.MockClock
+    harness: DiskHarness, files: list[str], autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench.disk.replace_file(scrub_driver.NAME, encode_round(ScrubRound(began=3_600.0)))
-    scrubber = Scrubber({DISK: bench.shell}, {DISK: bench.disk}, CLOCK, BackgroundThrottle())
+    harness.disk.replace_file(scrub_driver.NAME, encode_round(ScrubRound(began=3_600.0)))
+    scrubber = Scrubber({DISK: harness.store}, {DISK: harness.disk}, CLOCK, BackgroundThrottle())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(scrubber.run)
         await trio.sleep(61)
-        assert not damaged(bench)
+        assert not damaged(harness)
         for number in (1, 4, 7):
-            bench.disk.remove(files[number - 1])
+            harness.disk.remove(files[number - 1])
         await trio.sleep(60)
         nursery.cancel_scope.cancel()
-    assert damaged(bench) == {1, 4, 7}
-    assert {code for code, _ in bench.events} == {"fragment-damaged"}
+    assert damaged(harness) == {1, 4, 7}
+    assert {code for code, _ in harness.events} == {"fragment-damaged"}
 
 
 @pytest.mark.parametrize(("n_checks", "expected"), [(3, set()), (4, {7})])
 async def test_each_check_covers_one_batch(
-    bench: DiskHarness,
+    harness: DiskHarness,
     files: list[str],
     autojump_clock: trio.testing.MockClock,
     n_checks: int,
     expected: set[int],
 ) -> None:
-    bench.disk.remove(files[-1])
-    await check(bench, n_checks)
-    assert damaged(bench) == expected
+    harness.disk.remove(files[-1])
+    await check(harness, n_checks)
+    assert damaged(harness) == expected
 
 
 async def test_concurrently_deleted_fragment_is_not_damage(
-    bench: DiskHarness,
+    harness: DiskHarness,
     files: list[str],
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    bench.disk.remove(files[0])
-    after_lookup(bench, monkeypatch, lambda: bench.deleted(chunk(1)))
-    await check(bench)
-    assert not damaged(bench)
-    assert not bench.events
+    harness.disk.remove(files[0])
+    after_lookup(harness, monkeypatch, lambda: harness.deleted(chunk(1)))
+    await check(harness)
+    assert not damaged(harness)
+    assert not harness.events
 
 
 @pytest.mark.parametrize("is_mounted_again", [False, True])
 async def test_unmounted_disk_is_not_damage(
-    bench: DiskHarness,
+    harness: DiskHarness,
     files: list[str],
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
@@ -114,36 +114,36 @@ async def test_unmounted_disk_is_not_damage(
 ) -> None:
     names = (SUPERBLOCK_NAME, *files)
     for name in names:
-        bench.disk.remove(name)
+        harness.disk.remove(name)
     if is_mounted_again:
-        after_lookup(bench, monkeypatch, lambda: [bench.disk.replace_file(name, b"x") for name in names])
-    await check(bench)
-    assert not damaged(bench)
+        after_lookup(harness, monkeypatch, lambda: [harness.disk.replace_file(name, b"x") for name in names])
+    await check(harness)
+    assert not damaged(harness)
 
 
 @pytest.mark.parametrize("is_full", [False, True])
 async def test_deleted_files_are_closed_only_if_repair_needs_the_space(
-    bench: DiskHarness,
+    harness: DiskHarness,
     files: list[str],
     autojump_clock: trio.testing.MockClock,
     monkeypatch: pytest.MonkeyPatch,
     is_full: bool,
 ) -> None:
     for number in (1, 2):
-        assert bench.sealed(chunk(number), 4) is None
-    used_bytes = bench.shell.stats().used_bytes
-    bench.disk.remove(files[0])
+        assert harness.sealed(chunk(number), 4) is None
+    used_bytes = harness.store.stats().used_bytes
+    harness.disk.remove(files[0])
     if is_full:
-        monkeypatch.setattr(bench.disk, "free_bytes", lambda: 0)
-    await check(bench)
-    assert damaged(bench) == {1}
-    assert (bench.read(chunk(1), 0, 4) == b"data") is not is_full
-    assert (bench.shell.stats().used_bytes < used_bytes) is is_full
-    assert bench.read(chunk(2), 0, 4) == b"data"
+        monkeypatch.setattr(harness.disk, "free_bytes", lambda: 0)
+    await check(harness)
+    assert damaged(harness) == {1}
+    assert (harness.read(chunk(1), 0, 4) == b"data") is not is_full
+    assert (harness.store.stats().used_bytes < used_bytes) is is_full
+    assert harness.read(chunk(2), 0, 4) == b"data"
 
-    assert bench.deleted(chunk(1)) is None
-    assert not damaged(bench)
-    assert not bench.shell.suspect
+    assert harness.deleted(chunk(1)) is None
+    assert not damaged(harness)
+    assert not harness.store.suspect
 
 
 async def test_real_lookup_finds_deleted_open_file_and_lets_the_node_idle(tmp_path: Path) -> None:
@@ -158,12 +158,12 @@ async def test_real_lookup_finds_deleted_open_file_and_lets_the_node_idle(tmp_pa
         file.close()
 
 
-def test_append_to_a_deleted_file_is_refused(bench: DiskHarness, files: list[str]) -> None:
-    bench.disk.remove(files[0])
+def test_append_to_a_deleted_file_is_refused(harness: DiskHarness, files: list[str]) -> None:
+    harness.disk.remove(files[0])
     outcomes = []
-    bench.shell.append(
+    harness.store.append(
         chunk(1), chunk(1).epoch, 4, memoryview(b"more"), crc32c(b"more"), None, outcomes.append
     )
-    bench.disk.settle()
+    harness.disk.settle()
     assert [type(outcome) for outcome in outcomes] == [FragmentSealed]
-    assert damaged(bench) == {1}
+    assert damaged(harness) == {1}

@@ -15,12 +15,12 @@ from tests.unit.node.disks import DiskHarness, chunk
 @pytest.mark.parametrize("n_bytes", [LARGE_APPEND_BYTES, APPEND_BYTES_MAX])
 def test_large_append_fits_just_above_the_threshold(n_bytes: int) -> None:
     """Otherwise the owner would keep opening chunks there, and puts would time out instead of failing."""
-    bench, data, outcomes = DiskHarness(), bytes(n_bytes), list[object]()
-    bench.disk.settle()
-    slots = bench.shell._slots
-    bench.disk.capacity_bytes -= slots._available_bytes(False) - LARGE_STEP_BYTES - 256 * KiB
+    harness, data, outcomes = DiskHarness(), bytes(n_bytes), list[object]()
+    harness.disk.settle()
+    slots = harness.store._slots
+    harness.disk.capacity_bytes -= slots._available_bytes(False) - LARGE_STEP_BYTES - 256 * KiB
     assert not slots.is_full
     spec = FragmentSpec(0, 1, 2, CHUNK_BYTES_MAX)
-    bench.shell.append(chunk(1), 1, 0, memoryview(data), crc32c(data), spec, outcomes.append)
-    bench.disk.settle()
+    harness.store.append(chunk(1), 1, 0, memoryview(data), crc32c(data), spec, outcomes.append)
+    harness.disk.settle()
     assert outcomes == [n_bytes]

@@ -24,13 +24,13 @@ HALF = len(DATA) // 2
 class RebuildHarness:
     """Makes fragments step by step, as `FragmentRepairer` does."""
 
-    def __init__(self, bench: DiskHarness) -> None:
-        self.bench = bench
+    def __init__(self, harness: DiskHarness) -> None:
+        self.harness = harness
 
     def begin(self, where: ChunkId = A, spec: FragmentSpec = SPEC, epoch: int = 1) -> object:
         results = list[object]()
-        self.bench.shell.begin_rebuild(where, epoch, spec, len(DATA), results.append)
-        self.bench.disk.settle()
+        self.harness.store.begin_rebuild(where, epoch, spec, len(DATA), results.append)
+        self.harness.disk.settle()
         (outcome,) = results
         return outcome
 
@@ -41,15 +41,15 @@ class RebuildHarness:
 
     def append(self, fragment: Fragment, data: bytes) -> object:
         results = list[object]()
-        self.bench.shell.rebuilds.append(fragment, memoryview(data), results.append)
-        self.bench.disk.settle()
+        self.harness.store.rebuilds.append(fragment, memoryview(data), results.append)
+        self.harness.disk.settle()
         (outcome,) = results
         return outcome
 
     def end(self, fragment: Fragment, epoch: int = 1) -> object:
         results = list[object]()
-        self.bench.shell.end_rebuild(fragment, epoch, len(DATA), results.append)
-        self.bench.disk.settle()
+        self.harness.store.end_rebuild(fragment, epoch, len(DATA), results.append)
+        self.harness.disk.settle()
         (outcome,) = results
         return outcome
 
@@ -60,148 +60,148 @@ class RebuildHarness:
 
 
 @pytest.fixture
-def maker(bench: DiskHarness) -> RebuildHarness:
-    return RebuildHarness(bench)
+def maker(harness: DiskHarness) -> RebuildHarness:
+    return RebuildHarness(harness)
 
 
-def test_fragment_is_visible_only_when_sealed(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_fragment_is_visible_only_when_sealed(harness: DiskHarness, maker: RebuildHarness) -> None:
     fragment = maker.begun()
     assert maker.append(fragment, DATA) == len(DATA)
-    assert bench.state(A) is None
+    assert harness.state(A) is None
     assert maker.end(fragment) is None
-    state = bench.state(A)
+    state = harness.state(A)
     assert state is not None
     assert (state.length, state.sealed) == (len(DATA), True)
-    bench.crash(Random(1))
-    assert bench.read(A, 0, len(DATA)) == DATA
+    harness.crash(Random(1))
+    assert harness.read(A, 0, len(DATA)) == DATA
     assert maker.begin() is None, "it is whole already"
 
 
-def test_rebuild_replaces_damaged_fragment(bench: DiskHarness, maker: RebuildHarness) -> None:
-    bench.appended(A, 0, DATA)
-    bench.sealed(A, len(DATA))
-    bench.disk.flip(file_of(bench, A), DATA_START + 17)
-    assert isinstance(bench.read(A, 0, 100), Exception)
-    used = bench.shell.stats().used_bytes
+def test_rebuild_replaces_damaged_fragment(harness: DiskHarness, maker: RebuildHarness) -> None:
+    harness.appended(A, 0, DATA)
+    harness.sealed(A, len(DATA))
+    harness.disk.flip(file_of(harness, A), DATA_START + 17)
+    assert isinstance(harness.read(A, 0, 100), Exception)
+    used = harness.store.stats().used_bytes
     fragment = maker.begun()
     assert maker.append(fragment, DATA) == len(DATA)
-    assert isinstance(bench.read(A, 0, 100), Exception), "the damaged one, until then"
+    assert isinstance(harness.read(A, 0, 100), Exception), "the damaged one, until then"
     assert maker.end(fragment) is None
-    assert bench.read(A, 0, len(DATA)) == DATA
-    facts = bench.shell.stats()
+    assert harness.read(A, 0, len(DATA)) == DATA
+    facts = harness.store.stats()
     assert (facts.used_bytes, facts.n_damaged) == (used, 0)
-    bench.restart()
-    assert bench.read(A, 0, len(DATA)) == DATA
+    harness.restart()
+    assert harness.read(A, 0, len(DATA)) == DATA
 
 
-def test_rebuild_resumes(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_rebuild_resumes(harness: DiskHarness, maker: RebuildHarness) -> None:
     maker.append(maker.begun(), DATA[:HALF])
     fragment = maker.begun()
     assert fragment.length == HALF
-    bench.restart()
+    harness.restart()
     assert maker.begun().length == HALF, "also after a restart"
     maker.make()
-    assert bench.read(A, 0, len(DATA)) == DATA
+    assert harness.read(A, 0, len(DATA)) == DATA
 
 
-def test_other_shard_restarts_the_rebuild(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_other_shard_restarts_the_rebuild(harness: DiskHarness, maker: RebuildHarness) -> None:
     maker.append(maker.begun(), DATA[:HALF])
     second = maker.begun(spec=FragmentSpec(2, 1, 2, SPEC.capacity))
     assert (second.length, second.header.shard_index) == (0, 2)
-    assert bench.shell.stats().used_bytes == 0
+    assert harness.store.stats().used_bytes == 0
 
 
-def test_delete_stops_the_rebuild(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_delete_stops_the_rebuild(harness: DiskHarness, maker: RebuildHarness) -> None:
     """Its slot may have the bytes of another chunk by then."""
     fragment = maker.begun()
     assert maker.append(fragment, DATA[:HALF]) == HALF
-    bench.deleted(A)
-    while chunk_in_slot(bench, fragment.slot) is None:
-        bench.appended(chunk(10 + len(bench.shell.inventory.chunks_of(VOLUME))), 0, DATA)
+    harness.deleted(A)
+    while chunk_in_slot(harness, fragment.slot) is None:
+        harness.appended(chunk(10 + len(harness.store.inventory.chunks_of(VOLUME))), 0, DATA)
     assert isinstance(maker.append(fragment, DATA[HALF:]), Busy)
     assert isinstance(maker.end(fragment), Exception)
-    for where in bench.shell.inventory.chunks_of(VOLUME):
-        assert bench.read(where, 0, len(DATA)) == DATA
+    for where in harness.store.inventory.chunks_of(VOLUME):
+        assert harness.read(where, 0, len(DATA)) == DATA
     assert isinstance(maker.begin(), FragmentSealed), "nor does it begin again"
 
 
-def chunk_in_slot(bench: DiskHarness, slot: int) -> ChunkId | None:
+def chunk_in_slot(harness: DiskHarness, slot: int) -> ChunkId | None:
     """Return the visible chunk in the slot, if any."""
-    fragments = bench.shell._fragments
+    fragments = harness.store._fragments
     return next((where for where, fragment in fragments.items() if fragment.slot == slot), None)
 
 
-def test_delete_during_seal_removes_fragment(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_delete_during_seal_removes_fragment(harness: DiskHarness, maker: RebuildHarness) -> None:
     fragment = maker.begun()
     maker.append(fragment, DATA)
-    bench.shell.end_rebuild(fragment, 1, len(DATA), bench.value_callback("end"))
-    bench.shell.delete(A, 1, bench.value_callback("delete"))
-    bench.disk.settle()
-    assert bench.state(A) is None
-    bench.fenced(9)  # no tombstone says it any more
-    bench.restart()
-    assert bench.state(A) is None
-    assert bench.shell.stats().used_bytes == 0
+    harness.store.end_rebuild(fragment, 1, len(DATA), harness.value_callback("end"))
+    harness.store.delete(A, 1, harness.value_callback("delete"))
+    harness.disk.settle()
+    assert harness.state(A) is None
+    harness.fenced(9)  # no tombstone says it any more
+    harness.restart()
+    assert harness.state(A) is None
+    assert harness.store.stats().used_bytes == 0
 
 
-def test_moved_fragment_can_return_but_deleted_cannot(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_moved_fragment_can_return_but_deleted_cannot(harness: DiskHarness, maker: RebuildHarness) -> None:
     for where, has_moved in ((A, True), (B, False)):
         maker.make(where)
-        bench.shell.delete(where, 1, bench.value_callback(where), has_moved=has_moved)
-        bench.disk.settle()
-        assert (bench.outcomes[where], bench.state(where)) == (None, None)
+        harness.store.delete(where, 1, harness.value_callback(where), has_moved=has_moved)
+        harness.disk.settle()
+        assert (harness.outcomes[where], harness.state(where)) == (None, None)
     maker.make(A)
     assert isinstance(maker.begin(B), FragmentSealed)
-    bench.restart()
-    assert bench.read(A, 0, len(DATA)) == DATA
+    harness.restart()
+    assert harness.read(A, 0, len(DATA)) == DATA
 
 
-def test_deleted_partial_rebuild_frees_its_space(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_deleted_partial_rebuild_frees_its_space(harness: DiskHarness, maker: RebuildHarness) -> None:
     """A node that retires is removed when its disks say that they are empty."""
-    bench.appended(B, 0, DATA)
-    used = bench.shell.stats().used_bytes
+    harness.appended(B, 0, DATA)
+    used = harness.store.stats().used_bytes
     maker.append(maker.begun(), DATA[:HALF])
-    bench.deleted(A)
-    assert bench.shell.stats().used_bytes == used
+    harness.deleted(A)
+    assert harness.store.stats().used_bytes == used
 
 
-def test_late_append_does_not_disturb_rebuild(bench: DiskHarness, maker: RebuildHarness) -> None:
-    bench.appended(A, 0, DATA[:1_000])
+def test_late_append_does_not_disturb_rebuild(harness: DiskHarness, maker: RebuildHarness) -> None:
+    harness.appended(A, 0, DATA[:1_000])
     fragment = maker.begun()
     assert fragment.length == 1_000, "the one that was there, and is too short"
-    assert isinstance(bench.appended(A, 1_000, DATA[1_000:2_000]), FragmentSealed)
+    assert isinstance(harness.appended(A, 1_000, DATA[1_000:2_000]), FragmentSealed)
     assert maker.append(fragment, DATA[1_000:]) == len(DATA)
     assert maker.end(fragment) is None
-    assert bench.read(A, 0, len(DATA)) == DATA
+    assert harness.read(A, 0, len(DATA)) == DATA
 
 
-def test_stopped_fragment_can_be_completed(bench: DiskHarness, maker: RebuildHarness) -> None:
-    bench.appended(A, 0, DATA[:1_000])
-    bench.shell.stop((A,), 1, bench.value_callback("stop"))
-    assert isinstance(bench.appended(A, 1_000, DATA[1_000:2_000]), FragmentSealed)
+def test_stopped_fragment_can_be_completed(harness: DiskHarness, maker: RebuildHarness) -> None:
+    harness.appended(A, 0, DATA[:1_000])
+    harness.store.stop((A,), 1, harness.value_callback("stop"))
+    assert isinstance(harness.appended(A, 1_000, DATA[1_000:2_000]), FragmentSealed)
     maker.make()
-    assert bench.read(A, 0, len(DATA)) == DATA
+    assert harness.read(A, 0, len(DATA)) == DATA
 
 
-def test_stale_owner_cannot_finish_rebuild(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_stale_owner_cannot_finish_rebuild(harness: DiskHarness, maker: RebuildHarness) -> None:
     fragment = maker.begun()
     maker.append(fragment, DATA)
-    bench.fenced(2)
+    harness.fenced(2)
     assert isinstance(maker.end(fragment), StaleEpoch)
-    assert bench.state(A) is None
+    assert harness.state(A) is None
 
 
-def test_a_write_that_failed_is_final(bench: DiskHarness, maker: RebuildHarness) -> None:
+def test_a_write_that_failed_is_final(harness: DiskHarness, maker: RebuildHarness) -> None:
     fragment = maker.begun()
     maker.append(fragment, DATA)
-    bench.disk.inject("sync", DiskFailed("disk", "Input/output error"))
+    harness.disk.inject("sync", DiskFailed("disk", "Input/output error"))
     assert isinstance(maker.end(fragment), DiskFailed)
-    assert bench.shell.suspect
+    assert harness.store.suspect
     assert maker.begun() is not fragment
 
 
 def test_abandoned_rebuild_releases_its_slot(
-    bench: DiskHarness, maker: RebuildHarness, monkeypatch: pytest.MonkeyPatch
+    harness: DiskHarness, maker: RebuildHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rebuild, "UNFINISHED_MAX", 2)
     first, second = maker.begun(chunk(1)), maker.begun(chunk(2))
@@ -231,26 +231,26 @@ def test_power_may_fail_at_any_step_of_a_replacement() -> None:
     """The old or the new fragment survives, and no slot leaks."""
     n_steps = 0
     while True:
-        bench = DiskHarness(n_steps)
-        maker = RebuildHarness(bench)
-        bench.appended(A, 0, DATA)
-        bench.sealed(A, len(DATA))
-        bench.disk.flip(file_of(bench, A), DATA_START + 17)
-        bench.read(A, 0, 100)
+        harness = DiskHarness(n_steps)
+        maker = RebuildHarness(harness)
+        harness.appended(A, 0, DATA)
+        harness.sealed(A, len(DATA))
+        harness.disk.flip(file_of(harness, A), DATA_START + 17)
+        harness.read(A, 0, 100)
         fragment = maker.begun()
-        bench.shell.rebuilds.append(fragment, memoryview(DATA), bench.value_callback("append"))
-        bench.disk.settle()
-        bench.shell.end_rebuild(fragment, 1, len(DATA), bench.value_callback("end"))
+        harness.store.rebuilds.append(fragment, memoryview(DATA), harness.value_callback("append"))
+        harness.disk.settle()
+        harness.store.end_rebuild(fragment, 1, len(DATA), harness.value_callback("end"))
         for _ in range(n_steps):
-            bench.disk.step()
-        was_acknowledged = "end" in bench.outcomes
-        bench.crash(Random(n_steps))
-        assert len(bench.shell.inventory.chunks_of(VOLUME)) == 1
-        assert bench.shell.stats().used_bytes < SPEC.capacity, "one copy is counted"
+            harness.disk.step()
+        was_acknowledged = "end" in harness.outcomes
+        harness.crash(Random(n_steps))
+        assert len(harness.store.inventory.chunks_of(VOLUME)) == 1
+        assert harness.store.stats().used_bytes < SPEC.capacity, "one copy is counted"
         if was_acknowledged:
-            assert bench.read(A, 0, len(DATA)) == DATA
+            assert harness.read(A, 0, len(DATA)) == DATA
         maker.begin()
-        bench.restart()
+        harness.restart()
         if was_acknowledged and n_steps > 12:
             return
         n_steps += 1

@@ -20,20 +20,20 @@ PIECE = Random(1).randbytes(256 * KiB)
 @pytest.fixture
 def filled() -> DiskHarness:
     """A disk that another program filled after the node started."""
-    bench = DiskHarness()
-    bench.disk.settle()
-    bench.disk.capacity_bytes -= bench.disk.free_bytes()
-    return bench
+    harness = DiskHarness()
+    harness.disk.settle()
+    harness.disk.capacity_bytes -= harness.disk.free_bytes()
+    return harness
 
 
-def write(bench: DiskHarness, number: int, capacity: int, *, n: int = 1) -> list[object]:
+def write(harness: DiskHarness, number: int, capacity: int, *, n: int = 1) -> list[object]:
     """Append `n` pieces as vital writes."""
     outcomes = list[object]()
     for piece in range(n):
         spec = None if piece else FragmentSpec(0, 1, 2, capacity)
         data, at = memoryview(PIECE), piece * len(PIECE)
-        bench.shell.append(chunk(number), 1, at, data, crc32c(PIECE), spec, outcomes.append, vital=True)
-        bench.disk.settle()
+        harness.store.append(chunk(number), 1, at, data, crc32c(PIECE), spec, outcomes.append, vital=True)
+        harness.disk.settle()
     return outcomes
 
 
@@ -65,8 +65,8 @@ def test_slots_are_reserved_for_checkpoints(filled: DiskHarness) -> None:
 
 def test_reserve_is_refilled_when_space_returns(filled: DiskHarness) -> None:
     assert write(filled, 1, RESERVE_RUN_BYTES) == [len(PIECE)]
-    assert filled.shell._slots.reserved.n_missing == 1
+    assert filled.store._slots.reserved.n_missing == 1
     filled.disk.capacity_bytes += 100 * MiB
-    filled.shell.replenish_reserve()
+    filled.store.replenish_reserve()
     filled.disk.settle()
-    assert filled.shell._slots.reserved.n_missing == 0
+    assert filled.store._slots.reserved.n_missing == 0

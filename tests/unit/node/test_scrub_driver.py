@@ -32,8 +32,8 @@ def request_scrub(scrubber: Scrubber, *, begin: bool) -> DiskScrub:
     return responses[0].disks[0]
 
 
-async def scrub_disk(bench: DiskHarness) -> DiskScrub:
-    scrubber = Scrubber({DISK: bench.shell}, {DISK: bench.disk}, RealClock(), BackgroundThrottle())
+async def scrub_disk(harness: DiskHarness) -> DiskScrub:
+    scrubber = Scrubber({DISK: harness.store}, {DISK: harness.disk}, RealClock(), BackgroundThrottle())
     async with trio.open_nursery() as nursery:
         began = request_scrub(scrubber, begin=True).began
         nursery.start_soon(scrubber.run)
@@ -41,7 +41,7 @@ async def scrub_disk(bench: DiskHarness) -> DiskScrub:
         def advance() -> DiskScrub:
             result = request_scrub(scrubber, begin=False)
             if result.finished < began:
-                bench.disk.settle()
+                harness.disk.settle()
             return result
 
         result = await async_wait_for(advance, lambda result: result.finished >= began, poll_seconds=0.001)
@@ -51,51 +51,51 @@ async def scrub_disk(bench: DiskHarness) -> DiskScrub:
     return result
 
 
-async def test_scrub_finds_corruption_and_bad_sectors(bench: DiskHarness) -> None:
+async def test_scrub_finds_corruption_and_bad_sectors(harness: DiskHarness) -> None:
     for number in range(1, 7):
-        bench.appended(chunk(number), 0, VALUE)
+        harness.appended(chunk(number), 0, VALUE)
         if number % 2:
-            bench.sealed(chunk(number), len(VALUE))
-    assert (await scrub_disk(bench)).n_damaged == 0
-    bench.disk.flip(file_of(bench, chunk(1)), DATA_START + 40_000)
-    bench.disk.flip(file_of(bench, chunk(2)), DATA_START + 1)
-    header = file_of(bench, chunk(3))
-    intact = bench.disk.peek(header, 0, 8192)
-    bench.disk.flip(header, 40)
-    bench.disk.make_unreadable(file_of(bench, chunk(4)), DATA_START + 20_000)
-    assert (await scrub_disk(bench)).n_damaged == 3
-    damaged = {state.chunk.number for state in bench.shell.inventory.page(None, 9)[0] if state.damaged}
+            harness.sealed(chunk(number), len(VALUE))
+    assert (await scrub_disk(harness)).n_damaged == 0
+    harness.disk.flip(file_of(harness, chunk(1)), DATA_START + 40_000)
+    harness.disk.flip(file_of(harness, chunk(2)), DATA_START + 1)
+    header = file_of(harness, chunk(3))
+    intact = harness.disk.peek(header, 0, 8192)
+    harness.disk.flip(header, 40)
+    harness.disk.make_unreadable(file_of(harness, chunk(4)), DATA_START + 20_000)
+    assert (await scrub_disk(harness)).n_damaged == 3
+    damaged = {state.chunk.number for state in harness.store.inventory.page(None, 9)[0] if state.damaged}
     assert damaged == {1, 2, 4}
-    bench.disk.settle()
-    assert bench.disk.peek(header, 0, 8192) == intact, "of a header there are two copies"
+    harness.disk.settle()
+    assert harness.disk.peek(header, 0, 8192) == intact, "of a header there are two copies"
 
 
 async def test_a_long_fragment_is_read_to_its_end(
-    bench: DiskHarness, monkeypatch: pytest.MonkeyPatch
+    harness: DiskHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scrub_driver, "READ_BYTES", 16 * KiB)
-    bench.appended(chunk(1), 0, VALUE)
-    bench.disk.flip(file_of(bench, chunk(1)), DATA_START + len(VALUE) - 1)
-    assert (await scrub_disk(bench)).n_damaged == 1
+    harness.appended(chunk(1), 0, VALUE)
+    harness.disk.flip(file_of(harness, chunk(1)), DATA_START + len(VALUE) - 1)
+    assert (await scrub_disk(harness)).n_damaged == 1
 
 
-async def test_transient_read_error_is_not_damage(bench: DiskHarness) -> None:
-    bench.appended(chunk(1), 0, VALUE)
-    bench.appended(chunk(2), 0, VALUE)
-    bench.disk.inject("read", DiskFailed("sim", "EIO"), file_of(bench, chunk(1)))
-    assert (await scrub_disk(bench)).n_damaged == 0
-    assert bench.shell.suspect
+async def test_transient_read_error_is_not_damage(harness: DiskHarness) -> None:
+    harness.appended(chunk(1), 0, VALUE)
+    harness.appended(chunk(2), 0, VALUE)
+    harness.disk.inject("read", DiskFailed("sim", "EIO"), file_of(harness, chunk(1)))
+    assert (await scrub_disk(harness)).n_damaged == 0
+    assert harness.store.suspect
 
 
 @pytest.mark.parametrize("asks_first", [True, False])
-async def test_last_finish_time_survives_restart(bench: DiskHarness, asks_first: bool) -> None:
+async def test_last_finish_time_survives_restart(harness: DiskHarness, asks_first: bool) -> None:
     """This holds even if a round is requested before the saved state is loaded."""
-    bench.appended(chunk(1), 0, VALUE)
-    finished = (await scrub_disk(bench)).finished
+    harness.appended(chunk(1), 0, VALUE)
+    finished = (await scrub_disk(harness)).finished
     assert finished
     for _ in range(2):
-        bench.restart()
-        scrubber = Scrubber({DISK: bench.shell}, {DISK: bench.disk}, RealClock(), BackgroundThrottle())
+        harness.restart()
+        scrubber = Scrubber({DISK: harness.store}, {DISK: harness.disk}, RealClock(), BackgroundThrottle())
         if asks_first:
             request_scrub(scrubber, begin=True)
         async with trio.open_nursery() as nursery:

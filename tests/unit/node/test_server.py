@@ -88,15 +88,15 @@ class FragmentServerHarness:
         self.open()
 
     def open(self) -> None:
-        self.shells = {
+        self.stores = {
             number: FragmentStore(disk, number, CLUSTER, lambda code, text: None)
             for number, disk in self.disks.items()
         }
-        for store in self.shells.values():
+        for store in self.stores.values():
             store.recover()
             store.start()
             store.create_spares()
-        self.server = FragmentServer(self.shells, RealClock(), lambda: KEY)
+        self.server = FragmentServer(self.stores, RealClock(), lambda: KEY)
         self.settle()
 
     def settle(self) -> None:
@@ -300,5 +300,5 @@ def test_client_append_needs_a_matching_grant(node: FragmentServerHarness, messa
         [refused] = node.ask(message, b"", role).answers
         assert isinstance(refused, PermissionDenied)
         assert "Node 1" in str(refused)
-    assert node.shells[ONE].all_highest() == {}
+    assert node.stores[ONE].all_highest() == {}
     assert node.append(ONE, DATA) == FragmentAppended(len(DATA))

@@ -116,17 +116,17 @@ def test_unreadable_slot_is_freed_after_all_confirm(node: FragmentServerHarness)
         for at in range(0, 8192, 64):
             node.disks[ONE].flip(f"fragments/{name}", at)
     node.open()
-    n_damaged = node.shells[ONE].stats().n_damaged
+    n_damaged = node.stores[ONE].stats().n_damaged
     assert n_damaged
     assert node.ask(ConfirmDisk(ONE, VOLUME, 1)).answers == [Ok()]
-    assert node.shells[ONE].stats().n_damaged == n_damaged, "the set of volumes is unknown"
-    node.server = FragmentServer(node.shells, RealClock(), needed_volumes=lambda: (VOLUME, VolumeId(8)))
+    assert node.stores[ONE].stats().n_damaged == n_damaged, "the set of volumes is unknown"
+    node.server = FragmentServer(node.stores, RealClock(), needed_volumes=lambda: (VOLUME, VolumeId(8)))
     assert node.ask(ConfirmDisk(ONE, VOLUME, 1)).answers == [Ok()]
-    assert node.shells[ONE].stats().n_damaged == n_damaged
+    assert node.stores[ONE].stats().n_damaged == n_damaged
     assert node.ask(ConfirmDisk(ONE, VolumeId(8), 1)).answers == [Ok()]
-    assert node.shells[ONE].stats().n_damaged == 0
+    assert node.stores[ONE].stats().n_damaged == 0
     node.open()
-    assert node.shells[ONE].stats().n_damaged == 0
+    assert node.stores[ONE].stats().n_damaged == 0
     node.ask(Fence(VOLUME, 4))
     assert isinstance(node.ask(ConfirmDisk(ONE, VOLUME, 1)).answers[0], StaleEpoch)
 

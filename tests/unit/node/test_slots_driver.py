@@ -10,12 +10,12 @@ from blockstore.node.disk.reserved_slots import N_RESERVED, RESERVED_SLOT_BYTES
 from tests.unit.node.disks import DiskHarness, chunk
 
 
-def test_space_is_reserved_once_and_released(bench: DiskHarness) -> None:
-    slots = bench.shell._slots
+def test_space_is_reserved_once_and_released(harness: DiskHarness) -> None:
+    slots = harness.store._slots
     reserve = slots.reserve_bytes
     assert reserve
-    bench.disk.settle()
-    room = bench.disk.free_bytes() - (
+    harness.disk.settle()
+    room = harness.disk.free_bytes() - (
         reserve - N_RESERVED * RESERVED_SLOT_BYTES
     )  # Reserved slots are already allocated.
     assert slots.begin_growing(room - 10, vital=False)
@@ -31,20 +31,20 @@ def test_space_is_reserved_once_and_released(bench: DiskHarness) -> None:
     assert slots.begin_growing(room, vital=False)
 
 
-def test_only_vital_writes_try_a_refusing_disk(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bench.disk, "is_out_of_space", True)
-    slots = bench.shell._slots
+def test_only_vital_writes_try_a_refusing_disk(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(harness.disk, "is_out_of_space", True)
+    slots = harness.store._slots
     assert slots.is_full
     assert not slots.begin_growing(1, vital=False)
     assert slots.begin_growing(1, vital=True)
 
 
-def test_open_files_are_evicted_in_lru_order(bench: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_files_are_evicted_in_lru_order(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(slots_driver, "FILES_OPEN_MAX", 3)
     for number in range(6):
-        bench.appended(chunk(number), 0, b"x")
-    slots = bench.shell._slots
-    numbers = [fragment.slot for fragment in bench.shell.inventory.by_chunk.values()]
+        harness.appended(chunk(number), 0, b"x")
+    slots = harness.store._slots
+    numbers = [fragment.slot for fragment in harness.store.inventory.by_chunk.values()]
     for slot in (*numbers, numbers[4]):
         file = slots.file(slot)
         assert slots.file(slot) is file
@@ -56,30 +56,30 @@ def test_open_files_are_evicted_in_lru_order(bench: DiskHarness, monkeypatch: py
     assert slots.path(7).endswith("/fragments/00000007")
 
 
-def test_nothing_is_written_into_a_slot_whose_file_was_deleted(bench: DiskHarness) -> None:
-    slots = bench.shell._slots
-    bench.appended(chunk(1), 0, b"x")  # from here on some of that size are kept free
+def test_nothing_is_written_into_a_slot_whose_file_was_deleted(harness: DiskHarness) -> None:
+    slots = harness.store._slots
+    harness.appended(chunk(1), 0, b"x")  # from here on some of that size are kept free
     deleted = {header.slot for free in slots.slots._free.values() for header in free}
     assert deleted
     for slot in deleted:
         slots.file(slot)
-        bench.disk.remove(slots_driver.file_name(slot))
-    bench.appended(chunk(2), 0, b"x")
-    assert bench.shell.inventory.by_chunk[chunk(2)].slot not in deleted
+        harness.disk.remove(slots_driver.file_name(slot))
+    harness.appended(chunk(2), 0, b"x")
+    assert harness.store.inventory.by_chunk[chunk(2)].slot not in deleted
 
 
-def test_a_closed_disk_opens_nothing(bench: DiskHarness) -> None:
-    bench.appended(chunk(), 0, b"x")
-    slot = bench.shell.inventory.by_chunk[chunk()].slot
-    bench.shell.close()
+def test_a_closed_disk_opens_nothing(harness: DiskHarness) -> None:
+    harness.appended(chunk(), 0, b"x")
+    slot = harness.store.inventory.by_chunk[chunk()].slot
+    harness.store.close()
     with pytest.raises(DiskFailed):
-        bench.shell._slots.file(slot)
+        harness.store._slots.file(slot)
 
 
 def test_free_slot_of_other_size_is_reclaimed() -> None:
-    bench = DiskHarness(capacity_bytes=300 << 20)
-    slots = bench.shell._slots
-    bench.disk.settle()
+    harness = DiskHarness(capacity_bytes=300 << 20)
+    slots = harness.store._slots
+    harness.disk.settle()
     free = [header for headers in slots.slots._free.values() for header in headers]
     assert free
     slots.begin_growing(
@@ -87,6 +87,6 @@ def test_free_slot_of_other_size_is_reclaimed() -> None:
     )  # nothing is left for a new one
     results: list[object] = []
     slots.take(5 << 20, False, results.append)
-    bench.disk.settle()
+    harness.disk.settle()
     assert len(results) == 1
     assert slots.slots._free[free[0].slot_bytes] == []

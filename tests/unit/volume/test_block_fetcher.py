@@ -81,7 +81,7 @@ class OwnDisk:
         return memoryview(data)
 
 
-class Bench:
+class FetcherHarness:
     def __init__(self, own_disks: frozenset[DiskId] = frozenset()) -> None:
         store = RunStore(VOLUME)
         self.cache = BlockCache(0)
@@ -91,7 +91,7 @@ class Bench:
         world = SimpleNamespace(
             reader=self.nodes, clock=RealClock(), local=self.disk, local_disks=lambda: own_disks
         )
-        self.shell = RunBlockFetcher(cast(OwnerServices, world))
+        self.fetcher = RunBlockFetcher(cast(OwnerServices, world))
         self.held: dict[str, HeldBlocks] = {}
         self.told: list[tuple[str, BlockStoreError | None]] = []
         self.has_enough_responses = trio.Event()
@@ -107,7 +107,7 @@ class Bench:
         self.has_enough_responses = trio.Event()
         ranges = tuple(BlockRange(self.run, block, block + 1) for block in blocks)
         self.held[name] = {}
-        if self.shell.load_missing(BlocksMissing(ranges), self.held[name], on_there):
+        if self.fetcher.load_missing(BlocksMissing(ranges), self.held[name], on_there):
             on_there(None)
 
     def extents_of(self, block: int) -> object:
@@ -120,127 +120,133 @@ class Bench:
 
 
 @asynccontextmanager
-async def running() -> AsyncGenerator[Bench]:
-    bench = Bench()
+async def running() -> AsyncGenerator[FetcherHarness]:
+    harness = FetcherHarness()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bench.shell.run)
+        nursery.start_soon(harness.fetcher.run)
         with trio.fail_after(LIMIT_SECONDS):
-            yield bench
+            yield harness
         nursery.cancel_scope.cancel()
 
 
 async def test_requests_during_a_fetch_share_the_next() -> None:
-    async with running() as bench:
-        bench.prefetch("first", 0)
-        await bench.nodes.asked.wait()
-        bench.prefetch("second", 1, 2)
-        bench.prefetch("third", 2)
-        assert bench.told == [], "no callback runs immediately"
-        bench.nodes.answers.set()
-        await bench.has_enough_responses.wait()
-        assert bench.told == [("first", None), ("second", None), ("third", None)]
-        assert bench.nodes.rounds == [1, 2], "a shared block is fetched once"
-        assert [bench.has(name) for name in ("first", "second", "third")] == [[0], [1, 2], [2]]
-        assert bench.shell.n_fetched == 4
+    async with running() as harness:
+        harness.prefetch("first", 0)
+        await harness.nodes.asked.wait()
+        harness.prefetch("second", 1, 2)
+        harness.prefetch("third", 2)
+        assert harness.told == [], "no callback runs immediately"
+        harness.nodes.answers.set()
+        await harness.has_enough_responses.wait()
+        assert harness.told == [("first", None), ("second", None), ("third", None)]
+        assert harness.nodes.rounds == [1, 2], "a shared block is fetched once"
+        assert [harness.has(name) for name in ("first", "second", "third")] == [[0], [1, 2], [2]]
+        assert harness.fetcher.n_fetched == 4
 
 
 @pytest.mark.parametrize("rots", [False, True])
 async def test_failed_fetch_notifies_all_waiters_and_next_succeeds(rots: bool) -> None:
-    async with running() as bench:
-        bench.nodes.error, bench.nodes.returns_corrupt_data = (
+    async with running() as harness:
+        harness.nodes.error, harness.nodes.returns_corrupt_data = (
             None if rots else Unavailable("nobody answers"),
             rots,
         )
-        bench.nodes.answers.set()
-        bench.prefetch("first", 0)
-        bench.prefetch("second", 1)
-        await bench.has_enough_responses.wait()
+        harness.nodes.answers.set()
+        harness.prefetch("first", 0)
+        harness.prefetch("second", 1)
+        await harness.has_enough_responses.wait()
         expected = Corrupt if rots else Unavailable
-        assert [(name, type(why)) for name, why in bench.told] == [("first", expected), ("second", expected)]
-        assert bench.has("first") == []
-        bench.nodes.error, bench.nodes.returns_corrupt_data = None, False
-        bench.prefetch("again", 0)
-        await bench.has_enough_responses.wait()
-        assert bench.told[2:] == [("again", None)]
-        assert bench.has("again") == [0]
+        assert [(name, type(why)) for name, why in harness.told] == [
+            ("first", expected),
+            ("second", expected),
+        ]
+        assert harness.has("first") == []
+        harness.nodes.error, harness.nodes.returns_corrupt_data = None, False
+        harness.prefetch("again", 0)
+        await harness.has_enough_responses.wait()
+        assert harness.told[2:] == [("again", None)]
+        assert harness.has("again") == [0]
 
 
 async def test_local_block_is_read_immediately_unless_damaged(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(lsm_runs, "EXTENT_BYTES", 1_000_000)
-    bench = Bench(frozenset({DiskId(1)}))
-    bench.prefetch("near", 1, 3)
-    assert (bench.told, bench.has("near"), bench.disk.n_read) == ([("near", None)], [1, 3], 2)
-    bench.disk.is_damaged = True
-    bench.nodes.answers.set()
+    harness = FetcherHarness(frozenset({DiskId(1)}))
+    harness.prefetch("near", 1, 3)
+    assert (harness.told, harness.has("near"), harness.disk.n_read) == ([("near", None)], [1, 3], 2)
+    harness.disk.is_damaged = True
+    harness.nodes.answers.set()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bench.shell.run)
+        nursery.start_soon(harness.fetcher.run)
         with trio.fail_after(LIMIT_SECONDS):
-            bench.prefetch("damaged", 2)
-            await bench.has_enough_responses.wait()
+            harness.prefetch("damaged", 2)
+            await harness.has_enough_responses.wait()
         nursery.cancel_scope.cancel()
-    assert (bench.told[1:], bench.has("damaged"), bench.nodes.rounds) == ([("damaged", None)], [2], [1])
+    assert (harness.told[1:], harness.has("damaged"), harness.nodes.rounds) == ([("damaged", None)], [2], [1])
 
 
 def test_read_now_returns_local_block(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lsm_runs, "EXTENT_BYTES", 1_000_000)
-    bench = Bench(frozenset({DiskId(1)}))
-    data = bench.shell.read_now(bench.run, 1)
+    harness = FetcherHarness(frozenset({DiskId(1)}))
+    data = harness.fetcher.read_now(harness.run, 1)
     assert data is not None
-    assert list(bench.run.bodies(1, 2, data))
-    assert Bench().shell.read_now(bench.run, 1) is None, "not on a disk of this node"
-    bench.disk.is_damaged = True
-    rotten = bench.shell.read_now(bench.run, 1)
+    assert list(harness.run.bodies(1, 2, data))
+    assert FetcherHarness().fetcher.read_now(harness.run, 1) is None, "not on a disk of this node"
+    harness.disk.is_damaged = True
+    rotten = harness.fetcher.read_now(harness.run, 1)
     assert rotten is not None
     with pytest.raises(Corrupt):
-        list(bench.run.bodies(1, 2, rotten))
+        list(harness.run.bodies(1, 2, rotten))
 
 
 async def test_unavailable_block_fails_only_its_own_request() -> None:
-    async with running() as bench:
-        bench.prefetch("first", 0)
-        await bench.nodes.asked.wait()
-        bench.nodes.error, bench.nodes.failing_extents = Unavailable("nobody has it"), bench.extents_of(3)
+    async with running() as harness:
+        harness.prefetch("first", 0)
+        await harness.nodes.asked.wait()
+        harness.nodes.error, harness.nodes.failing_extents = (
+            Unavailable("nobody has it"),
+            harness.extents_of(3),
+        )
         for name, block in (("sound", 1), ("hurt", 3), ("last", 2)):
-            bench.prefetch(name, block)
-        bench.nodes.answers.set()
-        await bench.has_enough_responses.wait()
-        assert [(name, why is None) for name, why in bench.told] == [
+            harness.prefetch(name, block)
+        harness.nodes.answers.set()
+        await harness.has_enough_responses.wait()
+        assert [(name, why is None) for name, why in harness.told] == [
             ("first", True), ("sound", True), ("hurt", False), ("last", True)
         ]  # fmt: skip
-        assert [bench.has(name) for name in ("sound", "hurt", "last")] == [[1], [], [2]]
-        assert bench.nodes.rounds == [1, 3, 1, 1, 1]
+        assert [harness.has(name) for name in ("sound", "hurt", "last")] == [[1], [], [2]]
+        assert harness.nodes.rounds == [1, 3, 1, 1, 1]
 
 
 async def test_shutdown_returns_each_waiter_once() -> None:
-    async with running() as bench:
-        bench.prefetch("under way", 0)
-        await bench.nodes.asked.wait()
-        bench.prefetch("waiting", 1)
-    for on_there in bench.shell.abandon_all():
+    async with running() as harness:
+        harness.prefetch("under way", 0)
+        await harness.nodes.asked.wait()
+        harness.prefetch("waiting", 1)
+    for on_there in harness.fetcher.abandon_all():
         on_there(Unavailable("it fell"))
-    assert [name for name, _ in bench.told] == ["under way", "waiting"]
-    assert bench.shell.abandon_all() == []
+    assert [name for name, _ in harness.told] == ["under way", "waiting"]
+    assert harness.fetcher.abandon_all() == []
 
 
 async def test_with_blocks_retries_until_all_blocks_are_loaded() -> None:
     """This must work even if the cache barely holds one block."""
-    bench = Bench()
-    bench.nodes.answers.set()
+    harness = FetcherHarness()
+    harness.nodes.answers.set()
     n_tries = 0
 
     def read_backwards() -> list[bytes]:
         nonlocal n_tries
         n_tries += 1
-        return [next(bench.run.entries_from(key))[0] for key, *_ in reversed(ENTRIES)]  # type: ignore[misc]
+        return [next(harness.run.entries_from(key))[0] for key, *_ in reversed(ENTRIES)]  # type: ignore[misc]
 
-    reader = cast(ChunkReader, bench.nodes)
-    assert await with_blocks(reader, RealClock(), bench.cache, read_backwards) == [
+    reader = cast(ChunkReader, harness.nodes)
+    assert await with_blocks(reader, RealClock(), harness.cache, read_backwards) == [
         key for key, *_ in reversed(ENTRIES)
     ]
     assert n_tries > 2
-    assert min(bench.nodes.seconds_left) > OPERATION_SECONDS / 2
+    assert min(harness.nodes.seconds_left) > OPERATION_SECONDS / 2
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
@@ -249,28 +255,28 @@ async def test_only_locally_unreadable_blocks_are_fetched_remotely(
 ) -> None:
     """The disk answers later; one of the blocks may be damaged."""
     monkeypatch.setattr(lsm_runs, "EXTENT_BYTES", 1_000_000)
-    bench = Bench(frozenset({DiskId(1)}))
+    harness = FetcherHarness(frozenset({DiskId(1)}))
     reads: list[tuple[int, OnRead]] = []
-    read = bench.disk.read
+    read = harness.disk.read
 
     def read_later(disk: DiskId, chunk: ChunkId, offset: int, length: int, on_done: OnRead) -> None:
         reads.append((len(reads), on_done))
         read(disk, chunk, offset, length, answers.append)
 
     answers: list[bytes | BlockStoreError] = []
-    monkeypatch.setattr(bench.disk, "read", read_later)
-    bench.nodes.answers.set()
+    monkeypatch.setattr(harness.disk, "read", read_later)
+    harness.nodes.answers.set()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bench.shell.run)
+        nursery.start_soon(harness.fetcher.run)
         with trio.fail_after(LIMIT_SECONDS):
-            bench.prefetch("three", 0, 2, 4)
-            assert bench.told == []
+            harness.prefetch("three", 0, 2, 4)
+            assert harness.told == []
             if is_damaged:
                 answers[1] = Corrupt("a fragment", "rot")
             for number, on_done in reads:
-                assert bench.told == [], "before the last is there"
+                assert harness.told == [], "before the last is there"
                 on_done(answers[number])
-            await bench.has_enough_responses.wait()
+            await harness.has_enough_responses.wait()
         nursery.cancel_scope.cancel()
-    assert (bench.told, bench.has("three")) == ([("three", None)], [0, 2, 4])
-    assert bench.nodes.rounds == [1] * is_damaged
+    assert (harness.told, harness.has("three")) == ([("three", None)], [0, 2, 4])
+    assert harness.nodes.rounds == [1] * is_damaged

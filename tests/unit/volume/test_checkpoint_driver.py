@@ -44,7 +44,7 @@ JOURNAL, RUNS = ChunkId(VOLUME, 1, 1), ChunkId(VOLUME, 1, 2)
 KEYS = [b"%03d" % number for number in range(150)]
 
 
-class Bench:
+class CheckpointHarness:
     def __init__(self, seed: int) -> None:
         self.rng, self.control = random.Random(seed), FakeControlPlane()
         self.control.cluster.create("photos", POLICY.text)
@@ -165,40 +165,40 @@ async def test_loaded_checkpoint_matches_state_at_its_start(
     seed: int, choice, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint_driver, "n_to_merge", choice)
-    bench = Bench(seed)
-    rng = bench.rng
+    harness = CheckpointHarness(seed)
+    rng = harness.rng
     n_committed = n_merged = 0
     for _ in range(25):
-        await bench.change_some(rng.randrange(15))
-        begun = {0: dict(bench.model), **{at: dict(some) for at, some in bench.snapshots.items()}}
+        await harness.change_some(rng.randrange(15))
+        begun = {0: dict(harness.model), **{at: dict(some) for at, some in harness.snapshots.items()}}
         scenario = rng.choice(("well", "well", "well", "no disk", "no control", "cancelled"))
         if scenario == "no disk":
-            bench.failures = [Unavailable("Its disks are away.")]
+            harness.failures = [Unavailable("Its disks are away.")]
         elif scenario == "no control":
-            bench.control.failures = [Unavailable("No leader.")]
-        before = record(bench.control).root
+            harness.control.failures = [Unavailable("No leader.")]
+        before = record(harness.control).root
         with trio.move_on_after(0.015 if scenario == "cancelled" else 99):
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(bench.change_some, 5)  # while it is written
+                nursery.start_soon(harness.change_some, 5)  # while it is written
                 await trio.lowlevel.checkpoint()
-                begun = {0: dict(bench.model), **{at: dict(some) for at, some in bench.snapshots.items()}}
+                begun = {0: dict(harness.model), **{at: dict(some) for at, some in harness.snapshots.items()}}
                 try:
-                    await bench.checkpoint()
+                    await harness.checkpoint()
                 except Unavailable:
                     assert scenario in ("no disk", "no control")
-        bench.failures.clear()
-        bench.control.failures.clear()
-        await bench.check(bench.state, {0: bench.model, **bench.snapshots})
-        root = record(bench.control).root
+        harness.failures.clear()
+        harness.control.failures.clear()
+        await harness.check(harness.state, {0: harness.model, **harness.snapshots})
+        root = record(harness.control).root
         if root != before:
             assert root is not None
             n_committed += 1
-            again = bench.new_state()
-            await _load_checkpoint(bench.world, again, decode_root(root))
-            await bench.check(again, begun)
-        if await bench.checkpointer.merge(POLICY, is_idle=rng.random() < 0.5):
+            again = harness.new_state()
+            await _load_checkpoint(harness.world, again, decode_root(root))
+            await harness.check(again, begun)
+        if await harness.checkpointer.merge(POLICY, is_idle=rng.random() < 0.5):
             n_merged += 1
-            assert bench.checkpointer.has_merged
-            await bench.check(bench.state, {0: bench.model, **bench.snapshots})
+            assert harness.checkpointer.has_merged
+            await harness.check(harness.state, {0: harness.model, **harness.snapshots})
     assert n_committed > 8
     assert n_merged

@@ -60,7 +60,7 @@ def end(append: JournalAppend) -> int:
 
 
 @dataclass
-class Bench:
+class JournalHarness:
     journal: Journal
 
     def send(self) -> list[JournalAppend]:
@@ -77,9 +77,9 @@ class Bench:
 
 
 @pytest.fixture
-def bench() -> Bench:
+def harness() -> JournalHarness:
     """Return a journal whose first chunk is durably open."""
-    instance = Bench(Journal(SessionId(1), 1, {}))
+    instance = JournalHarness(Journal(SessionId(1), 1, {}))
     instance.journal.start_chunk(chunk(1), PLACEMENT, 100 * KiB)
     (opening,) = instance.send()
     instance.acknowledge(opening)
@@ -99,7 +99,7 @@ def test_records_wait_for_first_chunk() -> None:
 
 
 def test_first_batch_opens_chunk_and_seals_previous() -> None:
-    journal = Bench(Journal(SessionId(1), 5, {chunk(7): 70}))
+    journal = JournalHarness(Journal(SessionId(1), 5, {chunk(7): 70}))
     journal.journal.start_chunk(chunk(8), PLACEMENT, 100 * KiB)
     (opening,) = journal.send()
     (committed,) = journal.acknowledge(opening)
@@ -111,74 +111,74 @@ def test_first_batch_opens_chunk_and_seals_previous() -> None:
 
 
 @pytest.mark.parametrize(("to", "sequences"), [(1_000, [2, 1_000, 1_001]), (1, [2, 3, 4])])
-def test_sequences_continue_after_a_skip_and_never_go_back(bench, to, sequences):
+def test_sequences_continue_after_a_skip_and_never_go_back(harness, to, sequences):
     for record in (delete(1), SkipRecord(to), delete(2)):
-        bench.journal.add(record, None, None)
-    (first,) = bench.acknowledge(*bench.send())
+        harness.journal.add(record, None, None)
+    (first,) = harness.acknowledge(*harness.send())
     assert sequences_of(first.batch.base_sequence, first.batch.records) == sequences
-    bench.journal.add(delete(3), None, None)
-    (second,) = bench.acknowledge(*bench.send())
+    harness.journal.add(delete(3), None, None)
+    (second,) = harness.acknowledge(*harness.send())
     assert second.batch.base_sequence == sequences[-1] + 1
 
 
-def test_a_skip_that_was_not_acknowledged_leaves_no_gap_before_the_next_chunk(bench):
-    bench.journal.add(SkipRecord(1_000), None, None)
-    (lost,) = bench.send()
-    bench.journal.on_failure(lost.writer, 0, LATE)
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, again = (bench.acknowledge(append)[0].batch for append in bench.send())
+def test_a_skip_that_was_not_acknowledged_leaves_no_gap_before_the_next_chunk(harness):
+    harness.journal.add(SkipRecord(1_000), None, None)
+    (lost,) = harness.send()
+    harness.journal.on_failure(lost.writer, 0, LATE)
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    opening, again = (harness.acknowledge(append)[0].batch for append in harness.send())
     assert opening.base_sequence == 2
     assert sequences_of(again.base_sequence, again.records) == [1_000]
 
 
-def test_waiting_records_share_a_batch_in_order(bench: Bench) -> None:
+def test_waiting_records_share_a_batch_in_order(harness: JournalHarness) -> None:
     for number in (1, 2, 3):
-        bench.journal.add(put(number), b"v", number)
-    (append,) = bench.send()
-    (committed,) = bench.acknowledge(append)
+        harness.journal.add(put(number), b"v", number)
+    (append,) = harness.send()
+    (committed,) = harness.acknowledge(append)
     assert committed.tokens == (1, 2, 3)
     assert committed.batch.base_sequence == 2
-    assert bench.journal.is_idle
+    assert harness.journal.is_idle
 
 
-def test_multi_key_record_counts_once_per_key(bench: Bench) -> None:
+def test_multi_key_record_counts_once_per_key(harness: JournalHarness) -> None:
     """A batch is applied in one step, and replay time must stay bounded by the record count."""
-    before = bench.journal.written_records
+    before = harness.journal.written_records
     for number in range(6):
-        bench.journal.add(restore(number, BATCH_RECORDS_MAX // 2), None, number)
-    batches = [committed for append in bench.send() for committed in bench.acknowledge(append)]
+        harness.journal.add(restore(number, BATCH_RECORDS_MAX // 2), None, number)
+    batches = [committed for append in harness.send() for committed in harness.acknowledge(append)]
     assert [len(committed.tokens) for committed in batches] == [2, 2, 2]
-    assert bench.journal.written_records - before == 3 * BATCH_RECORDS_MAX
+    assert harness.journal.written_records - before == 3 * BATCH_RECORDS_MAX
 
 
-def test_a_batch_is_committed_when_the_last_member_has_it(bench: Bench) -> None:
-    bench.journal.add(put(1), b"v", "token")
-    (append,) = bench.send()
-    assert not bench.journal.on_ack(append.writer, 0, end(append))
-    assert len(bench.journal.on_ack(append.writer, 1, end(append))) == 1
+def test_a_batch_is_committed_when_the_last_member_has_it(harness: JournalHarness) -> None:
+    harness.journal.add(put(1), b"v", "token")
+    (append,) = harness.send()
+    assert not harness.journal.on_ack(append.writer, 0, end(append))
+    assert len(harness.journal.on_ack(append.writer, 1, end(append))) == 1
 
 
-def test_batches_in_flight_are_bounded(bench: Bench) -> None:
+def test_batches_in_flight_are_bounded(harness: JournalHarness) -> None:
     sent: list[JournalAppend] = []
     for number in range(2 * JOURNAL_BATCHES_IN_FLIGHT):
-        bench.journal.add(put(number), b"v", number)
-        sent += bench.send()
+        harness.journal.add(put(number), b"v", number)
+        sent += harness.send()
     assert len(sent) == JOURNAL_BATCHES_IN_FLIGHT
-    bench.acknowledge(sent[0])
-    assert len(bench.send()) == 1, "all that waited shares one"
+    harness.acknowledge(sent[0])
+    assert len(harness.send()) == 1, "all that waited shares one"
 
 
 @pytest.mark.parametrize(("meta", "value"), [(b"m" * 16 * KiB, b""), (b"", b"v" * 100 * KiB), (b"", b"")])
 def test_batch_never_exceeds_append_limit(meta: bytes, value: bytes) -> None:
-    bench = Bench(Journal(SessionId(1), 1, {}))
-    bench.journal.start_chunk(chunk(1), PLACEMENT, 1 << 30)
+    harness = JournalHarness(Journal(SessionId(1), 1, {}))
+    harness.journal.start_chunk(chunk(1), PLACEMENT, 1 << 30)
     for number in range(1_000):
-        bench.journal.add(put(number, value, meta), value, number)
+        harness.journal.add(put(number, value, meta), value, number)
     n_taken = 0
-    while appends := bench.send():
+    while appends := harness.send():
         for append in appends:
             assert len(append.header) + len(append.body) <= JOURNAL_BATCH_BYTES_MAX < APPEND_BYTES_MAX
-            n_taken += len([token for commit in bench.acknowledge(append) for token in commit.tokens])
+            n_taken += len([token for commit in harness.acknowledge(append) for token in commit.tokens])
     assert n_taken == 1_001
 
 
@@ -193,86 +193,89 @@ def test_a_record_costs_memory_also_without_a_value() -> None:
     assert journal.waiting_bytes == 0
 
 
-def test_a_batch_that_does_not_fit_lets_the_chunk_drain_first(bench: Bench) -> None:
-    bench.journal.add(put(1, b"v" * 60 * KiB), b"v" * 60 * KiB, "first")
-    (first,) = bench.send()
-    bench.journal.add(put(2, b"v" * 60 * KiB), b"v" * 60 * KiB, "second")
-    assert bench.send() == []
-    assert bench.journal.phase is JournalPhase.DRAINING
-    (committed,) = bench.acknowledge(first)
+def test_a_batch_that_does_not_fit_lets_the_chunk_drain_first(harness: JournalHarness) -> None:
+    harness.journal.add(put(1, b"v" * 60 * KiB), b"v" * 60 * KiB, "first")
+    (first,) = harness.send()
+    harness.journal.add(put(2, b"v" * 60 * KiB), b"v" * 60 * KiB, "second")
+    assert harness.send() == []
+    assert harness.journal.phase is JournalPhase.DRAINING
+    (committed,) = harness.acknowledge(first)
     assert committed.tokens == ("first",)
-    assert bench.journal.sealed_length == end(first)
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, second = bench.send()
-    assert records(bench.acknowledge(opening))[1] == ChunkSealedRecord(chunk(1), end(first))
-    (committed,) = bench.acknowledge(second)
+    assert harness.journal.sealed_length == end(first)
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    opening, second = harness.send()
+    assert records(harness.acknowledge(opening))[1] == ChunkSealedRecord(chunk(1), end(first))
+    (committed,) = harness.acknowledge(second)
     assert committed.tokens == ("second",)
     assert committed.batch.base_sequence == 5  # open, first, open, seal, second
 
 
-def test_member_failure_seals_at_acknowledged_length_and_resends_rest(bench: Bench) -> None:
-    bench.journal.add(put(1), b"v", "first")
-    (first,) = bench.send()
-    bench.journal.add(put(2), b"v", "second")
-    (second,) = bench.send()
-    bench.acknowledge(first)
-    bench.journal.on_ack(second.writer, 0, end(second))
-    assert bench.journal.on_failure(second.writer, 1, LATE)
-    assert bench.journal.phase is JournalPhase.WAITING
-    assert bench.journal.sealed_length == end(first)
-    assert not bench.journal.on_ack(second.writer, 1, end(second)), "too late: it was left behind"
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, again = bench.send()
-    bench.acknowledge(opening)
-    (committed,) = bench.acknowledge(again)
+def test_member_failure_seals_at_acknowledged_length_and_resends_rest(harness: JournalHarness) -> None:
+    harness.journal.add(put(1), b"v", "first")
+    (first,) = harness.send()
+    harness.journal.add(put(2), b"v", "second")
+    (second,) = harness.send()
+    harness.acknowledge(first)
+    harness.journal.on_ack(second.writer, 0, end(second))
+    assert harness.journal.on_failure(second.writer, 1, LATE)
+    assert harness.journal.phase is JournalPhase.WAITING
+    assert harness.journal.sealed_length == end(first)
+    assert not harness.journal.on_ack(second.writer, 1, end(second)), "too late: it was left behind"
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    opening, again = harness.send()
+    harness.acknowledge(opening)
+    (committed,) = harness.acknowledge(again)
     assert committed.tokens == ("second",)
 
 
 def test_chunk_without_acknowledged_data_is_discarded() -> None:
-    bench = Bench(Journal(SessionId(1), 1, {chunk(9): 90}))
-    bench.journal.start_chunk(chunk(1), PLACEMENT, 100 * KiB)
-    bench.journal.add(put(1), b"v", "token")
-    opening, _ = bench.send()
-    assert bench.journal.on_failure(opening.writer, 0, LATE)
-    assert bench.journal.sealed_length == 0
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, again = bench.send()
-    opened, sealed = records(bench.acknowledge(opening))
+    harness = JournalHarness(Journal(SessionId(1), 1, {chunk(9): 90}))
+    harness.journal.start_chunk(chunk(1), PLACEMENT, 100 * KiB)
+    harness.journal.add(put(1), b"v", "token")
+    opening, _ = harness.send()
+    assert harness.journal.on_failure(opening.writer, 0, LATE)
+    assert harness.journal.sealed_length == 0
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    opening, again = harness.send()
+    opened, sealed = records(harness.acknowledge(opening))
     assert isinstance(opened, ChunkOpenedRecord)
     assert opened.chunk == chunk(2)
     assert sealed == ChunkSealedRecord(chunk(9), 90)
-    (committed,) = bench.acknowledge(again)
+    (committed,) = harness.acknowledge(again)
     assert committed.batch.base_sequence == 3
 
 
 def test_journal_survives_consecutive_chunk_failures() -> None:
-    bench = Bench(Journal(SessionId(1), 1, {}))
-    bench.journal.add(put(1), b"v", "token")
+    harness = JournalHarness(Journal(SessionId(1), 1, {}))
+    harness.journal.add(put(1), b"v", "token")
     for number in range(1, 6):
-        bench.journal.start_chunk(chunk(number), PLACEMENT, 100 * KiB)
-        opening, _ = bench.send()
-        assert bench.journal.on_failure(opening.writer, number % 2, LATE)
-        assert not bench.journal.on_failure(opening.writer, (number + 1) % 2, LATE)
-    bench.journal.start_chunk(chunk(6), PLACEMENT, 100 * KiB)
+        harness.journal.start_chunk(chunk(number), PLACEMENT, 100 * KiB)
+        opening, _ = harness.send()
+        assert harness.journal.on_failure(opening.writer, number % 2, LATE)
+        assert not harness.journal.on_failure(opening.writer, (number + 1) % 2, LATE)
+    harness.journal.start_chunk(chunk(6), PLACEMENT, 100 * KiB)
     tokens = [
-        token for append in bench.send() for commit in bench.acknowledge(append) for token in commit.tokens
+        token
+        for append in harness.send()
+        for commit in harness.acknowledge(append)
+        for token in commit.tokens
     ]
     assert tokens == [None, "token"]
 
 
-def test_stale_epoch_fences_journal(bench: Bench) -> None:
-    bench.journal.add(put(1), b"v", "token")
-    (append,) = bench.send()
-    assert bench.journal.on_failure(append.writer, 0, StaleEpoch(1, 1, 2))
-    assert bench.journal.is_fenced
+def test_stale_epoch_fences_journal(harness: JournalHarness) -> None:
+    harness.journal.add(put(1), b"v", "token")
+    (append,) = harness.send()
+    assert harness.journal.on_failure(append.writer, 0, StaleEpoch(1, 1, 2))
+    assert harness.journal.is_fenced
 
 
 def test_control_record_lists_sealed_length_and_omits_failed_chunks(
-    bench: Bench,
+    harness: JournalHarness,
 ) -> None:
-    append_end = bench.journal.sealed_length
+    append_end = harness.journal.sealed_length
     named = (JournalChunk(chunk(1), DISKS, -1), JournalChunk(chunk(2), DISKS, -1))
-    assert bench.journal.chunk_list_with(named, chunk(3), DISKS) == (
+    assert harness.journal.chunk_list_with(named, chunk(3), DISKS) == (
         JournalChunk(chunk(1), DISKS, append_end),
         JournalChunk(chunk(3), DISKS, -1),
     )
@@ -280,114 +283,114 @@ def test_control_record_lists_sealed_length_and_omits_failed_chunks(
 
 def test_small_appends_fill_a_fragments_log_before_its_data() -> None:
     """Otherwise a member would reject the next append and be treated as failed."""
-    bench = Bench(Journal(SessionId(1), 1, {}))
-    bench.journal.start_chunk(chunk(1), PLACEMENT, 1 << 30)
+    harness = JournalHarness(Journal(SessionId(1), 1, {}))
+    harness.journal.start_chunk(chunk(1), PLACEMENT, 1 << 30)
     n_appends = 0
-    while bench.journal.phase is not JournalPhase.WAITING:
-        bench.journal.add(delete(n_appends), None, None)
-        for append in bench.send():
+    while harness.journal.phase is not JournalPhase.WAITING:
+        harness.journal.add(delete(n_appends), None, None)
+        for append in harness.send():
             n_appends += 1
-            bench.acknowledge(append)
+            harness.acknowledge(append)
     assert RECORDS_MAX * 0.98 < n_appends <= RECORDS_MAX
 
 
-def test_chunks_that_waiting_records_refer_to_are_known(bench: Bench) -> None:
+def test_chunks_that_waiting_records_refer_to_are_known(harness: JournalHarness) -> None:
     extents = (Extent(chunk(5), 0, 10, 10, 0),)
     record = PutRecord(RequestId(SessionId(9), 1), 0, b"key", b"", 10, 0, ANY, inline=False, extents=extents)
-    bench.journal.add(record, None, None)
-    assert bench.journal.referenced_chunks() == {chunk(5)}
-    (append,) = bench.send()
-    assert bench.journal.referenced_chunks() == {chunk(5)}
-    bench.acknowledge(append)
-    assert not bench.journal.referenced_chunks()
+    harness.journal.add(record, None, None)
+    assert harness.journal.referenced_chunks() == {chunk(5)}
+    (append,) = harness.send()
+    assert harness.journal.referenced_chunks() == {chunk(5)}
+    harness.acknowledge(append)
+    assert not harness.journal.referenced_chunks()
 
 
-def test_full_store_rejects_waiting_puts_and_keeps_deletes(bench: Bench) -> None:
-    bench.journal.add(put(1), b"v", "on its way")
-    bench.journal.add(delete(2), None, "delete on its way")
-    (sent,) = bench.send()
-    assert bench.journal.on_failure(sent.writer, 0, LATE)
-    bench.journal.add(put(3), b"v", "waits")
-    bench.journal.add(delete(4), None, "delete waits")
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    assert bench.journal.refuse_puts() == ["waits", "on its way"]
+def test_full_store_rejects_waiting_puts_and_keeps_deletes(harness: JournalHarness) -> None:
+    harness.journal.add(put(1), b"v", "on its way")
+    harness.journal.add(delete(2), None, "delete on its way")
+    (sent,) = harness.send()
+    assert harness.journal.on_failure(sent.writer, 0, LATE)
+    harness.journal.add(put(3), b"v", "waits")
+    harness.journal.add(delete(4), None, "delete waits")
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    assert harness.journal.refuse_puts() == ["waits", "on its way"]
     committed: list[CommittedBatch] = []
-    while (append := bench.journal.next_append(0.0)) is not None:
-        committed += bench.acknowledge(append)
+    while (append := harness.journal.next_append(0.0)) is not None:
+        committed += harness.acknowledge(append)
     tokens = [token for commit in committed for token in commit.tokens if token is not None]
     assert tokens == ["delete on its way", "delete waits"]
     assert not any(isinstance(record, PutRecord) for record in records(committed))
-    assert bench.journal.is_idle
-    assert bench.journal.waiting_bytes == 0
+    assert harness.journal.is_idle
+    assert harness.journal.waiting_bytes == 0
 
 
 # --- after a failure, and more than once
 
 
-def test_seal_record_is_resent_until_durable(bench: Bench) -> None:
-    journal = bench.journal
+def test_seal_record_is_resent_until_durable(harness: JournalHarness) -> None:
+    journal = harness.journal
     journal.add(put(1), b"v", 1)
-    (append,) = bench.send()
+    (append,) = harness.send()
     assert journal.on_failure(append.writer, 0, LATE)
     ended = ChunkSealedRecord(chunk(1), journal.sealed_length)
     for number in (2, 3):  # the first of them fails before anything in it is durable
         journal.start_chunk(chunk(number), PLACEMENT, 100 * KiB)
-        opening, *_ = bench.send()
+        opening, *_ = harness.send()
         assert ended in journal._placed[0].batch.records
         if number == 2:
             assert journal.on_failure(opening.writer, 0, LATE)
-    assert ended in records(bench.acknowledge(opening))
+    assert ended in records(harness.acknowledge(opening))
     journal.on_failure(opening.writer, 0, LATE)
     journal.start_chunk(chunk(4), PLACEMENT, 100 * KiB)
-    opening, *_ = bench.send()
+    opening, *_ = harness.send()
     seals = [record for record in journal._placed[0].batch.records if isinstance(record, ChunkSealedRecord)]
     assert [record.chunk for record in seals] == [chunk(3)]
 
 
-def test_responses_for_abandoned_chunk_are_ignored(bench: Bench) -> None:
-    journal = bench.journal
+def test_responses_for_abandoned_chunk_are_ignored(harness: JournalHarness) -> None:
+    journal = harness.journal
     journal.add(put(1), b"v", 1)
-    (append,) = bench.send()
+    (append,) = harness.send()
     assert journal.on_failure(append.writer, 0, LATE)
     assert not journal.on_failure(append.writer, 1, StaleEpoch(VolumeId(1), 1, 2))
     assert not journal.is_fenced
-    assert bench.acknowledge(append) == []
+    assert harness.acknowledge(append) == []
     assert journal.late_members(1e9) == []
     journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, again = bench.send()
-    assert bench.acknowledge(append) == []
+    opening, again = harness.send()
+    assert harness.acknowledge(append) == []
     assert not journal.on_failure(append.writer, 1, LATE)
-    bench.acknowledge(opening)
-    assert [commit.tokens for commit in bench.acknowledge(again)] == [(1,)]
+    harness.acknowledge(opening)
+    assert [commit.tokens for commit in harness.acknowledge(again)] == [(1,)]
 
 
-def test_fencing_is_permanent(bench: Bench) -> None:
-    journal = bench.journal
+def test_fencing_is_permanent(harness: JournalHarness) -> None:
+    journal = harness.journal
     journal.add(put(1), b"v", 1)
-    (append,) = bench.send()
+    (append,) = harness.send()
     journal.on_failure(append.writer, 0, StaleEpoch(VolumeId(1), 1, 2))
     journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    opening, *_ = bench.send()
+    opening, *_ = harness.send()
     journal.on_failure(opening.writer, 0, LATE)
     assert journal.is_fenced
 
 
-def test_journal_is_due_while_it_needs_a_batch_or_chunk(bench: Bench) -> None:
-    journal = bench.journal
+def test_journal_is_due_while_it_needs_a_batch_or_chunk(harness: JournalHarness) -> None:
+    journal = harness.journal
     assert not journal.is_due
     journal.add(put(1), b"v", 1)
     assert journal.is_due
-    (append,) = bench.send()
+    (append,) = harness.send()
     assert not journal.is_due
     journal.on_failure(append.writer, 0, LATE)
     assert journal.is_due
     journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
     assert journal.is_due
-    bench.send()
+    harness.send()
     assert not journal.is_due
 
 
-def test_referenced_chunks_are_tracked_until_commit(bench: Bench) -> None:
+def test_referenced_chunks_are_tracked_until_commit(harness: JournalHarness) -> None:
     extents = {number: Extent(chunk(number), 0, 1, 1, 0) for number in (11, 12, 13)}
     request = RequestId(SessionId(9), 1)
     change = KeyWrite(b"k", b"", 1, 0, ANY, (extents[12],))
@@ -396,17 +399,17 @@ def test_referenced_chunks_are_tracked_until_commit(bench: Bench) -> None:
         BatchRecord(request, 0, (change,)),
         MovedRecord(((b"k", 1, (extents[13],)),)),
     ):
-        bench.journal.add(record, None, None)
+        harness.journal.add(record, None, None)
     expected = {chunk(number) for number in extents}
-    assert bench.journal.referenced_chunks() == expected
-    (append,) = bench.send()
-    assert bench.journal.referenced_chunks() == expected
-    bench.journal.on_failure(append.writer, 0, LATE)
-    assert bench.journal.referenced_chunks() == expected
-    bench.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
-    for append in bench.send():
-        bench.acknowledge(append)
-    assert bench.journal.referenced_chunks() == frozenset()
+    assert harness.journal.referenced_chunks() == expected
+    (append,) = harness.send()
+    assert harness.journal.referenced_chunks() == expected
+    harness.journal.on_failure(append.writer, 0, LATE)
+    assert harness.journal.referenced_chunks() == expected
+    harness.journal.start_chunk(chunk(2), PLACEMENT, 100 * KiB)
+    for append in harness.send():
+        harness.acknowledge(append)
+    assert harness.journal.referenced_chunks() == frozenset()
 
 
 @pytest.mark.parametrize(
@@ -419,10 +422,10 @@ def test_referenced_chunks_are_tracked_until_commit(bench: Bench) -> None:
         DeleteRecord(RequestId(SessionId(9), 1), 0, b"k" * 10_000, ANY),
     ],
 )
-def test_record_size_estimate_is_an_upper_bound(bench: Bench, record: JournalRecord) -> None:
-    bench.journal.add(record, None, None)
-    counted = bench.journal.waiting_bytes
+def test_record_size_estimate_is_an_upper_bound(harness: JournalHarness, record: JournalRecord) -> None:
+    harness.journal.add(record, None, None)
+    counted = harness.journal.waiting_bytes
     assert counted >= 10_000
-    (append,) = bench.send()
+    (append,) = harness.send()
     assert len(append.body) <= counted
-    assert bench.journal.waiting_bytes == 0
+    assert harness.journal.waiting_bytes == 0

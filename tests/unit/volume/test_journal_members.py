@@ -64,7 +64,7 @@ class Disks:
         return SimpleNamespace(post=post)
 
 
-class Bench:
+class JournalDriverHarness:
     def __init__(self) -> None:
         self.control = FakeControlPlane(4)
         self.control.cluster.create("photos", POLICY.text)
@@ -92,7 +92,7 @@ class Bench:
             refuse=lambda tokens, why: self.refused.extend(tokens),
             state=SimpleNamespace(chunks=SimpleNamespace(seal=self.sealed.__setitem__)),
         )  # fmt: skip
-        self.shell = JournalDriver(owner_context_of(world, self.control, owner, POLICY))
+        self.driver = JournalDriver(owner_context_of(world, self.control, owner, POLICY))
         self.n_added = 0
 
     def add(self, n: int = 1) -> None:
@@ -100,7 +100,7 @@ class Bench:
             self.n_added += 1
             request = RequestId(SessionId(9), self.n_added)
             self.core.add(DeleteRecord(request, 0, b"k", ANY), None, self.n_added)
-        self.shell.wake()
+        self.driver.wake()
 
     @property
     def tokens(self) -> list[object]:
@@ -114,158 +114,161 @@ class Bench:
 
 
 @asynccontextmanager
-async def writing() -> AsyncGenerator[Bench]:
-    bench = Bench()
+async def writing() -> AsyncGenerator[JournalDriverHarness]:
+    harness = JournalDriverHarness()
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bench.shell.run)
-        bench.add()
+        nursery.start_soon(harness.driver.run)
+        harness.add()
         await trio.sleep(1)
-        assert bench.tokens == [1]
-        yield bench
+        assert harness.tokens == [1]
+        yield harness
         nursery.cancel_scope.cancel()
-    numbers = [number for commit in bench.committed for number in range(len(commit.batch.records))]
-    first = [commit.batch.base_sequence for commit in bench.committed]
+    numbers = [number for commit in harness.committed for number in range(len(commit.batch.records))]
+    first = [commit.batch.base_sequence for commit in harness.committed]
     assert first == sorted(first)
-    assert first[-1] + len(bench.committed[-1].batch.records) == len(numbers) + 1, "no sequence is left out"
-    for commit in bench.committed:
-        assert commit.chunk in {named.chunk for named in record(bench.control).journal}
+    assert first[-1] + len(harness.committed[-1].batch.records) == len(numbers) + 1, "no sequence is left out"
+    for commit in harness.committed:
+        assert commit.chunk in {named.chunk for named in record(harness.control).journal}
 
 
 @pytest.mark.parametrize("how", ["fails", "is silent"])
 async def test_journal_moves_to_other_disks_after_member_failure(
     how: str, autojump_clock: trio.testing.MockClock
 ) -> None:
-    async with writing() as bench:
-        previous, length = bench.core.chunk, bench.committed[-1].offset + bench.committed[-1].batch.length
-        bad = max(bench.members)
+    async with writing() as harness:
+        previous, length = (
+            harness.core.chunk,
+            harness.committed[-1].offset + harness.committed[-1].batch.length,
+        )
+        bad = max(harness.members)
         if how == "fails":
-            bench.disks.failing[bad] = DiskFailed("sim", "EIO")
+            harness.disks.failing[bad] = DiskFailed("sim", "EIO")
         else:
-            bench.disks.silent.add(bad)
-        bench.add(3)
+            harness.disks.silent.add(bad)
+        harness.add(3)
         began = trio.current_time()
-        await async_wait_until(lambda: len(bench.tokens) >= 4)
+        await async_wait_until(lambda: len(harness.tokens) >= 4)
         assert trio.current_time() - began < (0.2 if how == "fails" else MEMBER_LATE_SECONDS + 0.5)
-        assert bench.tokens == [1, 2, 3, 4]
-        assert bad not in bench.members
-        ended = [named for named in record(bench.control).journal if named.chunk == previous]
+        assert harness.tokens == [1, 2, 3, 4]
+        assert bad not in harness.members
+        ended = [named for named in record(harness.control).journal if named.chunk == previous]
         assert [named.length for named in ended] == [length], "where all had it"
-        assert {(chunk, at) for _, chunk, at in bench.disks.sealed} == {(previous, length)}
+        assert {(chunk, at) for _, chunk, at in harness.disks.sealed} == {(previous, length)}
 
 
 async def test_member_on_a_down_node_is_not_awaited(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        bench.disks.silent = bench.disks.down = {max(bench.members)}
-        bench.add()
+    async with writing() as harness:
+        harness.disks.silent = harness.disks.down = {max(harness.members)}
+        harness.add()
         await trio.sleep(0.7 * MEMBER_LATE_SECONDS)
-        assert bench.tokens == [1, 2]
+        assert harness.tokens == [1, 2]
 
 
 async def test_idle_journal_leaves_offline_member(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        previous, gone = bench.core.chunk, max(bench.members)
-        bench.disks.silent.add(gone)
+    async with writing() as harness:
+        previous, gone = harness.core.chunk, max(harness.members)
+        harness.disks.silent.add(gone)
         await trio.sleep(SILENT_SECONDS)
-        assert bench.shell.is_closed
-        [listed] = record(bench.control).journal
+        assert harness.driver.is_closed
+        [listed] = record(harness.control).journal
         assert listed.length > 0
-        assert bench.sealed == {previous: listed.length}, "it can be repaired"
-        bench.add()
+        assert harness.sealed == {previous: listed.length}, "it can be repaired"
+        harness.add()
         await trio.sleep(1)
-        assert bench.tokens == [1, 2]
-        assert gone not in bench.members
-        again = bench.core.chunk
+        assert harness.tokens == [1, 2]
+        assert gone not in harness.members
+        again = harness.core.chunk
         await trio.sleep(60)
-        assert bench.core.chunk == again, "each costs a commit"
+        assert harness.core.chunk == again, "each costs a commit"
 
 
 async def test_deposed_owner_stops_writing(autojump_clock: trio.testing.MockClock) -> None:
-    bench, is_deposed = Bench(), False
-    bench.add()
+    harness, is_deposed = JournalDriverHarness(), False
+    harness.add()
     with trio.move_on_after(1):
-        await bench.shell.run()
-    bench.disks.failing = dict.fromkeys((1, 2, 3, 4), StaleEpoch(VOLUME, 1, 2))
-    bench.add()
+        await harness.driver.run()
+    harness.disks.failing = dict.fromkeys((1, 2, 3, 4), StaleEpoch(VOLUME, 1, 2))
+    harness.add()
     with trio.move_on_after(5):
         try:
-            await bench.shell.run()
+            await harness.driver.run()
         except* Deposed:
             is_deposed = True
     assert is_deposed
-    assert bench.tokens == [1]
+    assert harness.tokens == [1]
 
 
 async def test_full_store_accepts_deletes_rejects_puts_and_recovers(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with writing() as bench:
-        assert bench.disks.capacities[bench.committed[0].chunk] == CHUNK_BYTES_MAX
-        bench.disks.full = {1, 2, 3, 4}
-        bench.disks.failing[max(bench.members)] = DiskFailed("sim", "EIO")
+    async with writing() as harness:
+        assert harness.disks.capacities[harness.committed[0].chunk] == CHUNK_BYTES_MAX
+        harness.disks.full = {1, 2, 3, 4}
+        harness.disks.failing[max(harness.members)] = DiskFailed("sim", "EIO")
         put = PutRecord(RequestId(SessionId(9), 99), 0, b"k", b"", 1, 0, ANY, inline=True)
-        bench.core.add(put, b"v", "put")
-        bench.add()
+        harness.core.add(put, b"v", "put")
+        harness.add()
         await trio.sleep(5)
-        assert (bench.refused, bench.tokens, bench.shell.is_full) == (["put"], [1, 2], True)
-        assert bench.core.chunk is not None
-        assert bench.disks.capacities[bench.core.chunk] == RESERVE_JOURNAL_BYTES
-        bench.disks.full.clear()
+        assert (harness.refused, harness.tokens, harness.driver.is_full) == (["put"], [1, 2], True)
+        assert harness.core.chunk is not None
+        assert harness.disks.capacities[harness.core.chunk] == RESERVE_JOURNAL_BYTES
+        harness.disks.full.clear()
         await trio.sleep(1)
-        assert not bench.shell.is_full
-        bench.shell.abandon_chunk(bench.core.chunk)
-        bench.add()
+        assert not harness.driver.is_full
+        harness.driver.abandon_chunk(harness.core.chunk)
+        harness.add()
         await trio.sleep(1)
-        assert bench.disks.capacities[bench.core.chunk] == CHUNK_BYTES_MAX
-        assert bench.tokens == [1, 2, 3]
+        assert harness.disks.capacities[harness.core.chunk] == CHUNK_BYTES_MAX
+        assert harness.tokens == [1, 2, 3]
 
 
 async def test_no_disk_is_avoided_when_all_are_late(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        bench.disks.silent = {1, 2, 3, 4}
-        bench.add()
+    async with writing() as harness:
+        harness.disks.silent = {1, 2, 3, 4}
+        harness.add()
         await trio.sleep(MEMBER_LATE_SECONDS + 0.5)
-        assert bench.tokens == [1]
-        assert bench.shell._allocator.avoided(trio.current_time()) == frozenset()
-        bench.disks.silent.clear()
+        assert harness.tokens == [1]
+        assert harness.driver._allocator.avoided(trio.current_time()) == frozenset()
+        harness.disks.silent.clear()
         await trio.sleep(2)
-        assert bench.tokens == [1, 2]
+        assert harness.tokens == [1, 2]
 
 
 async def test_failed_disk_is_avoided_temporarily(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        bad = max(bench.members)
-        bench.disks.failing[bad] = DiskFailed("sim", "EIO")
-        bench.add()
+    async with writing() as harness:
+        bad = max(harness.members)
+        harness.disks.failing[bad] = DiskFailed("sim", "EIO")
+        harness.add()
         await trio.sleep(0.5)
-        assert bench.shell._allocator.avoided(trio.current_time()) == {bad}
+        assert harness.driver._allocator.avoided(trio.current_time()) == {bad}
         await trio.sleep(10)
-        assert bench.shell._allocator.avoided(trio.current_time()) == frozenset()
+        assert harness.driver._allocator.avoided(trio.current_time()) == frozenset()
 
 
 async def test_degraded_journal_moves_when_disks_return(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    bench = Bench()
-    bench.disks.silent = {2, 3, 4}
+    harness = JournalDriverHarness()
+    harness.disks.silent = {2, 3, 4}
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(bench.shell.run)
-        bench.add()
+        nursery.start_soon(harness.driver.run)
+        harness.add()
         await trio.sleep(5)
-        assert (bench.tokens, bench.members) == ([1], {1})
-        bench.disks.silent.clear()
+        assert (harness.tokens, harness.members) == ([1], {1})
+        harness.disks.silent.clear()
         await trio.sleep(1)
-        assert bench.shell.is_closed
-        bench.add()
+        assert harness.driver.is_closed
+        harness.add()
         await trio.sleep(1)
-        assert (bench.tokens, len(bench.members)) == ([1, 2], 2)
+        assert (harness.tokens, len(harness.members)) == ([1, 2], 2)
         nursery.cancel_scope.cancel()
 
 
 async def test_simultaneous_records_share_an_append(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        n_before = len(bench.committed)
+    async with writing() as harness:
+        n_before = len(harness.committed)
         for _ in range(20):
-            bench.add()
+            harness.add()
         await trio.sleep(1)
-        assert bench.tokens == list(range(1, 22))
-        assert len(bench.committed) - n_before <= 2
+        assert harness.tokens == list(range(1, 22))
+        assert len(harness.committed) - n_before <= 2

@@ -7,17 +7,17 @@ import pytest
 from blockstore.codec.messages import Entry, KeyPage, ListKeys
 from blockstore.errors import NotFound
 from blockstore.volume.serving.listing import VIEW_SECONDS, list_keys
-from tests.unit.volume.test_state import Bench
+from tests.unit.volume.test_state import StateHarness
 
 KEYS = [f"{letter}/{number}".encode() for letter in "abc" for number in range(4)] + [b"d", b"e"]
 
 
 @pytest.fixture
-def bench() -> Bench:
-    bench = Bench()
+def harness() -> StateHarness:
+    harness = StateHarness()
     for size, key in enumerate(KEYS, 1):
-        bench.put(key, size)
-    return bench
+        harness.put(key, size)
+    return harness
 
 
 def next_page(op: ListKeys, page: KeyPage) -> ListKeys:
@@ -29,7 +29,7 @@ def next_page(op: ListKeys, page: KeyPage) -> ListKeys:
 @pytest.mark.parametrize("delimiter", [b"", b"/"])
 @pytest.mark.parametrize("end", [b"", b"b/2", b"e"])
 def test_pages_contain_each_name_once(
-    bench: Bench, limit: int, prefix: bytes, delimiter: bytes, end: bytes
+    harness: StateHarness, limit: int, prefix: bytes, delimiter: bytes, end: bytes
 ) -> None:
     expected = [key for key in KEYS if key.startswith(prefix) and (not end or key < end)]
     if delimiter:
@@ -39,7 +39,7 @@ def test_pages_contain_each_name_once(
     by_start = by_last = ListKeys(prefix, delimiter=delimiter, limit=limit, end=end)
     listed: list[bytes] = []
     for _ in range(len(KEYS) + 1):
-        page, other = (list_keys(op, bench.state, 0.0) for op in (by_start, by_last))
+        page, other = (list_keys(op, harness.state, 0.0) for op in (by_start, by_last))
         assert page == other, "a page goes on at `start` as it does behind the last name"
         assert page.more == bool(page.next)
         assert len(page.entries) <= limit
@@ -51,41 +51,41 @@ def test_pages_contain_each_name_once(
     assert listed == expected
 
 
-def test_slow_listing_stays_consistent_by_renewing_its_view(bench: Bench) -> None:
+def test_slow_listing_stays_consistent_by_renewing_its_view(harness: StateHarness) -> None:
     op = ListKeys(limit=2)
     now, entries = 100.0, list[Entry]()
     while True:
-        page = list_keys(op, bench.state, now)
+        page = list_keys(op, harness.state, now)
         entries += page.entries
         if not page.more:
             break
         for key in (KEYS[-1], b"new%d" % int(now)):
-            bench.put(key, 1_000)
+            harness.put(key, 1_000)
         now += VIEW_SECONDS - 1
-        bench.state.expire_views(now)
-        bench.state.purge_some(b"", 1_000)
+        harness.state.expire_views(now)
+        harness.state.purge_some(b"", 1_000)
         op = next_page(op, page)
     assert [(entry.key, entry.size) for entry in entries] == list(zip(KEYS, range(1, 99), strict=False))
 
 
-def test_abandoned_listing_expires(bench: Bench) -> None:
+def test_abandoned_listing_expires(harness: StateHarness) -> None:
     op = ListKeys(limit=2)
-    page = list_keys(op, bench.state, 100.0)
-    bench.state.expire_views(100.0 + VIEW_SECONDS)
+    page = list_keys(op, harness.state, 100.0)
+    harness.state.expire_views(100.0 + VIEW_SECONDS)
     with pytest.raises(NotFound):
-        list_keys(next_page(op, page), bench.state, 100.0 + VIEW_SECONDS)
+        list_keys(next_page(op, page), harness.state, 100.0 + VIEW_SECONDS)
 
 
-def test_a_listing_of_one_page_retains_nothing(bench: Bench) -> None:
-    page = list_keys(ListKeys(), bench.state, 0.0)
+def test_a_listing_of_one_page_retains_nothing(harness: StateHarness) -> None:
+    page = list_keys(ListKeys(), harness.state, 0.0)
     assert (page.more, page.at) == (False, 0)
-    assert bench.state.retained_sequences() == []
+    assert harness.state.retained_sequences() == []
 
 
-def test_listing_includes_locations_on_request(bench: Bench) -> None:
-    bench.put(b"a", 0)
+def test_listing_includes_locations_on_request(harness: StateHarness) -> None:
+    harness.put(b"a", 0)
     without, with_extents = (
-        list_keys(ListKeys(with_extents=include), bench.state, 0.0) for include in (False, True)
+        list_keys(ListKeys(with_extents=include), harness.state, 0.0) for include in (False, True)
     )
     assert without.placements == {}
     assert not any(entry.extents for entry in without.entries)

@@ -17,7 +17,7 @@ from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.chunks.node_services import OnRead, OwnerServices
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.serving.lookups import LookupHandler
-from tests.unit.volume.test_state import DATA, JOURNAL, PLACEMENT, Bench
+from tests.unit.volume.test_state import DATA, JOURNAL, PLACEMENT, StateHarness
 
 
 class Call:
@@ -40,20 +40,22 @@ class Reading:
     """An owner whose local disk responds on demand."""
 
     def __init__(self, own_disk: int = 1) -> None:
-        self.bench = Bench()
+        self.harness = StateHarness()
         self.values: dict[tuple[ChunkId, int], bytes] = {}
         self.waiting: list[tuple[OnRead, bytes | BlockStoreError]] = []
         self.is_rotten = False
         self.cache = ValueCache(1 << 20)
         self.n_reads = 0
         world = SimpleNamespace(local_disks=lambda: frozenset({DiskId(own_disk)}), local=self)
-        self.shell = LookupHandler(cast("OwnerServices", world), self.bench.state, self.cache, lambda: 0.5)
+        self.handler = LookupHandler(
+            cast("OwnerServices", world), self.harness.state, self.cache, lambda: 0.5
+        )
 
     def put(self, key: bytes, value: bytes) -> None:
-        offset = 100 * (self.bench.state.sequence + 1)
+        offset = 100 * (self.harness.state.sequence + 1)
         self.values[JOURNAL, offset] = value
-        record = PutRecord(self.bench.request(), 0, key, b"m", len(value), crc32c(value), ANY, inline=True)
-        self.bench.apply(record, offset)
+        record = PutRecord(self.harness.request(), 0, key, b"m", len(value), crc32c(value), ANY, inline=True)
+        self.harness.apply(record, offset)
 
     def read_matching_now(self, disk: DiskId, chunk: ChunkId, offset: int, length: int, crc: int) -> None:
         assert disk in PLACEMENT.disks
@@ -71,9 +73,9 @@ class Reading:
     def look_up(self, *keys: bytes, **options: Any) -> Call:
         call = Call()
         if options.pop("many", True):
-            self.shell.lookup_many(cast("IncomingCall", call), LookupMany(keys, **options))
+            self.handler.lookup_many(cast("IncomingCall", call), LookupMany(keys, **options))
         else:
-            self.shell.lookup(cast("IncomingCall", call), Lookup(*keys, **options))
+            self.handler.lookup(cast("IncomingCall", call), Lookup(*keys, **options))
         return call
 
 
@@ -100,7 +102,7 @@ def test_many_values_come_in_the_order_of_their_keys(reading: Reading) -> None:
 @pytest.mark.parametrize("many", [True, False])
 @pytest.mark.parametrize("is_rotten", [True, False])
 def test_change_during_read_is_ordered_after_it(reading: Reading, many: bool, is_rotten: bool) -> None:
-    before = reading.bench.state.changed
+    before = reading.harness.state.changed
     reading.is_rotten = is_rotten
     call = reading.look_up(b"1", many=many)
     reading.put(b"1", b"another")
@@ -127,7 +129,7 @@ def test_range_read_returns_slice(reading: Reading, many: bool) -> None:
 def test_location_only_lookup_returns_no_data(reading: Reading, many: bool) -> None:
     call = reading.look_up(b"1", many=many, want_data=False, want_lease=True)
     assert (call.payload, call.message.still, reading.n_reads) == (b"", 0.5, 0)
-    assert call.message.changed == reading.bench.state.changed
+    assert call.message.changed == reading.harness.state.changed
     assert reading.look_up(b"1", many=many, want_data=False).message.still == 0.0
 
 
@@ -154,21 +156,21 @@ def test_values_exceeding_response_size_are_returned_by_location(reading: Readin
 @pytest.mark.parametrize("many", [True, False])
 def test_chunk_dropped_during_read_raises_unavailable(many: bool) -> None:
     reading = Reading()
-    reading.bench.grant()
+    reading.harness.grant()
     reading.values[DATA, 0] = b"x" * 10
-    reading.bench.put_extents(Extent(DATA, 0, 10, 10, 0))
+    reading.harness.put_extents(Extent(DATA, 0, 10, 10, 0))
     reading.is_rotten = True
     call = reading.look_up(b"k", many=many)
-    reading.bench.delete()
-    reading.bench.apply(ChunkSealedRecord(DATA, 10))
-    reading.bench.apply(ChunkDroppedRecord(DATA))
+    reading.harness.delete()
+    reading.harness.apply(ChunkSealedRecord(DATA, 10))
+    reading.harness.apply(ChunkDroppedRecord(DATA))
     reading.answer_reads()
     assert isinstance(call.error, Unavailable)
 
 
 def test_a_snapshot_is_read_as_it_was(reading: Reading) -> None:
-    reading.bench.snapshot("s")
-    at = reading.bench.state.sequence
+    reading.harness.snapshot("s")
+    at = reading.harness.state.sequence
     reading.put(b"1", b"another")
     for many in (True, False):
         call = reading.look_up(b"1", many=many, at=at)

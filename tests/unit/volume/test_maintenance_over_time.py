@@ -63,7 +63,7 @@ class Owner:
             garbage=SimpleNamespace(is_waiting=lambda *_: False),
         )  # fmt: skip
         checkpointer = SimpleNamespace(chunks_on_disk=lambda _: frozenset(), on_placed=lambda: None)
-        self.shell = RepairDriver(context, checkpointer, lambda _: None, lambda _: None, random.Random(1))
+        self.driver = RepairDriver(context, checkpointer, lambda _: None, lambda _: None, random.Random(1))
 
     async def call(self, disk, message, payload, deadline):
         await trio.sleep(0.1)
@@ -82,10 +82,10 @@ async def test_failed_inventory_is_retried_soon(autojump_clock) -> None:
     owner.disks = [DiskRecord(DiskId(1), NodeId(1), 1_000 * MiB)]
     owner.silent = {1}
     with pytest.raises(Unavailable):
-        await owner.shell._examiner.examine_due()
+        await owner.driver._examiner.examine_due()
     assert not faulty_fragments(owner.table)
     owner.silent = set()
-    await owner.shell._examiner.examine_due()
+    await owner.driver._examiner.examine_due()
     assert faulty_fragments(owner.table) == {(chunk(1), 0)}, "it has lost all"
 
 
@@ -96,7 +96,7 @@ async def test_rebalancing_stops_at_equal_utilization(autojump_clock, nursery, m
     monkeypatch.setattr(repair_driver, "find_disk_loads", lambda _: loads)
     monkeypatch.setattr(config, "DISK_RESERVE_BYTES_MIN", 0)
     for _ in range(20):
-        await owner.shell._balance(nursery, disk_states(1, 2, 3, 4))
+        await owner.driver._balance(nursery, disk_states(1, 2, 3, 4))
         await trio.sleep(1)
     moved = [entry for _, entry in owner.table.entries() if 4 in entry.placement.disks]
     assert len(moved) == 1, "10 MiB more make it as full as the others"
@@ -110,7 +110,7 @@ async def test_two_fragments_of_a_chunk_never_move_to_one_node(autojump_clock, n
     monkeypatch.setattr(repair_driver, "find_disk_loads", lambda _: loads)
     monkeypatch.setattr(rebalance, "_take_share", lambda moves, *_: moves)
     for _ in range(5):
-        await owner.shell._balance(nursery, disk_states(1, 2, 3, 4, 5, 6))
+        await owner.driver._balance(nursery, disk_states(1, 2, 3, 4, 5, 6))
         await trio.sleep(1)
     [(_, entry)] = owner.table.entries()
     assert sum(disk >= 4 for disk in entry.placement.disks) == 1

@@ -38,7 +38,7 @@ def needs(*numbers: int) -> Callable[[], frozenset[ChunkId]]:
     return lambda: frozenset(map(chunk, numbers))
 
 
-class Bench:
+class MaintenanceHarness:
     """An owner with nothing to do; the tests change one thing at a time."""
 
     def __init__(self) -> None:
@@ -83,61 +83,61 @@ class Bench:
 
 
 async def test_each_trigger_makes_a_checkpoint_due(autojump_clock: trio.testing.MockClock) -> None:
-    def change(mutate: Callable[[Bench], None]) -> Bench:
-        bench = Bench()
-        assert not bench.is_due(99), "nothing has happened"
-        mutate(bench)
-        return bench
+    def change(mutate: Callable[[MaintenanceHarness], None]) -> MaintenanceHarness:
+        harness = MaintenanceHarness()
+        assert not harness.is_due(99), "nothing has happened"
+        mutate(harness)
+        return harness
 
-    def set_to(part: str, name: str, value: object) -> Callable[[Bench], None]:
-        return lambda bench: setattr(getattr(bench, part), name, value)
+    def set_to(part: str, name: str, value: object) -> Callable[[MaintenanceHarness], None]:
+        return lambda harness: setattr(getattr(harness, part), name, value)
 
     for name, most, covered in (
         ("written_bytes", CHECKPOINT_JOURNAL_BYTES, 500),
         ("written_records", CHECKPOINT_JOURNAL_RECORDS, 5),
     ):
         for value, is_due in ((most + covered, True), (most + covered - 1, False)):
-            bench = Bench()
-            setattr(bench.journal.core, name, value)
-            assert bench.is_due() == is_due
+            harness = MaintenanceHarness()
+            setattr(harness.journal.core, name, value)
+            assert harness.is_due() == is_due
     for value, is_due in ((CHECKPOINT_JOURNAL_CHUNKS, False), (CHECKPOINT_JOURNAL_CHUNKS + 1, True)):
         assert change(set_to("record", "n_journal_chunks", value)).is_due() == is_due
     for name in ("has_merged", "needs_own_head", "is_obsolete"):
         assert change(set_to("last", name, True)).is_due()
-    bench = Bench()
-    bench.state.map.n_changed = CHANGED_KEYS_MAX
-    assert bench.is_due()
+    harness = MaintenanceHarness()
+    harness.state.map.n_changed = CHANGED_KEYS_MAX
+    assert harness.is_due()
     for mutate in (set_to("last", "is_stale", True), set_to("journal", "is_full", True)):
-        bench = change(mutate)
-        assert not bench.is_due(CHECKPOINT_FULL_SECONDS / 2), "not again and again"
-        assert bench.is_due(CHECKPOINT_FULL_SECONDS)
+        harness = change(mutate)
+        assert not harness.is_due(CHECKPOINT_FULL_SECONDS / 2), "not again and again"
+        assert harness.is_due(CHECKPOINT_FULL_SECONDS)
 
 
 async def test_idle_volume_is_checkpointed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    bench = Bench()
-    bench.journal.core.written_records = 5 + CHECKPOINT_IDLE_RECORDS
-    assert not bench.is_due()
+    harness = MaintenanceHarness()
+    harness.journal.core.written_records = 5 + CHECKPOINT_IDLE_RECORDS
+    assert not harness.is_due()
     await trio.sleep(CHECKPOINT_IDLE_SECONDS - 1)
-    bench.journal.core.written_records += 1
-    assert not bench.is_due()
+    harness.journal.core.written_records += 1
+    assert not harness.is_due()
     await trio.sleep(CHECKPOINT_IDLE_SECONDS - 1)
-    assert not bench.is_due()
+    assert not harness.is_due()
     await trio.sleep(1.1)
-    assert bench.is_due()
-    bench.last.covered_records = bench.journal.core.written_records - 1
-    assert not bench.is_due()
+    assert harness.is_due()
+    harness.last.covered_records = harness.journal.core.written_records - 1
+    assert not harness.is_due()
 
 
 async def test_journal_of_previous_policy_triggers_checkpoint(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    bench = Bench()
-    bench.table.open_chunk(chunk(1), ChunkEntry(PLACEMENT, 100, JOURNAL, SessionId(1)))
-    assert not bench.is_due(99)
-    bench.maintenance._policy = Policy.parse("replicated(3)")
-    assert bench.is_due(99)
+    harness = MaintenanceHarness()
+    harness.table.open_chunk(chunk(1), ChunkEntry(PLACEMENT, 100, JOURNAL, SessionId(1)))
+    assert not harness.is_due(99)
+    harness.maintenance._policy = Policy.parse("replicated(3)")
+    assert harness.is_due(99)
 
 
 @pytest.mark.parametrize(
@@ -146,12 +146,12 @@ async def test_journal_of_previous_policy_triggers_checkpoint(
 async def test_idle_owner_seals_a_mostly_dead_packing_chunk(
     written_mib: int, live_mib: int, is_sealed: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench, sealed = Bench(), list[tuple[ChunkId, int]]()
+    harness, sealed = MaintenanceHarness(), list[tuple[ChunkId, int]]()
     entry = ChunkEntry(PLACEMENT, 64 * MiB, PACKED, SessionId(1))
     entry.live_bytes = live_mib * MiB
-    bench.table.open_chunk(chunk(3), entry)
-    bench.journal.core.chunk, bench.journal.core.session, bench.journal.wake = None, 1, lambda: None
-    maintenance: Any = bench.maintenance
+    harness.table.open_chunk(chunk(3), entry)
+    harness.journal.core.chunk, harness.journal.core.session, harness.journal.wake = None, 1, lambda: None
+    maintenance: Any = harness.maintenance
     maintenance._owner.finish_granted = lambda _, finished: sealed.extend(finished)
     maintenance._packer = SimpleNamespace(needed_chunks=needs(), finish_chunks=lambda: [(chunk(3), 1)])
     maintenance._packer.open_bytes = {chunk(3): written_mib * MiB}
@@ -165,7 +165,7 @@ async def test_idle_owner_seals_a_mostly_dead_packing_chunk(
 async def test_chunks_of_all_active_writers_are_needed(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    assert Bench().maintenance._needed_chunks() == {chunk(number) for number in (1, 2, 3, 4)}
+    assert MaintenanceHarness().maintenance._needed_chunks() == {chunk(number) for number in (1, 2, 3, 4)}
 
 
 @pytest.mark.parametrize(
@@ -178,21 +178,21 @@ async def test_chunks_of_all_active_writers_are_needed(
 async def test_delete_is_retried_unless_fragment_is_gone(
     outcome: object, is_done: bool, autojump_clock: trio.testing.MockClock
 ) -> None:
-    bench, disk, released = Bench(), DiskId(1), list[bool]()
-    bench.garbage.add(chunk(5), (disk, DiskId(9)))
-    for target_disk, target_chunk in bench.garbage.next([disk, DiskId(9)]):
-        bench.maintenance._delete(target_disk, target_chunk)
-    assert bench.garbage.next([DiskId(9)]) == [(9, chunk(5))], "its node is not known now"
-    [(message, then)] = bench.posted
+    harness, disk, released = MaintenanceHarness(), DiskId(1), list[bool]()
+    harness.garbage.add(chunk(5), (disk, DiskId(9)))
+    for target_disk, target_chunk in harness.garbage.next([disk, DiskId(9)]):
+        harness.maintenance._delete(target_disk, target_chunk)
+    assert harness.garbage.next([DiskId(9)]) == [(9, chunk(5))], "its node is not known now"
+    [(message, then)] = harness.posted
     assert (message.disk, message.chunk, message.epoch, message.has_moved) == (disk, chunk(5), 3, False)
     payload = Payload(memoryview(b""), lambda: released.append(True))
     then(RpcResponse(outcome, payload) if isinstance(outcome, Ok) else outcome)
-    assert bench.garbage.is_waiting(disk, chunk(5)) != is_done
+    assert harness.garbage.is_waiting(disk, chunk(5)) != is_done
     assert bool(released) == isinstance(outcome, Ok)
 
 
 async def test_delete_of_moved_fragment_is_marked_as_a_move(autojump_clock: trio.testing.MockClock) -> None:
-    bench = Bench()
-    bench.table.open_chunk(chunk(5), ChunkEntry(PLACEMENT, 100, JOURNAL, SessionId(1), length=10))
-    bench.maintenance._delete(DiskId(1), chunk(5))
-    assert bench.posted[0][0].has_moved
+    harness = MaintenanceHarness()
+    harness.table.open_chunk(chunk(5), ChunkEntry(PLACEMENT, 100, JOURNAL, SessionId(1), length=10))
+    harness.maintenance._delete(DiskId(1), chunk(5))
+    assert harness.posted[0][0].has_moved

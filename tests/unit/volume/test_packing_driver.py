@@ -22,7 +22,7 @@ from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import PACKED
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.maintenance.packing_driver import ATTEMPTS_MAX, ValuePacker
-from tests.unit.volume.test_state import JOURNAL, VOLUME, Bench
+from tests.unit.volume.test_state import JOURNAL, VOLUME, StateHarness
 
 TARGET = ChunkId(VOLUME, 1, 50)
 VALUES = {b"%02d" % number: random.Random(number).randbytes(10 + 70 * number) for number in range(12)}
@@ -32,11 +32,11 @@ class Packing:
     """A packer on in-memory storage, with one byte array per shard."""
 
     def __init__(self, k: int) -> None:
-        self.k, self.bench, self.cache = k, Bench(), ValueCache(1 << 20)
-        self.state = self.bench.state
+        self.k, self.harness, self.cache = k, StateHarness(), ValueCache(1 << 20)
+        self.state = self.harness.state
         disks = tuple(map(DiskId, range(1, k + 2)))
-        opened = ChunkOpenedRecord(self.bench.request(), 0, TARGET, Placement(k, 1, disks), 1 << 20, PACKED)
-        self.bench.apply(opened)
+        opened = ChunkOpenedRecord(self.harness.request(), 0, TARGET, Placement(k, 1, disks), 1 << 20, PACKED)
+        self.harness.apply(opened)
         self.stored: dict[tuple[ChunkId, int], bytearray] = {(JOURNAL, 0): bytearray()}
         self.stored |= {(TARGET, shard): bytearray() for shard in range(k)}
         self.unreadable = set[int]()  # offsets in the journal
@@ -56,8 +56,8 @@ class Packing:
 
     def put(self, key: bytes, value: bytes) -> None:
         journal = self.stored[JOURNAL, 0]
-        record = PutRecord(self.bench.request(), 0, key, b"m", len(value), crc32c(value), ANY, inline=True)
-        self.bench.apply(record, len(journal))
+        record = PutRecord(self.harness.request(), 0, key, b"m", len(value), crc32c(value), ANY, inline=True)
+        self.harness.apply(record, len(journal))
         self.cache.put(JOURNAL, len(journal), value)
         journal += value
 
@@ -98,7 +98,7 @@ class Packing:
     async def commit(self, record: MovedRecord) -> None:
         self.needed.append(self.packer.needed_chunks())
         self.n_commits += 1
-        self.bench.apply(record)
+        self.harness.apply(record)
 
     def where(self, key: bytes) -> ChunkId:
         version = self.state.map.find(key)
@@ -135,7 +135,7 @@ async def test_all_values_move_unchanged(packing: Packing) -> None:
     assert set(packing.needed) == {frozenset({TARGET})}, "needed until the moves are committed"
     assert packing.packer.moved_bytes == sum(map(len, VALUES.values()))
     assert await packing.packer.is_empty(frozenset({JOURNAL}))
-    assert packing.bench.live() == 0
+    assert packing.harness.live() == 0
 
 
 async def test_unreadable_values_stay_and_others_move(packing: Packing) -> None:
@@ -183,7 +183,7 @@ async def test_overwrite_during_move_wins(packing: Packing) -> None:
 
 
 async def test_a_restored_value_moves_in_all_its_versions(packing: Packing) -> None:
-    packing.bench.snapshot("s")
+    packing.harness.snapshot("s")
     at, key = packing.state.sequence, list(VALUES)[5]
     packing.put(key, b"another")
     await packing.packer.empty(frozenset({JOURNAL}))

@@ -38,7 +38,7 @@ class Nodes:
             caller=self,
             control=SimpleNamespace(event=lambda kind, text: self.events.append(text)),
         )
-        self.shell = ParityCheckTask(cast("OwnerServices", world), self.table, self.repairs, random.Random(1))
+        self.task = ParityCheckTask(cast("OwnerServices", world), self.table, self.repairs, random.Random(1))
 
     async def call(
         self, address: Any, message: CompareFragments, payload: Any, deadline: float
@@ -56,7 +56,7 @@ class Nodes:
 
     async def compare_for(self, seconds: float) -> None:
         with trio.move_on_after(seconds):
-            await self.shell.run()
+            await self.task.run()
 
 
 async def test_every_chunk_is_checked_each_period_and_mismatch_is_repaired(

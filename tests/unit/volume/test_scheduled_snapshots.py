@@ -30,7 +30,7 @@ class Owner:
         clock = SimpleNamespace(wall=lambda: FIRST_DAY + trio.current_time())
         control = SimpleNamespace(views=SimpleNamespace(schedule=lambda _: record))
         journal = SimpleNamespace(own_request=lambda: RequestId(SessionId(1), 1))
-        self.shell = SnapshotScheduler(
+        self.scheduler = SnapshotScheduler(
             SimpleNamespace(
                 services=SimpleNamespace(clock=clock, control=control),
                 record=SimpleNamespace(volume=VolumeId(1)),
@@ -63,7 +63,7 @@ class Owner:
 
 async def test_failed_snapshot_is_retried_within_its_slot(autojump_clock, nursery) -> None:
     owner = Owner()
-    nursery.start_soon(owner.shell.run)
+    nursery.start_soon(owner.scheduler.run)
     await trio.sleep(DAY / 2)
     assert len(owner.snapshots) == 1
     owner.refuses_until = DAY + 3_600
@@ -75,7 +75,7 @@ async def test_failed_snapshot_is_retried_within_its_slot(autojump_clock, nurser
 
 async def test_failed_snapshot_deletion_is_retried(autojump_clock, nursery) -> None:
     owner = Owner()
-    nursery.start_soon(owner.shell.run)
+    nursery.start_soon(owner.scheduler.run)
     await trio.sleep(2 * DAY - 60)
     assert len(owner.snapshots) == 2
     (first, second) = owner.snapshots
@@ -96,7 +96,7 @@ async def test_failed_snapshot_deletion_is_retried(autojump_clock, nursery) -> N
 async def test_held_snapshot_is_kept_without_delete_attempts(autojump_clock, nursery) -> None:
     """Otherwise an idle store would keep writing journal records."""
     owner = Owner("hourly=2")
-    nursery.start_soon(owner.shell.run)
+    nursery.start_soon(owner.scheduler.run)
     await trio.sleep(1_800)
     (first,) = owner.snapshots
     owner.snapshots[first] = replace(owner.snapshots[first], held=True)

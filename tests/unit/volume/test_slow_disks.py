@@ -19,61 +19,63 @@ __all__ = ["control"]  # a fixture
 
 
 async def test_journal_leaves_slow_member_promptly(autojump_clock: trio.testing.MockClock) -> None:
-    async with writing() as bench:
-        slow = max(bench.members)
-        bench.disks.slow.add(slow)
+    async with writing() as harness:
+        slow = max(harness.members)
+        harness.disks.slow.add(slow)
         await trio.sleep(2 * SLOW_CHECK_SECONDS)
-        assert bench.shell.is_closed
-        bench.add(3)
+        assert harness.driver.is_closed
+        harness.add(3)
         await trio.sleep(1)
-        assert slow not in bench.members
-        assert len(bench.members) == 2
-        current_chunk = bench.core.chunk
+        assert slow not in harness.members
+        assert len(harness.members) == 2
+        current_chunk = harness.core.chunk
         await trio.sleep(10 * DEGRADED_SECONDS_MAX)
-        assert (bench.tokens, bench.core.chunk) == ([1, 2, 3, 4], current_chunk), "each chunk costs a commit"
+        assert (harness.tokens, harness.core.chunk) == ([1, 2, 3, 4], current_chunk), (
+            "each chunk costs a commit"
+        )
 
 
 async def test_degraded_chunk_is_sealed_soon_for_repair(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with writing() as bench:
-        bench.disks.slow = {2, 3, 4}
+    async with writing() as harness:
+        harness.disks.slow = {2, 3, 4}
         await trio.sleep(2 * SLOW_CHECK_SECONDS)
-        bench.add()
+        harness.add()
         await trio.sleep(1)
-        assert bench.members == {1}
-        degraded = bench.core.chunk
+        assert harness.members == {1}
+        degraded = harness.core.chunk
         await trio.sleep(DEGRADED_SECONDS_MAX / 2)
-        assert not bench.shell.is_closed
+        assert not harness.driver.is_closed
         await trio.sleep(DEGRADED_SECONDS_MAX)
-        [length] = [listed.length for listed in record(bench.control).journal if listed.chunk == degraded]
+        [length] = [listed.length for listed in record(harness.control).journal if listed.chunk == degraded]
         assert length > 0, "it is sealed and can be repaired"
         await trio.sleep(10 * DEGRADED_SECONDS_MAX)
-        assert bench.shell.is_closed, "no chunk is opened before the next write"
+        assert harness.driver.is_closed, "no chunk is opened before the next write"
 
 
 async def test_suspect_disk_is_preferred_to_slow_disk(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with writing() as bench:
-        bench.disks.failing = dict.fromkeys((1, 2, 3), None)
-        bench.disks.slow = {4}
+    async with writing() as harness:
+        harness.disks.failing = dict.fromkeys((1, 2, 3), None)
+        harness.disks.slow = {4}
         for _ in range(20):
-            assert bench.core.chunk is not None
-            bench.shell.abandon_chunk(bench.core.chunk)
-            bench.add()
+            assert harness.core.chunk is not None
+            harness.driver.abandon_chunk(harness.core.chunk)
+            harness.add()
             await trio.sleep(1)
-            assert 4 not in bench.members
+            assert 4 not in harness.members
 
 
 async def test_journal_stays_when_all_disks_are_slow(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    async with writing() as bench:
-        bench.disks.slow = {1, 2, 3, 4}
-        current_chunk = bench.core.chunk
+    async with writing() as harness:
+        harness.disks.slow = {1, 2, 3, 4}
+        current_chunk = harness.core.chunk
         await trio.sleep(10 * DEGRADED_SECONDS_MAX)
-        assert (bench.core.chunk, bench.shell.is_closed) == (current_chunk, False)
+        assert (harness.core.chunk, harness.driver.is_closed) == (current_chunk, False)
 
 
 def test_slow_disk_seals_open_chunks_but_keeps_sealed_ones() -> None:

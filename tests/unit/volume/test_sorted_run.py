@@ -60,14 +60,14 @@ def test_local_block_is_used_unless_damaged() -> None:
     run = store.run_of(entries(100), cache)
     read: list[int] = []
 
-    def near(_: SortedRun, block: int) -> memoryview | None:
+    def read_local(_: SortedRun, block: int) -> memoryview | None:
         read.append(block)
         data = store.data_of(run, block, block + 1)
         if block == 2:
             data = memoryview(bytes(data)[:-1] + b"?")
         return None if block == 3 else data
 
-    cache.read_local = near
+    cache.read_local = read_local
     number_of = {block: int(run._first_keys[block]) for block in (1, 2, 3)}
     for _ in range(2):
         assert find(run, b"%06d" % number_of[1]) == entry(number_of[1])[1:]

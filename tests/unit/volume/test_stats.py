@@ -13,7 +13,7 @@ from blockstore.control.state.views import Views
 from blockstore.placement.policy import Policy
 from blockstore.volume.journal.owner import OwnerCore
 from blockstore.volume.serving.stats import amplification_stats, clone_stats, state_stats
-from tests.unit.volume.test_state import DATA, Bench, set_anchor
+from tests.unit.volume.test_state import DATA, StateHarness, set_anchor
 
 
 @pytest.mark.parametrize(
@@ -37,25 +37,25 @@ def test_written_bytes_include_replicas_and_parity(policy: str, written: int) ->
 
 
 def test_stats_report_contents_and_space_retained_for_clones() -> None:
-    bench = Bench()
-    bench.put(size=10)
-    bench.grant()
-    bench.put_extents(Extent(DATA, 0, 100, 100, 0), key=b"large")
-    bench.apply(ChunkSealedRecord(DATA, 100))
-    bench.snapshot("s")
-    before = state_stats(bench.state)
+    harness = StateHarness()
+    harness.put(size=10)
+    harness.grant()
+    harness.put_extents(Extent(DATA, 0, 100, 100, 0), key=b"large")
+    harness.apply(ChunkSealedRecord(DATA, 100))
+    harness.snapshot("s")
+    before = state_stats(harness.state)
     assert (before["snapshots"], before["map_keys_changed"], before["live_bytes"]) == (1, 2, 110)
     assert (before["clones"], before["kept_for_clones_chunks"]) == (0, 0)
-    anchor = set_anchor(bench)
+    anchor = set_anchor(harness)
     assert isinstance(anchor, WriteResponse)
-    bench.delete(b"large")
-    bench.apply(AnchorFixedRecord(bench.request(), 0, anchor.sequence))
-    after = state_stats(bench.state)
+    harness.delete(b"large")
+    harness.apply(AnchorFixedRecord(harness.request(), 0, anchor.sequence))
+    after = state_stats(harness.state)
     assert (after["clones"], after["kept_for_clones_chunks"]) == (1, 2)
 
     def shared(*anchors: int) -> tuple[int, int]:
         views = SimpleNamespace(anchors_in_use=lambda volume: anchors)
-        facts = clone_stats(bench.state, cast("Views", views))
+        facts = clone_stats(harness.state, cast("Views", views))
         return facts["shared_with_clones_bytes"], facts["clones_would_copy_bytes"]
 
     of_one, _ = shared(anchor.sequence)

@@ -90,11 +90,11 @@ def test_unbounded_queues_and_caches_are_detected(monkeypatch: pytest.MonkeyPatc
     run.cache.detach()
     run.cache.put(chunk, 0, too_large)
     world.check_bounds()  # With eviction, the same value stays within the bound.
-    shell = next(iter(owner.fragment_stores.values()))
-    shell.load.n_queued += 5_000
+    store = next(iter(owner.fragment_stores.values()))
+    store.load.n_queued += 5_000
     with pytest.raises(InvariantViolation, match="calls queued at a disk"):
         world.check_bounds()
-    shell.load.n_queued -= 5_000
+    store.load.n_queued -= 5_000
     for _ in range(50_001):
         heap.after(1.0, lambda: None)
     with pytest.raises(InvariantViolation, match="something piles up"):

@@ -184,7 +184,7 @@ class CoreFaultInjector:
         """Restart the node after a delay, as an operator would."""
 
         def restart() -> None:
-            if node.is_up and any(shell.suspect for shell in node.fragment_stores.values()):
+            if node.is_up and any(store.suspect for store in node.fragment_stores.values()):
                 self._crash(node)
 
         self._later(restart, 0.3, 2.0)
@@ -214,12 +214,12 @@ class CoreFaultInjector:
         if location is None:
             return False
         node.report("a bit flips in {}", location)
-        for shell_id, shell in node.fragment_stores.items():
-            if shell_id == disk_id:
+        for store_disk, store in node.fragment_stores.items():
+            if store_disk == disk_id:
                 slot = int(location.split("/")[1][:8])
-                for chunk, fragment in shell._fragments.items():
+                for chunk, fragment in store._fragments.items():
                     if fragment.slot == slot:
-                        world.witness.on_rot(shell_id, ChunkId(*chunk))
+                        world.witness.on_rot(store_disk, ChunkId(*chunk))
         return True
 
     def _join(self) -> bool:
@@ -337,7 +337,7 @@ class CoreFaultInjector:
                 disk.slowness, disk.syncs_to_fail, disk.is_full = 1.0, 0, False
             if node.is_up and node.is_paused:
                 node.resume()
-            if node.is_up and any(shell.suspect for shell in node.fragment_stores.values()):
+            if node.is_up and any(store.suspect for store in node.fragment_stores.values()):
                 node.crash()
             if not node.is_up:
                 node.start()

@@ -264,11 +264,14 @@ class CoreNetwork:
                 (connection.source.name, connection.target.name),
                 (connection.target.name, connection.source.name),
             )
-            for way, link, bring in ((0, there, self._deliver_request), (1, back, self._deliver_response)):
+            for direction, link, bring in (
+                (0, there, self._deliver_request),
+                (1, back, self._deliver_response),
+            ):
                 if link not in self.cut:
-                    for _ in range(connection.n_held[way]):
+                    for _ in range(connection.n_held[direction]):
                         self.schedule.arrive(self.conditions.delay, bring, connection)
-                    connection.n_held[way] = 0
+                    connection.n_held[direction] = 0
 
     # --- the bus
 

@@ -168,8 +168,8 @@ def replicated_chunks(world: CoreWorld) -> Callable[[ChunkId], bool]:
 
     def is_replicated(chunk: ChunkId) -> bool:
         for node in world.up():
-            for shell in node.fragment_stores.values():
-                fragment = shell._fragments.get(chunk)
+            for store in node.fragment_stores.values():
+                fragment = store._fragments.get(chunk)
                 if fragment is not None:
                     return fragment.header.k == 1
         return False
