@@ -51,10 +51,11 @@ def main() -> None:
         served = ServedStore(cluster, Path(folder))
         served.command("bucket", "create", "rates")
         with S3GatewayProcess(served) as ours, S3GatewayProcess(served, program=[args.other]) as other:
+            # The first round is a warm-up.
             rounds = [
                 {side: measure_round(side, number) for side in (ours, other)[:: 1 if number % 2 else -1]}
                 for number in range(args.rounds + 1)
-            ][1:]  # The first round is a warm-up.
+            ][1:]
     rows = [
         [
             name,

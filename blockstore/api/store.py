@@ -70,6 +70,5 @@ class Store(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         self._opened = None
-        await self._opening.__aexit__(
-            None, None, None
-        )  # Withholding the block's exception keeps it from being wrapped in an exception group.
+        # Withholding the block's exception keeps it from being wrapped in an exception group.
+        await self._opening.__aexit__(None, None, None)

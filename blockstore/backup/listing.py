@@ -148,9 +148,8 @@ class ListingReader:
         body = seal.open(offset, self._read_exactly(offset, end - offset), where)
         self.directory = decode_directory(body, where)
         self._first_keys = [block.first for block in self.directory.blocks]
-        self._last: tuple[ListingBlock, list[ListingItem]] | None = (
-            None  # caches the last block for ordered lookups
-        )
+        # Caches the last block for ordered lookups.
+        self._last: tuple[ListingBlock, list[ListingItem]] | None = None
 
     def _read_exactly(self, offset: int, length: int) -> bytes:
         """Read `length` bytes at `offset`, or raise `Corrupt` if the file is truncated."""

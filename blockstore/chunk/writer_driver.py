@@ -278,9 +278,8 @@ class DataWriter:
                 for open_chunk in list(self._open):
                     if open_chunk.core.chunk[:2] == chunk.core.chunk[:2]:
                         self._close(open_chunk)
-        if not isinstance(
-            error, (StaleEpoch, FragmentSealed, FragmentFull, Busy)
-        ):  # these errors are not the disk's fault
+        # These errors are not the disk's fault.
+        if not isinstance(error, (StaleEpoch, FragmentSealed, FragmentFull, Busy)):
             now = self._caller.now()
             self._avoid_until[disk] = now + AVOID_SECONDS
             self._nodes.suspect(disk, now)
@@ -436,10 +435,8 @@ class DataWriter:
             error = DeadlineExceeded(f"Disk {disk} did not acknowledge a write within {late_seconds:.1f} s.")
             self._member_failed(chunk, shard_index, disk, error)
         if len(late) == len(chunk.core.members) > 1:
-            for (
-                _,
-                disk,
-            ) in late:  # all members are late: blame the load or the local network, not the disks
+            # All members are late: blame the load or the local network, not the disks.
+            for _, disk in late:
                 self._avoid_until.pop(disk, None)
 
     def _on_response(self, chunk: _Chunk, tag: Any, outcome: RpcResponse | BlockStoreError) -> None:

@@ -96,9 +96,8 @@ class AttemptLog:
         is_silent = isinstance(self.best_error, DeadlineExceeded | ConnectionLost)
         if is_silent and (blame := self._diagnose()):
             return f"{blame} (tried {self._times})"
-        message = (
-            str(self.best_error).removesuffix(".").partition(" (tried ")[0]
-        )  # Omit an inner retry's count.
+        # Omit an inner retry's count.
+        message = str(self.best_error).removesuffix(".").partition(" (tried ")[0]
         prefix = "" if message.startswith(str(self.error_source)) else f"{self.error_source}: "
         return f"{prefix}{message} (tried {self._times})"
 

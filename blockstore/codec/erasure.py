@@ -223,9 +223,8 @@ class IsalKernel:
         step = ctypes.sizeof(PyBuffer)
         try:
             for buffer in (*sources, *outputs):
-                self._get_buffer(
-                    buffer, start + n_held * step, 0
-                )  # PyBUF_SIMPLE: contiguous bytes or BufferError
+                # PyBUF_SIMPLE: contiguous bytes or BufferError.
+                self._get_buffer(buffer, start + n_held * step, 0)
                 n_held += 1
             assert all(view.len == length for view in held)  # ISA-L does no bounds checks.
             addresses = (ctypes.c_void_p * (k + n_rows))(*[view.buf for view in held])

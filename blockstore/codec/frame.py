@@ -56,9 +56,8 @@ PREFIX_BYTES: Final = 32
 
 _MAGIC: Final = int.from_bytes(b"bsl", "little")
 _MAGIC_AND_VERSION: Final = _MAGIC | FRAME_VERSION << 24
-_CHECKED: Final = struct.Struct(
-    "<IIIIIII"
-)  # The prefix without its checksum. The zero padding is read as the high bytes of the kind.
+# The prefix without its checksum. The zero padding is read as the high bytes of the kind.
+_CHECKED: Final = struct.Struct("<IIIIIII")
 _PREFIX: Final = struct.Struct("<IIIIIIII")
 _U32: Final = struct.Struct("<I")
 _BUS: Final = struct.Struct("<BI")
@@ -214,9 +213,6 @@ def _refuse_magic(magic: int) -> BlockStoreError:
 def _decode(decoder: msgspec.msgpack.Decoder[T], body: Buffer) -> T:
     try:
         return decoder.decode(body)
-    except (
-        msgspec.MsgspecError,
-        RecursionError,
-        ValueError,
-    ) as error:  # ValueError: strings that are not UTF-8
+    except (msgspec.MsgspecError, RecursionError, ValueError) as error:
+        # A string that is not UTF-8 causes the ValueError.
         raise undecodable_message(error) from error

@@ -54,9 +54,8 @@ class ReadIndexQueue:
     __slots__ = ("_pending", "_seen")
 
     def __init__(self) -> None:
-        self._pending: deque[tuple[int, NodeId, int, int]] = (
-            deque()
-        )  # (round, requester, read ID, index), in ascending order of round
+        # (round, requester, read ID, index), in ascending order of round.
+        self._pending: deque[tuple[int, NodeId, int, int]] = deque()
         self._seen: set[tuple[NodeId, int]] = set()
 
     def add(self, round: int, requester: NodeId, read_id: int, index: int) -> None:

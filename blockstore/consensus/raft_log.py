@@ -192,9 +192,8 @@ class RaftLog:
         self._sequence = 0  # sequence number of the last batch
         self._last_is_mark = True
         self._segments: list[tuple[int, int]] = []  # (number, first index) of each segment in use
-        self._superseded: list[
-            int
-        ] = []  # numbers of segments that are retained only because they are damaged
+        # Numbers of segments that are retained only because they are damaged.
+        self._superseded: list[int] = []
         self._current: _Segment | None = None
         self._spare: _Segment | None = None
         self._creating_spare = False

@@ -34,10 +34,11 @@ _CONTROL_CHARACTER = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 def check_key_id(views: Views, name: str) -> None:
     """Raise InvalidRequest unless an access key can have this name."""
     if not _KEY_ID.fullmatch(name):
+        # The name is not quoted, because it may be a secret that was passed by mistake.
         raise InvalidRequest(
             f"The access key ID is not a valid name. Use 1 to {NAME_CHARS_MAX} printable ASCII characters "
             "other than space, '/', ',', '=' and ':', and do not start with '-'."
-        )  # The name is not quoted, because it may be a secret that was passed by mistake.
+        )
     try:
         check_name(name)
     except InvalidRequest:

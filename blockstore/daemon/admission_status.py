@@ -68,10 +68,8 @@ class AdmissionMonitor:
         backoff, previous = Backoff(CHECK_SECONDS_MIN, CHECK_SECONDS_MAX), self.refusal
         while True:
             rejection = None if self._is_participating() else await self._check_admission()
-            if rejection != self.refusal and rejection in (
-                None,
-                previous,
-            ):  # Require the same result twice: not every peer knows a new node yet.
+            # Require the same result twice: not every peer knows a new node yet.
+            if rejection != self.refusal and rejection in (None, previous):
                 self._report(rejection)
                 backoff.reset()
             previous = rejection

@@ -399,9 +399,8 @@ def _bind_ports(first: int, n_ports: int) -> Generator[None]:
     with ExitStack() as sockets:
         for port in range(first, first + n_ports):
             sock = sockets.enter_context(socket.socket())
-            sock.setsockopt(
-                socket.SOL_SOCKET, socket.SO_REUSEADDR, 1
-            )  # Like the daemon, treat ports in TIME_WAIT as free.
+            # Like the daemon, treat ports in TIME_WAIT as free.
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 sock.bind(("127.0.0.1", port))
             except OSError:

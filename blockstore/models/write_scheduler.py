@@ -99,9 +99,8 @@ class WriteScheduler:
         self._running: set[WriteBatch] = set()
         self._waiting: dict[WriteBatch, None] = {}  # in order
         self._in_doubt = self._is_settling = False
-        self._joinable: dict[
-            WriteClass, WriteBatch
-        ] = {}  # The queued batch of each kind that accepts writes.
+        # The queued batch of each kind that accepts writes.
+        self._joinable: dict[WriteClass, WriteBatch] = {}
         self._n_running_of: Counter[WriteClass] = Counter()
         self._returning: Counter[WriteClass] = Counter()  # Just-completed writes whose tasks may write again.
         self.is_lost = False  # another writer took the device over

@@ -229,9 +229,8 @@ class FragmentServer:
             )
             n_pending -= 1
             if n_pending == 0:
-                if (
-                    call.peer.role != "node"
-                ):  # nodes read for repair, packing and merging, or for clients whose total wait is longer
+                # Nodes read for repair, packing and merging, or for clients whose total wait is longer.
+                if call.peer.role != "node":
                     now = self._clock.now()
                     self._throttle.on_request(now - began, now)
                 _respond_to_read(call, results, buffers, strain)
@@ -292,9 +291,8 @@ class FragmentServer:
             n_pending -= 1
             if isinstance(outcome, BlockStoreError):
                 failed = outcome
-                states.extend(
-                    disk.inventory.states(message.chunks)
-                )  # it accepts no writes, so these are final
+                # The disk accepts no writes, so these states are final.
+                states.extend(disk.inventory.states(message.chunks))
             else:
                 n_fenced += 1
                 states.extend(outcome)

@@ -81,9 +81,8 @@ def parse_error_response(error: Exception) -> S3ErrorResponse:
     if message_match is not None:
         message = unescape(message_match[1])
     elif status is not None or code is not None:
-        message = re.sub(
-            r"<[^>]*>", " ", text.rpartition("status code: ")[2]
-        )  # an HTML error page from a proxy
+        # Strip the tags of a proxy's HTML error page.
+        message = re.sub(r"<[^>]*>", " ", text.rpartition("status code: ")[2])
     else:
         message = _cause(details) or text
     return S3ErrorResponse(

@@ -34,9 +34,10 @@ def interrupt_on_termination(*, with_loop: bool = False) -> Generator[None]:
     handled: list[int] = []
     is_ignored = signal.getsignal(signal.SIGINT) is signal.SIG_IGN
     if threading.current_thread() is threading.main_thread() and not (with_loop and is_ignored):
+        # Skip signals that are already handled or ignored, as under nohup.
         handled = [
             candidate for candidate in TERMINATION_SIGNALS if signal.getsignal(candidate) is signal.SIG_DFL
-        ]  # Not under nohup.
+        ]
     for signum in handled:
         signal.signal(signum, interrupt)
     try:

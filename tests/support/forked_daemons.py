@@ -79,9 +79,8 @@ class DaemonForkServer:
         if list(command[:3]) != [sys.executable, "-m", "blockstore_cli.main"]:
             return subprocess.Popen(command, env=env, stderr=stderr, **options)
         mounts = os.readlink("/proc/thread-self/ns/mnt")
-        if (
-            self._request_socket is None or mounts != self._mounts
-        ):  # daemons must see what the test has mounted
+        # Daemons must see what the test has mounted.
+        if self._request_socket is None or mounts != self._mounts:
             self.close()
             self._mounts = mounts
             self._request_socket, server_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -120,9 +120,8 @@ class SampleStream(_SampleAttributes, IterableDataset):  # type: ignore[misc]  #
         """
         self._identity, self._n, self._begin, self._equal = identity, n, begin, equal
         self._place = place  # The rank and world size, if passed explicitly. Pickles hold this name.
-        self._inherited: RankAndWorldSize | None = (
-            None  # The values detected by the process that pickled this.
-        )
+        # The values detected by the process that pickled this.
+        self._inherited: RankAndWorldSize | None = None
         self._owner, self._now = process_id(), _EpochProgress()
         # Validate the arguments early. A launcher may not have set the rank yet.
         self._part(place or (0, 1))
@@ -454,12 +453,10 @@ class _EpochProgress:
         self.numbers = torch.tensor(padded, dtype=torch.int64).share_memory_()
 
     epoch = _shared_int_property(0)
-    done = _shared_int_property(
-        1
-    )  # The tracked number of samples that all processes have consumed in this epoch.
-    start = _shared_int_property(
-        2
-    )  # The value of `done` when the current loop began. Workers may read it late.
+    # The tracked number of samples that all processes have consumed in this epoch.
+    done = _shared_int_property(1)
+    # The value of `done` when the current loop began. Workers may read it late.
+    start = _shared_int_property(2)
     batch = _shared_int_property(3)  # The batch size by which workers alternate, or 0 outside `batches`.
     is_uncounted = _shared_int_property(4)  # Nonzero if iteration started without position tracking.
     is_epoch_set = _shared_int_property(5)  # Nonzero once `set_epoch` has been called.

@@ -68,9 +68,8 @@ async def _attempt(
         except Unavailable as error:
             raise FreezeFailed(str(error)) from error
         for session in sessions:
-            remaining = max(
-                0.0, until - caller.now()
-            )  # Wait in full: an abandoned request may still succeed.
+            # Wait in full: an abandoned request may still succeed.
+            remaining = max(0.0, until - caller.now())
             taken.append((session, await session.request(SnapshotCreate(name), remaining)))
         is_consistent = await _release(holds, max(0.0, until - caller.now()))
         holds.clear()

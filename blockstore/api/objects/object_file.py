@@ -83,9 +83,8 @@ class ObjectWriter(io.BufferedIOBase):
         self._fork_guard = ForkGuard(draft.name, draft.file)
         self.name = draft.name
         self.info: ObjectInfo | None = None
-        self._unclosed_finalizer = weakref.finalize(
-            self, _log_unclosed_file, draft, process_id()
-        )  # Also runs at exit.
+        # The finalizer also runs at exit.
+        self._unclosed_finalizer = weakref.finalize(self, _log_unclosed_file, draft, process_id())
 
     @property
     def closed(self) -> bool:

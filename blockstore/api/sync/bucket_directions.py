@@ -216,9 +216,8 @@ class DownloadDirection:
             spared = await run_in_thread(partial(find_protected, str(self._directory)))
             self._on_spared(spared)
             protected = {str(Path(path).relative_to(self._directory)) for path in spared}
-            files, _ = await run_in_thread(
-                partial(local_source.scan, self._directory)
-            )  # The scan skips stores that are in use.
+            # The scan skips stores that are in use.
+            files, _ = await run_in_thread(partial(local_source.scan, self._directory))
             return {name: attributes for name, attributes in files.items() if name not in protected}
         return await run_in_thread(partial(local_source.find, self._directory, names))
 

@@ -124,9 +124,8 @@ class _TreeUpload:
     ) -> None:
         self._tree, self._on_progress, self._on_skipped = tree, on_progress, on_left_out
         self.entry_filter, self._replaces = entry_filter, replaces
-        self._hard_link_paths: dict[
-            tuple[int, int], str
-        ] = {}  # The first copied path of each hard-linked inode.
+        # The first copied path of each hard-linked inode.
+        self._hard_link_paths: dict[tuple[int, int], str] = {}
         self.n_names = self.n_bytes = 0
         self._n_equal = 0  # Entries that already existed in the target.
 

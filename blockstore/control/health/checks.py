@@ -121,9 +121,8 @@ class ClusterObservation:
     voters: frozenset[NodeId]
     wall: float = 0.0  # the current wall-clock time, for the expiry of mutes
     repair_bytes_per_second: float = 0.0  # 0 until measured
-    machines: Mapping[NodeId, MachineInfo] = field(
-        default_factory=dict[NodeId, MachineInfo]
-    )  # includes this node
+    # Includes this node.
+    machines: Mapping[NodeId, MachineInfo] = field(default_factory=dict[NodeId, MachineInfo])
     cut: frozenset[Link] = frozenset()  # broken links between live nodes
     cut_since: Mapping[Link, float] = field(default_factory=dict[Link, float])
     """The links that have been broken for long enough to report, with the wall-clock time of the break."""

@@ -55,16 +55,14 @@ class NodeReport:
     damaged: tuple[tuple[DiskId, int], ...] = ()  # disk, number of damaged fragments
     full: tuple[DiskId, ...] = ()
     repairs: tuple[RepairFacts, ...] = ()  # for the volumes that it owns
-    tolerances: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = (
-        None  # failure tolerance of its volumes; None from an older release
-    )
+    # Failure tolerance of its volumes; None from an older release.
+    tolerances: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] | None = None
     silent: tuple[NodeId, ...] = ()  # nodes that `tolerances` counts as down
     members: int = 0  # the `members_digest` on which `tolerances` is based
     missed: tuple[tuple[VolumeId, tuple[float, ...]], ...] = ()  # scheduled times that lack a snapshot
     unheard: tuple[NodeId, ...] = ()  # the nodes in `silent` that peers hear
-    tolerances_with_unheard: tuple[
-        tuple[tuple[VolumeId, ...], FaultTolerance], ...
-    ] = ()  # counting `unheard` as up
+    # Like `tolerances`, but counting `unheard` as up.
+    tolerances_with_unheard: tuple[tuple[tuple[VolumeId, ...], FaultTolerance], ...] = ()
     slow: tuple[DiskId, ...] = ()  # by the node's own measurement: see `slow_disks.py`
     restored_disks: tuple[DiskId, ...] = ()  # restored and not yet repaired; each adds 1 to `damaged`
     unreachable: tuple[NodeId, ...] = ()  # live nodes whose data port it cannot reach: see `data_ports.py`
@@ -73,9 +71,8 @@ class NodeReport:
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
     near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
     waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
-    impaired: tuple[
-        tuple[NodeId, str], ...
-    ] = ()  # peers that fail its probes: see `control/health/impairments.py`
+    # Peers that fail its probes: see `control/health/impairments.py`.
+    impaired: tuple[tuple[NodeId, str], ...] = ()
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
 
     @property

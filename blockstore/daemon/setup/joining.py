@@ -206,9 +206,8 @@ async def _check_all_reachable(
     for node in await _fetch_live_nodes(connection, clock):
         if (node.host, node.port) == own or not (reason := await _probe_node(network, node, clock)):
             continue
-        if node.node in {
-            live_node.node for live_node in await _fetch_live_nodes(connection, clock)
-        }:  # It has not just died.
+        # Check that the node has not died in the meantime.
+        if node.node in {live_node.node for live_node in await _fetch_live_nodes(connection, clock)}:
             raise InvalidRequest(
                 f"This machine cannot reach node {node.node} at its advertised address "
                 f"{node.host}:{node.port}: {reason}. If that address is wrong, start node {node.node} once "

@@ -107,9 +107,8 @@ class LockHandlers:
             return p.LOCK_OUT.pack(start, last, UNLOCK, 0)
         conflict = blocking[0]
         holders = {lock.key: other_holder for other_holder, locks in self._held.items() for lock in locks}
-        pid = (
-            self._pids.get(holders[conflict.key], 0) if conflict.key in holders else 0
-        )  # 0 for another mount
+        # The PID is 0 if another mount holds the lock.
+        pid = self._pids.get(holders[conflict.key], 0) if conflict.key in holders else 0
         return p.LOCK_OUT.pack(
             conflict.start, conflict.end - 1, WRITE if conflict.is_exclusive else READ, pid
         )

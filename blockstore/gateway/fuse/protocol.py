@@ -103,9 +103,8 @@ ATTRIBUTES_OUT = Struct("=QII")  # cache timeout, its nanoseconds, padding
 OPEN_OUT = Struct("=QII")  # handle, flags, padding
 WRITE_CACHE: Final = 1  # a write flag: the kernel writes back pages of a memory mapping
 WRITE_OUT = Struct("=II")  # bytes, padding
-STATFS_OUT = Struct(
-    "=QQQQQIIII24x"
-)  # blocks, free, available, files, free files, block size, name length, fragment size, padding
+# Blocks, free, available, files, free files, block size, name length, fragment size, padding.
+STATFS_OUT = Struct("=QQQQQIIII24x")
 XATTR_OUT = Struct("=II")  # size, padding
 LOCK_OUT = Struct("=QQII")  # start, end, type, pid
 LSEEK_OUT = Struct("=Q")

@@ -48,9 +48,8 @@ class RenamedFiles:
             keys = sorted({*storage_keys.values(), *(key for key, _ in changes.keys if key.startswith(b"e"))})
             for key, seen in zip(keys, await self._state.access.fetch(keys), strict=True):
                 if seen is not None and (node := missing.pop(seen.inode.ino, None)) is not None:
-                    is_untouched = (
-                        node.storage_key == storage_keys[node.ino]
-                    )  # this mount may have renamed it since
+                    # This mount may have renamed it since.
+                    is_untouched = node.storage_key == storage_keys[node.ino]
                     if is_untouched:
                         node.storage_key = (
                             key if is_stored_at(seen.inode, node.ino, key) else inode_key(node.ino)

@@ -69,9 +69,8 @@ class FenceTable:
         """Add a tombstone, and return the records that must be durable before the delete is acknowledged."""
         volume, epoch, number = chunk
         if self.is_deleted(chunk):
-            return (
-                FenceRecord(FenceKind.TOMBSTONE, volume, epoch, number),
-            )  # it may not be durable yet, and a duplicate is harmless
+            # The tombstone may not be durable yet, and a duplicate is harmless.
+            return (FenceRecord(FenceKind.TOMBSTONE, volume, epoch, number),)
         self._tombstones.setdefault((volume, epoch), set()).add(number)
         self._n_tombstones += 1
         records = [FenceRecord(FenceKind.TOMBSTONE, volume, epoch, number)]

@@ -337,9 +337,8 @@ class SlotFiles:
         waiting = self._waiting.get(size, ())
         refused = False
         for _ in range(self.slots.begin_creating(size, len(waiting))):
-            if (
-                self._available_bytes(any(waiter.vital for waiter in waiting)) < 0
-            ):  # includes the slots being created
+            # The available space accounts for the slots being created.
+            if self._available_bytes(any(waiter.vital for waiter in waiting)) < 0:
                 refused = True
                 self.slots.end_creating(size)
                 continue

@@ -279,9 +279,8 @@ class RealDisk:
                 if size is None:
                     raise NotFound(f"file {name} on {self._path}") from error
             room = ((0, size),) if room is None else room
-            if (
-                sum(end - start for start, end in room) > self.free_bytes()
-            ):  # check first: a failing preallocation briefly fills the disk
+            # Check first: a failing preallocation briefly fills the disk.
+            if sum(end - start for start, end in room) > self.free_bytes():
                 raise NoSpace(self._path)
             self._ensure_directory(full.parent)
             # Preallocate under a temporary name, so that a file with its final name is always complete.

@@ -24,9 +24,8 @@ def process_metrics() -> Iterator[Metric]:
     yield counter(
         "process_cpu_seconds_total", "Total user and system CPU time in seconds.", time.process_time()
     )
-    yield gauge(
-        "process_open_fds", "Number of open file descriptors.", len(os.listdir("/proc/self/fd")) - 1
-    )  # excludes the descriptor of this listing
+    # Exclude the descriptor of this listing.
+    yield gauge("process_open_fds", "Number of open file descriptors.", len(os.listdir("/proc/self/fd")) - 1)
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     yield gauge("process_max_fds", "Maximum number of open file descriptors.", soft)
     yield gauge(

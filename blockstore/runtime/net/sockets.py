@@ -187,9 +187,8 @@ def tune_tcp(sock: socket.socket) -> None:
     """Disable Nagle's algorithm and enable keepalive and dead-peer timeouts."""
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(
-        socket, "TCP_USER_TIMEOUT"
-    ):  # detect a dead machine within this time instead of after 15 minutes
+    # Detect a dead machine within this time instead of after 15 minutes.
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(SEND_STALL_SECONDS_MAX * 1000))
     if hasattr(socket, "TCP_KEEPIDLE"):
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 10)

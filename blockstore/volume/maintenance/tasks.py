@@ -444,9 +444,8 @@ class VolumeMaintenance:
             """Report the outcome of the deletion to the deletion queue."""
             if isinstance(outcome, RpcResponse):
                 outcome.payload.release()
-            if isinstance(
-                outcome, RpcResponse | NotFound | StaleEpoch
-            ):  # On StaleEpoch, the new owner decides.
+            # On StaleEpoch, the new owner decides.
+            if isinstance(outcome, RpcResponse | NotFound | StaleEpoch):
                 garbage.on_deleted(disk, chunk)
             else:
                 garbage.on_failed(disk, chunk)

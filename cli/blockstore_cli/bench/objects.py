@@ -242,9 +242,8 @@ async def _compare(
     rate = await _fill(small_bucket, range(n_few), content)
     await _wait_for_compaction(cluster, small_bucket)
     await _warm_page_cache(cluster, bucket)
-    await small_bucket.read_many(
-        [sample_name(number) for number in range(n_few)]
-    )  # Its owner's cache may be cold.
+    # Its owner's cache may be cold.
+    await small_bucket.read_many([sample_name(number) for number in range(n_few)])
     rng = random.Random(n_few)
     rounds = [
         (

@@ -364,9 +364,8 @@ class Attachment:
             pid = record.processes[role][0]
             for signal_number in (first_signal, signal.SIGKILL):
                 with suppress(ProcessLookupError):
-                    os.killpg(
-                        pid, signal_number
-                    )  # The process is a session leader, and a gateway has a child.
+                    # The process is a session leader, and a gateway has a child.
+                    os.killpg(pid, signal_number)
                 if _poll_until(lambda: not _is_running(record, role), STOP_SECONDS):
                     break
         if role in self._children:

@@ -343,9 +343,8 @@ class FaultyVolumeSession(VolumeSession):
         self.late_share = late_share
         self.armed = True
 
-    async def request(
-        self, op: Any, timeout: float, payload: Sequence[Any] = ()
-    ) -> Any:  # `Any` covers every response type.
+    # `Any` covers every response type.
+    async def request(self, op: Any, timeout: float, payload: Sequence[Any] = ()) -> Any:
         self.n_batches += isinstance(op, WriteMany)
         if self.gate is not None and isinstance(op, WriteMany):
             await self.gate.wait()

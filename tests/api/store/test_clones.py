@@ -144,9 +144,8 @@ async def test_invalid_clone_requests_are_rejected(store: aio.Store) -> None:
         await bucket.clone("s", "No Name")
     with pytest.raises(InvalidRequest, match=r"datetime.*NoneType"):
         await bucket.clone(None, new_name())  # type: ignore[arg-type]  # pyright: ignore[reportArgumentType]
-    await async_wait_until(
-        lambda: has_no_clones(bucket), poll_seconds=0.1
-    )  # Failed attempts release their references.
+    # Failed attempts release their references.
+    await async_wait_until(lambda: has_no_clones(bucket), poll_seconds=0.1)
 
 
 async def test_sharing_reports_dependent_clones(store: aio.Store) -> None:

@@ -106,9 +106,8 @@ async def test_group_snapshot_is_all_or_nothing(store: aio.Store) -> None:
     with pytest.raises(InvalidRequest):
         await store.snapshot_block_devices([], "new")
     assert await first.snapshots() == []
-    assert [snapshot.name for snapshot in await second.snapshots()] == [
-        "there"
-    ]  # The existing snapshot remains.
+    # The existing snapshot remains.
+    assert [snapshot.name for snapshot in await second.snapshots()] == ["there"]
     await first.write(0, b"goes on")
     taken = await store.snapshot_block_devices(["one", "two", "one"], "new")
     assert [(snapshot.device, snapshot.name, snapshot.size) for snapshot in taken] == [

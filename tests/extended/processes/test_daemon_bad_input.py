@@ -339,9 +339,8 @@ def test_control_plane_handles_invalid_requests(cluster: LocalCluster, writer: B
             assert isinstance(client.ask(FetchEvents(2**63, wait)), Events)
         assert isinstance(client.ask(FetchEvents(0, INFINITY)), Events)
         assert isinstance(client.ask(FetchEvents(-(2**63), 0.0)), Events)
-        assert isinstance(
-            client.ask(FetchView("", 2**63)), View
-        )  # Returns the current view after a short wait.
+        # Returns the current view after a short wait.
+        assert isinstance(client.ask(FetchView("", 2**63)), View)
         assert isinstance(client.ask(FetchView("x" * 900_000, 0)), View)
         for name in ("", ".", "..", "a/b", "A", "a\0b", "a\nb", "\x1b[2J", "n" * 64, "é"):
             assert isinstance(

@@ -78,9 +78,8 @@ def test_checkpoints_keep_up_with_fast_writers(tmp_path: Path, monkeypatch: pyte
     for module in (checkpoint_driver, tasks):
         monkeypatch.setattr(module, "CHANGED_KEYS_MAX", 5_000)
     monkeypatch.setattr(tasks, "CHECKPOINT_JOURNAL_RECORDS", 1_000_000)
-    monkeypatch.setattr(
-        checkpoint_driver, "PAUSE_RATIO", 1_000
-    )  # Throttle checkpoints heavily in favor of clients.
+    # Throttle checkpoints heavily in favor of clients.
+    monkeypatch.setattr(checkpoint_driver, "PAUSE_RATIO", 1_000)
     most = 0
     with blockstore.open(tmp_path) as store:
         bucket = store.create_bucket("b")

@@ -91,9 +91,8 @@ class PruneModel:
         base = self.versions[max(bases, key=int)] & self.files if bases else frozenset[str]()
         base = frozenset(entry for entry in sorted(base) if self.rng.random() < 0.7)
         new, ours, allowed, looked_at = set[str](), set[str](), None, 0
-        in_flight: list[
-            tuple[int, str]
-        ] = []  # looked up but not appended yet, with the mark number at lookup
+        # Looked up but not appended yet, with the mark number at lookup.
+        in_flight: list[tuple[int, str]] = []
         for n_left in reversed(range(self.rng.choice([1, 1, 3, 6]))):
             for _ in range(self.rng.randrange(1, 4)):
                 new.add(name := self.new_name())

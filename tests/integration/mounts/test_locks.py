@@ -158,9 +158,8 @@ def store_paused(home_mount: MountProcess) -> Iterator[None]:
     """Make the store unresponsive by stopping the process that serves it."""
     home_mount.process.send_signal(signal.SIGSTOP)
     try:
-        os.waitid(
-            os.P_PID, home_mount.process.pid, os.WSTOPPED | os.WNOWAIT
-        )  # Its threads run on for a moment.
+        # Wait until all its threads have stopped.
+        os.waitid(os.P_PID, home_mount.process.pid, os.WSTOPPED | os.WNOWAIT)
         yield
     finally:
         home_mount.process.send_signal(signal.SIGCONT)

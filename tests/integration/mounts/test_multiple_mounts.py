@@ -291,9 +291,8 @@ def test_killed_mount_keeps_closed_and_synced_data(
     # Unsynced data may have been stored too (docs/guides/mounts.md, "Guarantees").
     assert tree.read("/synced") in (b"2", b"23")
     assert tree.read("/closed") == b"1"
-    remounted = MountProcess(
-        store_path, "killed", mounted.directory
-    )  # Mounting over the dead mount needs no cleanup.
+    # Mounting over the dead mount needs no cleanup.
+    remounted = MountProcess(store_path, "killed", mounted.directory)
     assert (mounted.directory / "closed").read_text() == "1"
     remounted.end(signal.SIGKILL)
     command = [sys.executable, "-m", "blockstore_cli.main", "umount", mounted.directory]

@@ -55,9 +55,8 @@ def _processes(n: int) -> Generator[list[ProcessPoolExecutor]]:
             for number in range(1, n + 1):
                 os.environ["PYTHONHASHSEED"] = str(number)
                 pool = stack.enter_context(ProcessPoolExecutor(1, multiprocessing.get_context("spawn")))
-                pool.submit(
-                    _start, str(number)
-                ).result()  # Start the process now, so that it inherits this environment.
+                # Start the process now, so that it inherits this environment.
+                pool.submit(_start, str(number)).result()
                 pools.append(pool)
         finally:
             if previous is None:

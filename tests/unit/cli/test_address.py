@@ -21,10 +21,8 @@ from blockstore_cli.address import (
         ("photos:2026/cat.jpg", ObjectAddress("photos", "2026/cat.jpg")),
         ("photos@before:2026/cat.jpg", ObjectAddress("photos", "2026/cat.jpg", "before")),
         ("photos@before", ObjectAddress("photos", "", "before")),
-        (
-            "photos:a:b@c",
-            ObjectAddress("photos", "a:b@c"),
-        ),  # only the first colon counts: names hold any text
+        # Only the first colon counts: names hold any text.
+        ("photos:a:b@c", ObjectAddress("photos", "a:b@c")),
     ],
 )
 def test_address_parses_into_bucket_snapshot_and_name(text: str, address: ObjectAddress) -> None:

@@ -82,9 +82,8 @@ def test_median_is_compared_with_target() -> None:
     assert result["put", 4 * MiB, "ec(4,2)", 16, "plain"]["target_per_second"] == pytest.approx(
         0.5 * 1_050 * MB / 1.5 / (4 * MiB), abs=0.1
     )
-    assert (
-        result["get", 128 * KiB, "ec(4,2)", 16, "plain"]["target_per_second"] == 100
-    )  # as fast as replicated
+    # The target is the same as for replication.
+    assert result["get", 128 * KiB, "ec(4,2)", 16, "plain"]["target_per_second"] == 100
     assert result["get", 4 * MiB, "replicated(3)", 16, "tls"]["of_target"] == 3  # as fast as plain
     assert result["put", 4 * KiB, "replicated(3)", 1, "plain"]["of_target"] is None
 

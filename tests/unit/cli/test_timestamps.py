@@ -97,6 +97,5 @@ def test_ambiguous_time_is_rejected_only_if_snapshots_differ() -> None:
         chosen("2026-10-25 02:45", FIRST, SECOND)
     assert chosen(format_timestamp(FIRST), FIRST + 0.5, SECOND).timestamp() < SECOND
     assert chosen(format_timestamp(SECOND), FIRST, SECOND + 0.5).timestamp() > SECOND + 0.5
-    assert (
-        chosen("2026-10-25 02:45", FIRST, SECOND + 7_200).timestamp() > FIRST
-    )  # either reading finds the first
+    # Either reading finds the first.
+    assert chosen("2026-10-25 02:45", FIRST, SECOND + 7_200).timestamp() > FIRST

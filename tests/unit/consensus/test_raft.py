@@ -180,9 +180,8 @@ def test_late_append_keeps_matching_entries() -> None:
     group = RaftCoreGroup(A, B, C, logs={B: (1, 1, 1, 1)})
     group.receive(B, A, AppendEntries(1, 1, 1, 1, 0, entries(1, 1)[1:]))
     assert group.terms(B) == (1, 1, 1, 1)
-    assert group.sent(AppendResponse, B) == [
-        (A, AppendResponse(1, 1, 2))
-    ]  # it is not known that the rest agrees
+    # The follower does not know whether its later entries match.
+    assert group.sent(AppendResponse, B) == [(A, AppendResponse(1, 1, 2))]
 
 
 @pytest.mark.parametrize(

@@ -107,9 +107,8 @@ async def test_each_change_leaves_one_event_that_survives_restarts(autojump_cloc
             await sim.start(number)
         await sim.until(lambda: all(control.has_started for control in sim.running))
         events = (await sim.ask(2, FetchAuditTrail())).events
-        assert [(event.code, event.credential) for event in events] == [
-            (code, "") for code, _ in steps
-        ]  # no TLS
+        # Without TLS, events name no credential.
+        assert [(event.code, event.credential) for event in events] == [(code, "") for code, _ in steps]
         assert all(event.text.isprintable() and not event.access_key for event in events)
         assert not sim.running[0].views.delete_logging()
 

@@ -60,10 +60,8 @@ def test_margins_account_for_down_nodes() -> None:
     [intact], [degraded], [last], [lost] = (
         durability_report(cluster, *dead).protections for dead in ((), (1,), (1, 2), (1, 2, 3))
     )
-    assert (margins(intact), intact.largest_event) == (
-        (2, 2, 0),
-        "any 2 nodes",
-    )  # all of them are in one zone
+    # All nodes are in one zone.
+    assert (margins(intact), intact.largest_event) == ((2, 2, 0), "any 2 nodes")
     assert (margins(degraded), degraded.largest_event) == ((1, 1, 0), "any 1 node")
     assert (margins(last), last.largest_event) == ((0, 0, 0), "none")
     assert (margins(lost), lost.largest_event) == ((-1, -1, -1), mentions("none", "unreadable"))

@@ -58,9 +58,8 @@ def test_missing_acknowledged_entries_prove_a_copy() -> None:
     copy = judge_node({1: remembered(is_leader=True, acknowledged=101)}, 1)
     assert isinstance(copy, RestoredCopy)
     assert copy.is_all_stale
-    deposed = remembered(
-        is_leader=True, acknowledged=101, term=6
-    )  # A later leader may have truncated the entry.
+    # A later leader may have truncated the entry.
+    deposed = remembered(is_leader=True, acknowledged=101, term=6)
     assert judge_node({1: deposed, 2: remembered()}) is True
 
 

@@ -81,10 +81,8 @@ async def test_heartbeat_report_reaches_all_nodes(autojump_clock: MockClock) -> 
             (FaultTolerance(1, 1, 1, (), (), False, False, True), False),
             (FaultTolerance(0, 0, 0, (), (), False, False, False), True),  # what is missing may come back
             (FaultTolerance(0, 0, 0, (), (), True, False, False), False),  # it was meant to have one copy
-            (
-                FaultTolerance(-1, -1, -1, (), (), False, False, False),
-                False,
-            ),  # there is nothing to make it from
+            # No fragments are left to rebuild from.
+            (FaultTolerance(-1, -1, -1, (), (), False, False, False), False),
         ):
             cluster.machines[owner].facts = NodeReport(tolerances=(((V,), result),))
             await trio.sleep(1)

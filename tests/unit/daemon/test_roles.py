@@ -167,9 +167,8 @@ async def test_each_role_may_send_exactly_its_messages(tmp_path: Path, role: Rol
         bucket = await embedded.store.create_bucket("photos")
         await bucket.put("a", b"1")
         refused = set[str]()
-        for name in sorted(
-            ALLOWED_ROLES, key=lambda name: role in ALLOWED_ROLES[name]
-        ):  # refused messages first
+        # Send the refused messages first.
+        for name in sorted(ALLOWED_ROLES, key=lambda name: role in ALLOWED_ROLES[name]):
             outcome = await ask(embedded, peer, name)
             if isinstance(outcome, PermissionDenied) and f"role {role}" in str(outcome):
                 refused.add(name)

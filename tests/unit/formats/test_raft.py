@@ -221,9 +221,8 @@ def test_truncated_segment_is_read_up_to_the_cut(cut: int) -> None:
         encode_message(AppendEntries(4, 2, 9, 3, 8, (LogEntry(10, 5, COMMAND),))),  # a future term
         encode_message(AppendEntries(4, 2, 9, 3, 8, (LogEntry(10, 2, COMMAND),))),  # an earlier term
         encode_message(AppendEntries(4, 2, -1, 3, 8)),
-        encode_message(
-            AppendEntries(4, 2, 9, 3, 8, (LogEntry(10, 4, MEMBERS, b"\x92\x90\x90"),))
-        ),  # no voters
+        # No voters.
+        encode_message(AppendEntries(4, 2, 9, 3, 8, (LogEntry(10, 4, MEMBERS, b"\x92\x90\x90"),))),
         encode_message(AppendEntries(4, 2, 9, 3, 8, (LogEntry(10, 4, MEMBERS, b"\x92\x91\x01\x91\x01"),))),
     ],
 )

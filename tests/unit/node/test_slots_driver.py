@@ -15,9 +15,8 @@ def test_space_is_reserved_once_and_released(harness: DiskHarness) -> None:
     reserve = slots.reserve_bytes
     assert reserve
     harness.disk.settle()
-    room = harness.disk.free_bytes() - (
-        reserve - N_RESERVED * RESERVED_SLOT_BYTES
-    )  # Reserved slots are already allocated.
+    # Reserved slots are already allocated.
+    room = harness.disk.free_bytes() - (reserve - N_RESERVED * RESERVED_SLOT_BYTES)
     assert slots.begin_growing(room - 10, vital=False)
     assert not slots.begin_growing(11, vital=False)
     assert slots.begin_growing(10, vital=False)
@@ -82,9 +81,8 @@ def test_free_slot_of_other_size_is_reclaimed() -> None:
     harness.disk.settle()
     free = [header for headers in slots.slots._free.values() for header in headers]
     assert free
-    slots.begin_growing(
-        max(0, slots._available_bytes(False) - 1), vital=False
-    )  # nothing is left for a new one
+    # Nothing is left for a new one.
+    slots.begin_growing(max(0, slots._available_bytes(False) - 1), vital=False)
     results: list[object] = []
     slots.take(5 << 20, False, results.append)
     harness.disk.settle()

@@ -175,9 +175,8 @@ def test_copy_of_a_tail_is_adopted_only_while_the_journal_lacks_the_seal() -> No
     state.apply(opened(JOURNAL, "journal", 1), 1, JOURNAL, 0)
     journal = (JournalChunk(JOURNAL, (DISKS[0], DiskId(19), DISKS[2]), 571),)
     assert moved_journal_fragments(state, journal) == ((JOURNAL, 1, DiskId(19)),)
-    state.chunks.seal(
-        JOURNAL, 571
-    )  # From now on, repair may move it before the control plane learns of that.
+    # From now on, repair may move it before the control plane learns of that.
+    state.chunks.seal(JOURNAL, 571)
     assert moved_journal_fragments(state, journal) == ()
 
 

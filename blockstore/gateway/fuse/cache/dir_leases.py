@@ -49,9 +49,8 @@ class DirectoryLeases:
         self._held: dict[int, LeasedDirectory] = {}
         self._acquiring: set[int] = set()  # requested, but not confirmed yet
         self._releasing: set[int] = set()
-        self._created: BoundedDict[int, tuple[int, float]] = BoundedDict(
-            LEASES_MAX
-        )  # count and start time of each burst
+        # Count and start time of each burst.
+        self._created: BoundedDict[int, tuple[int, float]] = BoundedDict(LEASES_MAX)
         self._cooldown_until: BoundedDict[int, float] = BoundedDict(LEASES_MAX)
 
     def begin(self, mount: int) -> None:

@@ -335,9 +335,8 @@ class TreeAccess:
         seen = None if refresh else self.find_cached_inode(storage_key)
         if seen is None:
             [seen] = await self.fetch([storage_key])
-            if seen is not None and seen == self.find_cached_inode(
-                storage_key
-            ):  # it has not changed since the fetch
+            # Check that the inode has not changed since the fetch.
+            if seen is not None and seen == self.find_cached_inode(storage_key):
                 self.leases.note_folder(seen.inode)
         if seen is None:
             refuse(errno.ENOENT)

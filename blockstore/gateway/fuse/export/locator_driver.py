@@ -48,9 +48,8 @@ class _Search:
 
     def __init__(self, ino: int) -> None:
         self.ino = ino
-        self.storage_key: bytes | None = (
-            None  # where the file was last seen, in case the ledger cannot store that
-        )
+        # Where the file was last seen, in case the ledger cannot store that.
+        self.storage_key: bytes | None = None
         self.has_whole_scan = False  # it has seen the current scan from its start, and all changes since
         self.is_exhausted = False  # such a scan has ended
 

@@ -171,11 +171,8 @@ SNAPSHOT = HistorySnapshot("s", 5, 6, 10)
         ([write(b"a", 1, 2, 1), write(b"b", 7, 8, 12)], b"b", "not what it was then"),  # too new
         ([write(b"a", 1, 2, 1)], None, "not what it was then"),
         ([write(b"a", 1, 2, 1)], b"z", "nobody wrote"),
-        (
-            [write(b"a", 1, 5.5, 3), write(b"b", 2, 5.5, 4)],
-            b"a",
-            "not what it was then",
-        ),  # by the sequences alone
+        # Only the sequences reveal this violation.
+        ([write(b"a", 1, 5.5, 3), write(b"b", 2, 5.5, 4)], b"a", "not what it was then"),
     ],
 )
 def test_snapshot_with_wrong_version_is_rejected(

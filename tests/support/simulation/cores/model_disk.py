@@ -100,9 +100,8 @@ class ModelDisk:
         self.n_syncs = 0
         self.contents: dict[str, _Content] = {}
         self._writing: dict[ModelFile, None] = {}  # Files with a batch in flight.
-        self._unsynced: list[
-            tuple[_Content, int, bytes]
-        ] = []  # Undo records for unsynced writes of a crashed process.
+        # Undo records for unsynced writes of a crashed process.
+        self._unsynced: list[tuple[_Content, int, bytes]] = []
 
     # --- faults
 
