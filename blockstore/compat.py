@@ -77,10 +77,10 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
     "api/copying/awaited_tree": {"FileTree": "blockstore.api.file_tree.FileTree"},
     "api/copying/outward": {"Copied": "blockstore.api.sync.download.Copied"},
     "api/dataset_builder": {"_begin_mixture": "blockstore.api.dataset_builder._begin_mixture"},
-    "api/datasets/file_filter": {"FileFilter": "blockstore.api.datasets.file_filter.FileFilter"},
+    "api/datasets/file_filter": {"FileFilter": "blockstore.api.datasets.selection.FileFilter"},
     "api/datasets/groups": {
-        "Group": "blockstore.api.datasets.groups.Group",
-        "Grouping": "blockstore.api.datasets.groups.Grouping",
+        "Group": "blockstore.api.datasets.selection.Group",
+        "Grouping": "blockstore.api.datasets.selection.Grouping",
     },
     "api/datasets/labels": {"LabelReader": "blockstore.api.datasets.labels.LabelReader"},
     "api/datasets/lazy_names": {"LazyNames": "blockstore.api.datasets.lazy_names.LazyNames"},

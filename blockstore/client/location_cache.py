@@ -3,7 +3,7 @@
 A location belongs to one version of a key, and only the owner knows whether that version is still current.
 The owner may grant a short read lease during which no key changes (`volume/serving/read_leases.py`). While
 the lease lasts, locations confirmed since the volume's last change are current. This module performs no I/O;
-`speculative_read.py` does.
+`combined_gets.py` does.
 """
 
 from __future__ import annotations

@@ -19,16 +19,17 @@ import trio
 
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
+from blockstore.control.decommission import add_disk
 from blockstore.control.disk_removal import MissingDisk, record_presence
 from blockstore.daemon.archive_scheduler import ArchiveScheduler
+from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disk_replacement import replace_empty_disks
-from blockstore.daemon.embedded_add_disk import add_disks
 from blockstore.daemon.embedded_backend import EmbeddedBackend
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
-from blockstore.daemon.node import StorageNode, open_node
+from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
 from blockstore.daemon.setup.node_directory import (
@@ -39,7 +40,8 @@ from blockstore.daemon.setup.node_directory import (
     path_exists,
 )
 from blockstore.errors import AlreadyExists, NotAStore, StoreLocked, TransactionConflict
-from blockstore.node.disk.formatting import is_blank
+from blockstore.ids import DiskId
+from blockstore.node.disk.formatting import format_disk, is_blank, read_superblock
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
@@ -51,6 +53,69 @@ log = logging.getLogger("blockstore.daemon")
 
 BACKUP_DELAY_SECONDS = 10.0
 """The delay before scheduled backups and expiry start, because a short-lived process would interrupt them."""
+
+
+async def add_disks(
+    node_file: NodeFile,
+    new_backend: Callable[[], NodeBackend],
+    write: Callable[[NodeFile], None],
+    directories: Sequence[str],
+) -> NodeFile:
+    """Add a disk in each of these new directories and return the updated node file.
+
+    The control plane allocates an ID, the disk is formatted with it, and node.json lists it. After a crash,
+    an allocated ID that has no directory is reused, and a formatted disk that is not yet listed is adopted.
+    New chunks then use the disk, and rebalancing moves existing chunks until all disks are about equally
+    full.
+
+    `new_backend` creates a new I/O backend, and `write` persists the node file.
+
+    Raises:
+        NotAStore: A directory belongs to another store, or holds a disk that has been replaced.
+    """
+    flags = StartFlags(unopened_disks=node_file.disks)
+    async with open_node(
+        replace(node_file, disks=()), new_backend(), serves=False, start_flags=flags
+    ) as node:
+        await node.control.started()
+        for directory in directories:
+            unassigned = [
+                disk.disk
+                for disk in node.control.views.disks_of(node_file.node)
+                if disk.disk not in {location.disk for location in node_file.disks}
+            ]
+            async with node.backend.open_disk(directory) as disk:
+                superblock = await disk.offload(partial(read_superblock, disk))
+                if superblock is None:
+                    new = unassigned[0] if unassigned else await _allocate_disk_id(node, disk.free_bytes())
+                    await disk.offload(partial(format_disk, disk, new, node_file.cluster))
+                elif superblock.cluster == node_file.cluster and superblock.disk in unassigned:
+                    new = superblock.disk
+                else:
+                    raise NotAStore(
+                        directory,
+                        "it belongs to a different store than the first directory, or it is an old disk "
+                        "that has been replaced. Pass only the current directories of one store",
+                    )
+            node_file = replace(node_file, disks=(*node_file.disks, DiskLocation(new, directory)))
+            write(node_file)
+            log.warning("disk_added directory=%s disk=%d", directory, new)
+    return node_file
+
+
+async def _allocate_disk_id(node: StorageNode, capacity: int) -> DiskId:
+    """Commit a new disk of this node to the control plane and return its ID."""
+    control = node.control
+    request = control.next_request()
+    planned, new = add_disk(control.views, node=node.node_file.node, capacity=capacity, request=request)
+    await control.transact(
+        planned.compares,
+        planned.puts,
+        planned.deletes,
+        request=request,
+        deadline=node.backend.clock.now() + OPERATION_SECONDS,
+    )
+    return new
 
 
 @asynccontextmanager

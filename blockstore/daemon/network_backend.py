@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import ssl
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -12,9 +13,9 @@ import trio
 from blockstore.codec.credential import Bundle, read_bundle
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
+from blockstore.config import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX, HTTP_SECONDS_MAX
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
-from blockstore.daemon.metrics_listener import listen_http
 from blockstore.daemon.setup.addresses import advertised_service_address
 from blockstore.daemon.setup.node_directory import (
     LOOPBACK,
@@ -23,11 +24,14 @@ from blockstore.daemon.setup.node_directory import (
     host_id,
 )
 from blockstore.daemon.setup.readdressing import read_moved
-from blockstore.errors import InvalidRequest
+from blockstore.errors import AddressInUse, InvalidRequest
 from blockstore.metrics import Metric
 from blockstore.runtime.disk.secret_file import read_secret_file
-from blockstore.runtime.http.messages import HttpHandler
+from blockstore.runtime.gateway_sockets import format_host_port
+from blockstore.runtime.http.messages import HttpDisconnect, HttpHandler, HttpRequest, HttpResponse
+from blockstore.runtime.http.server import ServerLimits, serve_http
 from blockstore.runtime.interfaces import Handler, Listener, Network, OnBusMessage
+from blockstore.runtime.loop.owned_nursery import OwnedNursery
 from blockstore.runtime.loop.stalls import StallMonitor
 from blockstore.runtime.machine.process_metrics import process_metrics
 from blockstore.runtime.net.memory_rpc import RoutedNetwork
@@ -35,9 +39,57 @@ from blockstore.runtime.net.reachability import probe_address
 from blockstore.runtime.net.real_bus import BusKeys, RealBus
 from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.net.rpc_server import RealListener
+from blockstore.runtime.net.sockets import listen_tcp
 from blockstore.runtime.net.tls import TrustStore, client_context, server_context
 from blockstore.version import RELEASE
 from blockstore.volume.memory.shares import BUDGET_BYTES_MIN
+
+log = logging.getLogger("blockstore.http")
+
+
+@asynccontextmanager
+async def listen_http(host: str, port: int, respond: HttpHandler) -> AsyncGenerator[str]:
+    """Serve requests until the block ends, and yield the address as `host:port`. Port 0 picks a free port.
+
+    The port has no authentication (decision 0010), so its limits are tight: a few connections, one request on
+    each, and a short deadline. Neither a client nor an error in the handler can affect the rest of the node.
+
+    Raises:
+        AddressInUse: Another process listens on the address.
+        InvalidRequest: This machine cannot listen on the address.
+    """
+    try:
+        sock = await listen_tcp(host, port)
+    except AddressInUse:
+        raise
+    except OSError as error:
+        raise InvalidRequest(f"Cannot listen on {host}:{port}: {error.strerror}.") from error
+    limits = ServerLimits(
+        connections_max=HTTP_CONNECTIONS_MAX,
+        queues_excess=False,
+        head_bytes_max=HTTP_HEADER_BYTES_MAX,
+        single_request_seconds=HTTP_SECONDS_MAX,
+    )
+
+    async def respond_or_disconnect(request: HttpRequest) -> HttpResponse:
+        try:
+            return await respond(request)
+        except Exception:
+            log.exception("failed to handle a request on the metrics port")
+            raise HttpDisconnect from None
+
+    async def serve() -> None:
+        async with serve_http(sock, respond_or_disconnect, limits=limits):
+            await trio.sleep_forever()
+
+    # The server runs in its own task so that an error in the caller's block is not wrapped in a group.
+    tasks = OwnedNursery()
+    await tasks.open()
+    try:
+        tasks.start_soon(serve)
+        yield format_host_port(host, sock.getsockname()[1])
+    finally:
+        await tasks.close()
 
 
 class DaemonBackend(BaseBackend):

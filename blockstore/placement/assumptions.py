@@ -51,7 +51,7 @@ class Assumptions:
     """The unrecoverable read error rate: the worse of the two figures common in data sheets."""
 
     machine_failures_a_year: float = 0.005
-    """The annual rate at which a machine is lost for good with all its disks (`machine_loss.py`).
+    """The annual rate at which a machine is lost for good with all its disks (`target.py`).
 
     This is a guess, not a measurement. Most failed machines return, or their disks can be moved.
     """

@@ -1,7 +1,7 @@
 """Reading a file through a cached path.
 
 One request fetches the file's bytes and validates the directories on its path. A previously read file that is
-too large to be returned inline is fetched from its cached location (`client/speculative_read.py`).
+too large to be returned inline is fetched from its cached location (`client/combined_gets.py`).
 """
 
 from __future__ import annotations

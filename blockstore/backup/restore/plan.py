@@ -1,24 +1,39 @@
 """Planning of the writes that restore a backup version into a volume.
 
 The version and the volume are listed side by side. Values that are proven equal (`compare.py`) and readable
-(`readable.py`) stay, and the rest are written. A restore in place also deletes the keys that the version
+(`plan.py`) stay, and the rest are written. A restore in place also deletes the keys that the version
 lacks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from blockstore.backup.compare import batch_items, find_differing, is_unchanged_since, may_be_equal
 from blockstore.backup.listing import ListingItem
+from blockstore.backup.pack_reader import BATCH_BYTES
 from blockstore.backup.repository import Repository
-from blockstore.backup.restore.readable import find_unreadable
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.history import successor
 from blockstore.codec.files.backup_file import DELETED, VersionRecord
 from blockstore.codec.messages import Entry
+
+
+def find_unreadable(volume: BackupVolume, values: Sequence[tuple[bytes, int]]) -> set[bytes]:
+    """Read each value, given by its key and size, and return the keys of those that cannot be read.
+
+    A value whose only copy is lost or damaged keeps its metadata, so only reading it shows that it must be
+    restored. The backup is not read for this check.
+    """
+    unreadable: set[bytes] = set()
+    start = 0
+    while values := [(key, size) for key, size in values if size > start and key not in unreadable]:
+        parts = volume.read_ranges([(key, start, min(size, start + BATCH_BYTES)) for key, size in values])
+        unreadable.update(key for (key, _), part in zip(values, parts, strict=True) if part is None)
+        start += BATCH_BYTES
+    return unreadable
 
 
 class RestoreStep(NamedTuple):

@@ -7,7 +7,9 @@ served again.
 
 from __future__ import annotations
 
+import json
 import logging
+import math
 import os
 import shutil
 import socket
@@ -15,13 +17,16 @@ import struct
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from blockstore.errors import InvalidRequest, ProtocolViolation, StoreLocked
-from blockstore.gateway.csi.errors import CsiError, StatusCode
+from blockstore import errors
+from blockstore.backoff import Backoff
+from blockstore.errors import BlockStoreError, InvalidRequest, ProtocolViolation, StoreLocked
+from blockstore.gateway.csi.errors import CsiError, StatusCode, status_of
 from blockstore.gateway.csi.exchange import (
     MOUNT_ID,
     Drop,
@@ -32,11 +37,9 @@ from blockstore.gateway.csi.exchange import (
     StagedMount,
     Synced,
 )
-from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange
-from blockstore.gateway.csi.mounter_readiness_driver import READY_SOCKET_NAME, Readiness
-from blockstore.gateway.csi.mounter_server_driver import VolumeServers
+from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange, HeldMount
 from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
-from blockstore.gateway.fuse.takeover.supervisor_driver import SupervisionEnd
+from blockstore.gateway.fuse.takeover.supervisor_driver import ServerSupervisor, SupervisionEnd
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.net.sockets import short_path
 
@@ -45,6 +48,127 @@ UNMOUNT_SECONDS: Final = 5.0
 _PEER_CREDENTIALS: Final = struct.Struct("iII")
 
 log = logging.getLogger("blockstore.csi")
+
+
+_LINE_BYTES_MAX: Final = 4096
+
+
+READY_SOCKET_NAME: Final = "ready.sock"
+"""Each connection receives one packet, which is `READY` or the reason why the mounter is not ready."""
+READY: Final = "ready"
+
+
+class Readiness:
+    """The mounter's readiness: its first contact with the store, and the socket that the kubelet's probe reads.
+
+    A mounter that cannot use the store keeps running, because it is the second holder of the node's mounts.
+    """
+
+    def __init__(self, check_store: Callable[[], None], find_mount_problem: Callable[[], str | None]) -> None:
+        self._check_store, self._find_mount_problem = check_store, find_mount_problem
+        self._store_problem: str | None = "The store has not responded yet."
+
+    def wait_for_store(self) -> None:
+        """Return when the store has accepted the credential."""
+        backoff = Backoff(0.5, 10.0)
+        while self._store_problem:
+            try:
+                self._check_store()
+            except BlockStoreError as error:
+                self._store_problem = f"The mounter cannot use the store. {error}"
+                log.error("store_unusable why=%r", str(error))
+                time.sleep(backoff.next())
+            else:
+                self._store_problem = None
+
+    def answer_probes(self, listener: socket.socket) -> None:
+        """Answer every connection, for as long as this process lives."""
+        while True:
+            with listener.accept()[0] as probe, suppress(OSError):
+                answer = self._store_problem or self._find_mount_problem() or READY
+                probe.send(answer.encode(errors="replace"))
+
+
+class VolumeServers:
+    """The server processes of one staged volume: their command line, their log messages and their failures."""
+
+    def __init__(
+        self,
+        held: HeldMount,
+        state_directory: Path,
+        store_options: Sequence[str],
+        *,
+        is_in_use: bool,
+        on_ready: Callable[[], None],
+    ) -> None:
+        """Prepare to serve a mount. Unless it `is_in_use`, a first server that cannot start ends it.
+
+        Later failures are retried without a time limit, because pods cannot mount a volume again.
+        """
+        self.mount, self.descriptor = held
+        self._on_ready = on_ready
+        self._reported: CsiError | None = None
+        self._log_reader, self._log_writer = os.pipe()
+        arguments = [
+            *store_options, "--json", "--allow-other", f"--export={state_directory}",
+            *["--alone"] * self.mount.is_alone,
+            *[f"--at={self.mount.snapshot}", "--by-name"] * bool(self.mount.snapshot),
+            "--", self.mount.tree, self.mount.staging_path,
+        ]  # fmt: skip
+        self._supervisor = ServerSupervisor(
+            self.descriptor, state_directory, arguments, on_ready=self._note_ready,
+            retries_first_start=is_in_use, give_up_seconds=math.inf, stderr=self._log_writer,
+        )  # fmt: skip
+
+    def run(self) -> tuple[SupervisionEnd, CsiError | None]:
+        """Keep a server running. Return why that has ended, and the error of the last server."""
+        relay = threading.Thread(target=self._relay_log, daemon=True)
+        relay.start()
+        try:
+            end, exit_code = self._supervisor.run()
+        finally:
+            os.close(self._log_writer)
+            relay.join()
+        if not exit_code:
+            return end, None
+        return end, self._reported or CsiError(
+            StatusCode.UNAVAILABLE, f"The volume's server exited with status {exit_code}."
+        )
+
+    def find_problem(self) -> str | None:
+        """Return why the users of the mount are waiting for a server, if they are."""
+        if not self._supervisor.is_interrupted:
+            return None
+        return f"The volume {self.mount.volume_id} has no server. {self._reported or 'One is starting.'}"
+
+    def stop(self) -> None:
+        """Make the server store everything and exit, and start no other."""
+        self._supervisor.stop()
+
+    def _note_ready(self, _line: str) -> None:
+        log.info("server_started volume=%s mount=%s", self.mount.volume_id, self.mount.mount_id)
+        self._reported = None
+        self._on_ready()
+
+    def _relay_log(self) -> None:
+        """Log the servers' messages with the volume's ID, and keep the last error that one exited with."""
+        with open(self._log_reader, "rb") as stream:
+            while line := stream.readline(_LINE_BYTES_MAX).decode(errors="replace"):
+                error = _find_error(line)
+                self._reported = error or self._reported
+                log.warning(
+                    "server_message volume=%s text=%r", self.mount.volume_id, str(error or line.strip())
+                )
+
+
+def _find_error(line: str) -> CsiError | None:
+    """Return the error that a line describes, if the line is an error report of `blockstore --json`."""
+    try:
+        report = json.loads(line)
+        error, message = getattr(errors, report["error"])(), report["message"]
+    except (ValueError, TypeError, KeyError, AttributeError):
+        return None
+    return CsiError(status_of(error), message)
 
 
 @dataclass(slots=True)

@@ -14,14 +14,30 @@ from pathlib import Path
 
 from blockstore.codec.credential import read_bundle
 from blockstore.errors import InvalidRequest, of_path
+from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.identity import identity_routes
-from blockstore.gateway.csi.messages import RegistrationStatus
+from blockstore.gateway.csi.messages import CsiRoute, PluginInfo, RegistrationStatus
 from blockstore.gateway.csi.mounter_driver import Mounter
+from blockstore.gateway.csi.names import DRIVER_NAME
 from blockstore.gateway.csi.node_link_driver import MounterLink
-from blockstore.gateway.csi.registration import registration_routes
+from blockstore.gateway.csi.wire import Message
 from blockstore.runtime.machine.service import configure_logging, raise_descriptor_limit
 
 log = logging.getLogger("blockstore.csi")
+
+
+def registration_routes(endpoint: str, on_status: Callable[[RegistrationStatus], None]) -> list[CsiRoute]:
+    """Return the routes of the registration socket. `endpoint` is the CSI socket's path on the host."""
+
+    def notify(status: RegistrationStatus) -> Message:
+        on_status(status)
+        return Message()
+
+    info = PluginInfo("CSIPlugin", DRIVER_NAME, endpoint, ("1.0.0",))
+    return [
+        messages.GET_INFO.served_by(lambda _: info),
+        messages.NOTIFY_REGISTRATION_STATUS.served_by(notify),
+    ]
 
 
 def run_node_plugin(

@@ -2,25 +2,227 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Mapping
+import os
+import re
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import trio
 
+from blockstore.api.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
+from blockstore.api.trees.locks import fetch_lock_entries
 from blockstore.api.trees.orphans import reclaim_expired_orphans, reclaim_orphan, renew_orphan
-from blockstore.codec.messages import Watch
-from blockstore.errors import BlockStoreError
+from blockstore.api.trees.storage import is_stored_at
+from blockstore.codec.messages import Watch, WatchResponse
+from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse.cache.nodes import FuseNode
-from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
-from blockstore.gateway.fuse.dir_leases_driver import DirectoryLeaseDriver
-from blockstore.gateway.fuse.renamed_files_driver import RenamedFiles
-from blockstore.gateway.fuse.stale_entries_driver import NotifyEntries, StaleEntries
+from blockstore.gateway.fuse.cache.tree_access import (
+    TIMEOUT_SECONDS,
+    UNREACHABLE_ERRORS,
+    InodeHandle,
+    TreeAccess,
+)
 from blockstore.gateway.fuse.state import MountState
+from blockstore.models.tree import inode_key
 
 WRITE_BACK_SECONDS = 5.0
 WATCH_SECONDS = 0.4
 ORPHAN_RENEWAL_SECONDS = 86_400.0
 ANY_SEQUENCE = 1 << 63
+
+
+NotifyEntries = Callable[[Sequence[tuple[int, bytes]]], Awaitable[None]]
+"""Notifies the kernel of entries, given by directory and name."""
+
+RETRY_SECONDS = 0.4
+
+
+SEARCHES_MAX = 5
+"""How often a search continues with later changes, in case the file was renamed again."""
+
+
+CHECK_SECONDS = 5.0
+
+
+class DirectoryLeaseDriver:
+    """Release of a mount's directory leases: on another client's request, when idle, and at unmount."""
+
+    def __init__(self, mounted: MountState) -> None:
+        self._state = mounted
+        self._recalled = trio.Event()
+
+    def on_remote_changes(self, keys: Iterable[bytes], *, is_all: bool) -> None:
+        """Process keys that other clients changed. If `is_all` is false, the list is incomplete."""
+        leases = self._state.access.leases
+        if not leases.mount:
+            return
+        prefix, has_recalls = recall_prefix(leases.mount), not is_all
+        if not is_all:
+            leases.forget()
+        for key in keys:
+            leases.note_remote_change(key)
+            has_recalls |= key.startswith(prefix)
+        if has_recalls:
+            self._recalled.set()
+
+    async def run(self) -> None:
+        """Release recalled and idle leases until cancelled."""
+        leases = self._state.access.leases
+        async with trio.open_nursery() as nursery:
+            while leases.mount:
+                with trio.move_on_after(CHECK_SECONDS):
+                    await self._recalled.wait()
+                if self._recalled.is_set():
+                    self._recalled = trio.Event()
+                    await self._handle_recalls(nursery)
+                idle = leases.idle(self._state.access.now())
+                for directory in idle:
+                    leases.begin_release(directory)
+                if idle:
+                    nursery.start_soon(self._release, idle)
+
+    async def _handle_recalls(self, nursery: trio.Nursery) -> None:
+        """Fetch the pending recall requests and start releasing their directories."""
+        leases = self._state.access.leases
+        with suppress(BlockStoreError):  # the requester retries
+            for entry in await fetch_lock_entries(self._state.tree.session, recall_prefix(leases.mount)):
+                directory = recalled_directory(entry.key)
+                leases.begin_release(directory, self._state.access.now())
+                nursery.start_soon(self._grant, directory)
+
+    async def _grant(self, directory: int) -> None:
+        """Release a recalled directory lease and delete the recall request."""
+        await self._release([directory])
+        with suppress(BlockStoreError):
+            await delete_recall(
+                self._state.tree.session, self._state.access.leases.mount, directory, TIMEOUT_SECONDS
+            )
+
+    async def _release(self, directories: list[int]) -> None:
+        """Store pending changes and these directories' deferred files, and then release the leases.
+
+        Errors are ignored, because a client that needs a directory repeats its request.
+        """
+        leases = self._state.access.leases
+        for (directory, _), file in list(self._state.deferred.items()):
+            if directory in directories:
+                with suppress(OSError, BlockStoreError):  # close() will report the error
+                    try:
+                        await file.flush()
+                    except NoSpace:
+                        await file.create_empty()
+        await self._state.access.batches.drain()
+        with suppress(BlockStoreError):
+            await release_leases(self._state.tree.session, leases.mount, directories, TIMEOUT_SECONDS)
+            for directory in directories:
+                leases.finish_release(directory)
+
+    async def end(self) -> None:
+        """Release all leases, so that other clients need not recall them. All files must be flushed."""
+        leases = self._state.access.leases
+        with suppress(BlockStoreError):
+            await release_leases(self._state.tree.session, leases.mount, leases.all(), TIMEOUT_SECONDS)
+
+
+class RenamedFiles:
+    """Following open files that other clients rename.
+
+    A file with one link is stored in its directory entry, so a rename changes its key. The new key is among
+    those that the owner reports as changed.
+    """
+
+    def __init__(self, mounted: MountState) -> None:
+        self._state = mounted
+        self._sequence = 0  # the renames up to this sequence have been followed
+
+    async def follow(self, changes: WatchResponse, *, has_remote_changes: bool) -> None:
+        """Update the keys of the open files that a report of the owner concerns."""
+        keys = {key for key, _ in changes.keys if key.startswith(b"e")} if has_remote_changes else set()
+        if nodes := [file.node for file in self._state.files if file.node.storage_key in keys]:
+            with suppress(BlockStoreError):
+                await self._search(nodes, changes)
+        self._sequence = changes.sequence
+
+    async def locate(self, node: InodeHandle) -> bytes | None:
+        """Return the key of an open file whose rename may not have been reported yet, or None."""
+        if node.file is None or not node.storage_key.startswith(b"e"):
+            return None
+        is_found = await self._search([node], await self._fetch_changes(self._sequence))
+        return node.storage_key if is_found else None
+
+    async def _search(self, nodes: Iterable[InodeHandle], changes: WatchResponse) -> bool:
+        """Look for the files at their keys and in the changed entries. Return True if all were found."""
+        missing = {node.ino: node for node in nodes}
+        for _ in range(SEARCHES_MAX):
+            storage_keys = {ino: node.storage_key for ino, node in missing.items()}
+            keys = sorted({*storage_keys.values(), *(key for key, _ in changes.keys if key.startswith(b"e"))})
+            for key, seen in zip(keys, await self._state.access.fetch(keys), strict=True):
+                if seen is not None and (node := missing.pop(seen.inode.ino, None)) is not None:
+                    # This mount may have renamed it since.
+                    is_untouched = node.storage_key == storage_keys[node.ino]
+                    if is_untouched:
+                        node.storage_key = (
+                            key if is_stored_at(seen.inode, node.ino, key) else inode_key(node.ino)
+                        )
+            if not missing or not (changes := await self._fetch_changes(changes.sequence)).keys:
+                break
+        return not missing
+
+    async def _fetch_changes(self, since: int) -> WatchResponse:
+        return await self._state.access.session.request(Watch(since), TIMEOUT_SECONDS)
+
+
+def can_expire_entries() -> bool:
+    """Return True if the kernel has `FUSE_EXPIRE_ONLY`. A server that takes over does not see INIT."""
+    return [int(number) for number in re.findall(r"\d+", os.uname().release)[:2]] >= [6, 2]
+
+
+class StaleEntries:
+    """Making the kernel look up directory entries again that other clients may have changed.
+
+    Since Linux 6.2, a notification can merely expire an entry. Older kernels remove it, which detaches the
+    mounts below it and makes `getcwd` fail inside it. They are therefore notified only of entries that have
+    changed.
+
+    A notification waits for the directory's lock. A request that holds this lock may be waiting for another
+    mount's lease, so notifications must not delay the task that receives recalls.
+    """
+
+    def __init__(self, access: TreeAccess) -> None:
+        self._access = access
+        self._queued: dict[bytes, int] = {}
+        self._has_queued = trio.Event()
+
+    def add(self, entries: Mapping[bytes, int]) -> None:
+        """Queue entry keys, each with the inode number that the kernel may have cached for it."""
+        for key, ino in entries.items():
+            self._queued[key] = ino if self._queued.get(key, ino) == ino else 0
+            self._has_queued.set()
+
+    async def run(self, notify: NotifyEntries) -> None:
+        """Notify the kernel of the queued entries, until cancelled."""
+        while True:
+            await self._has_queued.wait()
+            entries, self._queued, self._has_queued = self._queued, {}, trio.Event()
+            changed, unknown = (list(entries), {}) if can_expire_entries() else await self._compare(entries)
+            await notify([(int.from_bytes(key[1:9], "big"), key[9:]) for key in changed])
+            if unknown:
+                await trio.sleep(RETRY_SECONDS)
+                self.add(unknown)
+
+    async def _compare(self, entries: dict[bytes, int]) -> tuple[list[bytes], dict[bytes, int]]:
+        """Return the entries that have changed, and those that must be compared again."""
+        try:
+            current = await self._access.fetch(list(entries))
+        except BlockStoreError:
+            return [], entries
+        changed, unknown = list[bytes](), dict[bytes, int]()
+        for (key, ino), seen in zip(entries.items(), current, strict=True):
+            if seen is None or seen.inode.ino != ino:
+                changed.append(key)
+            elif self._access.find_cached_inode(key) != seen:  # only cached entries are watched
+                unknown[key] = ino
+        return changed, unknown
 
 
 class MountBackgroundTasks:

@@ -7,9 +7,11 @@ import logging
 import os
 import stat
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
+
+import trio
 
 from blockstore.api.trees.context import TreeContext
 from blockstore.api.trees.storage import is_stored_at
@@ -23,7 +25,6 @@ from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
 from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
-from blockstore.gateway.fuse.page_drops_driver import PageDrops
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
@@ -46,6 +47,34 @@ This saves a GETATTR right after each LOOKUP. It does not apply to files that ar
 """
 FOREVER_SECONDS = 86_400
 """How long the kernel may cache the contents of a snapshot."""
+
+
+class PageDrops:
+    """The invalidations of cached pages that are on their way to the kernel.
+
+    The kernel ignores the reply to a GETATTR that an invalidation overtakes, and uses the size that it had.
+    So `open` and `fsync` wait for these invalidations, or the caller's next read could stop at an old end of
+    file.
+    """
+
+    def __init__(self) -> None:
+        self._nodes: dict[trio.Event, int] = {}
+
+    @contextmanager
+    def track(self, node: int) -> Generator[None]:
+        """Count an invalidation of the node as running until the block exits."""
+        ended = trio.Event()
+        self._nodes[ended] = node
+        try:
+            yield
+        finally:
+            del self._nodes[ended]
+            ended.set()
+
+    async def wait(self, node: int) -> None:
+        """Wait for the node's invalidations that are running now."""
+        for ended in [event for event, number in self._nodes.items() if number == node]:
+            await ended.wait()
 
 
 class FuseFileHandle:

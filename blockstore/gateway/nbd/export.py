@@ -11,8 +11,10 @@ the guest would see its file system change underneath it.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 import trio
 
@@ -31,13 +33,43 @@ from blockstore.client.session import VolumeSession
 from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, ReadOnlyVolume, TakenOver
 from blockstore.gateway.nbd.claim_driver import ClaimDriver
 from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient
-from blockstore.gateway.nbd.extents import DATA_AND_HOLES, DIRTY_AND_CLEAN, extents_of
 from blockstore.gateway.nbd.merge_driver import BackgroundMerger, StartTask
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.write_ordering import NbdWriteQueue
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 
 log = logging.getLogger("blockstore.nbd")
+
+
+DATA_AND_HOLES: Final = (0, 3)
+"""The states of data and holes in `base:allocation`. Holes also have the flag for zeros."""
+DIRTY_AND_CLEAN: Final = (1, 0)
+
+
+def extents_of(
+    runs: Iterable[tuple[int, int]], start: int, end: int, states: tuple[int, int]
+) -> list[tuple[int, int]]:
+    """Return extents that cover [start, end) exactly.
+
+    The sorted ranges `runs` get `states[0]`, and the gaps get `states[1]`. Adjacent extents with the same
+    state are merged.
+    """
+    extents: list[tuple[int, int]] = []
+    at = start
+
+    def add(until: int, state: int) -> None:
+        nonlocal at
+        until = min(until, end)
+        if until > at:
+            previous_length = extents.pop()[0] if extents and extents[-1][1] == state else 0
+            extents.append((previous_length + until - at, state))
+            at = until
+
+    for first, last in runs:
+        add(first, states[1])
+        add(last, states[0])
+    add(end, states[1])
+    return extents
 
 
 class NbdExport:

@@ -15,15 +15,27 @@ from typing import Final
 
 import trio
 
+from blockstore import errors
 from blockstore.errors import BlockStoreError, NoSpace, NotFound, TakenOver
 from blockstore.gateway.nbd import protocol
 from blockstore.gateway.nbd.handshake import NegotiatedExport
 from blockstore.gateway.nbd.memory_budget import ConnectionMemoryBudget
-from blockstore.gateway.nbd.protocol import BLOCK_STATUS, DISCONNECT, FLUSH, READ, REQUEST, TRIM, WRITE
-from blockstore.gateway.nbd.read_replies import read_reply
+from blockstore.gateway.nbd.protocol import (
+    BLOCK_STATUS,
+    DISCONNECT,
+    EINVAL,
+    EIO,
+    ENOSPC,
+    EPERM,
+    FLUSH,
+    FUA,
+    READ,
+    REQUEST,
+    TRIM,
+    WRITE,
+)
 from blockstore.gateway.nbd.rollback_driver import RollbackGuard
 from blockstore.gateway.nbd.stream import RECEIVE_BYTES, NbdDisconnected, NbdStream
-from blockstore.gateway.nbd.validation import to_nbd_error, validate_request
 from blockstore.gateway.nbd.write_ordering import NbdWrite
 from blockstore.ids import KiB, MiB
 from blockstore.models.block import BLOCK_BYTES
@@ -40,6 +52,99 @@ FINISH_SECONDS: Final = 30.0
 Work = Callable[[], Awaitable[Sequence[bytes | memoryview]]]
 
 log = logging.getLogger("blockstore.nbd")
+
+
+_FLAGS: Final = {
+    protocol.READ: FUA | protocol.DF,
+    protocol.WRITE: FUA,
+    protocol.FLUSH: FUA,
+    protocol.TRIM: FUA,
+    protocol.WRITE_ZEROES: FUA | protocol.NO_HOLE | protocol.FAST_ZERO,
+    protocol.BLOCK_STATUS: FUA | protocol.ONLY_ONE,
+}
+"""The supported commands and the flags that each accepts."""
+_CHANGES: Final = (protocol.WRITE, protocol.TRIM, protocol.WRITE_ZEROES)
+
+_ERROR_CODES: Final = (
+    (errors.NoSpace, ENOSPC),  # qemu then pauses the guest
+    (errors.PermissionDenied, EPERM),
+    (errors.TakenOver, EPERM),
+)
+"""Every other error is EIO. ESHUTDOWN would tell the client that the server is stopping."""
+
+
+HOLE_BYTES: Final = 64 * KiB
+"""Reads are examined in pieces of this size. Smaller holes would save less than their chunks cost."""
+
+_ZEROS: Final = bytes(HOLE_BYTES)
+
+
+def read_reply(
+    cookie: int, offset: int, data: bytes, flags: int, is_structured: bool
+) -> Sequence[bytes | memoryview]:
+    """Encode the reply to a read with the command flags `flags`, without copying `data`.
+
+    Holes are found in the bytes that were read, so they need no request to the store and always match the
+    data.
+    """
+    length = len(data)
+    if is_structured and length and not flags & protocol.DF:
+        if length > HOLE_BYTES:
+            return _split_at_holes(cookie, offset, data)
+        if not data[0] and _ZEROS.startswith(data):
+            return (protocol.hole_chunk(cookie, offset, length, True),)
+    return protocol.read_reply_header(cookie, offset, length, is_structured), data
+
+
+def _split_at_holes(cookie: int, offset: int, data: bytes) -> list[bytes | memoryview]:
+    """Encode one chunk for each run of pieces that are all zeros, and one for each run between them."""
+    view, length = memoryview(data), len(data)
+    pieces: list[bytes | memoryview] = []
+    start, is_hole = 0, data.startswith(_ZEROS)
+    for at in (*range(HOLE_BYTES, length, HOLE_BYTES), length):
+        is_last = at == length
+        if is_last or _ZEROS.startswith(view[at : at + HOLE_BYTES]) != is_hole:
+            if is_hole:
+                pieces.append(protocol.hole_chunk(cookie, offset + start, at - start, is_last))
+            else:
+                pieces += protocol.data_header(cookie, offset + start, at - start, is_last), view[start:at]
+            start, is_hole = at, not is_hole
+    return pieces
+
+
+def validate_request(
+    command: int, flags: int, offset: int, length: int, size: int, *, may_write: bool, has_contexts: bool
+) -> tuple[int, str] | None:
+    """Return the NBD error code and message for an invalid request, or None for a valid one."""
+    allowed = _FLAGS.get(command)
+    if allowed is None or flags & ~allowed:
+        return EINVAL, f"NBD command {command} with flags {flags:#x} is not supported."
+    if not may_write and command in _CHANGES:
+        return EPERM, "This export is read-only."
+    if offset + length > size:
+        number = ENOSPC if command in (protocol.WRITE, protocol.WRITE_ZEROES) else EINVAL
+        return (
+            number,
+            (
+                f"The request for {length:,} bytes at offset {offset:,} exceeds the device size of {size:,} "
+                "bytes."
+            ),
+        )
+    if length > protocol.PAYLOAD_BYTES_MAX and command in (protocol.READ, protocol.WRITE):
+        return EINVAL, "A request can transfer at most 32 MiB."
+    if command == protocol.BLOCK_STATUS and not (has_contexts and length):
+        return (
+            EINVAL,
+            (
+                "Invalid request from the NBD client: a block status request needs a negotiated metadata "
+                "context and a nonzero length."
+            ),
+        )
+    return None
+
+
+def to_nbd_error(error: errors.BlockStoreError) -> int:
+    return next((number for kind, number in _ERROR_CODES if isinstance(error, kind)), EIO)
 
 
 class NbdRequestLoop:

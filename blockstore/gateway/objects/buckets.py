@@ -6,10 +6,13 @@ name.
 
 from __future__ import annotations
 
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final, TypeVar
+
+import trio
 
 from blockstore.api.bucket import Bucket
 from blockstore.api.internal import resources_of
@@ -30,7 +33,7 @@ from blockstore.errors import (
     PreconditionFailed,
     Unavailable,
 )
-from blockstore.gateway.objects.bucket_names import BucketNames
+from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.upload_buffer import WriteWindow
 
 T = TypeVar("T")
@@ -38,6 +41,38 @@ T = TypeVar("T")
 BUCKETS_MAX: Final = 10_000
 HOLD_SECONDS: Final = 5.0
 """The maximum time for which writes are frozen while a bucket is checked for emptiness and deleted."""
+
+
+LISTING_SECONDS: Final = 1.0
+
+
+class BucketNames:
+    """The names of all buckets, which shield the control plane from anonymous requests.
+
+    Anonymous clients choose the names that are looked up. However many names they try, a process sends one
+    listing request per second and remembers nothing about the names that do not exist.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._names: frozenset[str] = frozenset()
+        self._error: BlockStoreError | None = None
+        self._refresh_at = -math.inf
+        self._refreshing = trio.Lock()
+
+    async def includes(self, name: str) -> bool:
+        """Return True if a bucket had this name a second ago. Raise Unavailable if that is unknown."""
+        async with self._refreshing:
+            if trio.current_time() >= self._refresh_at:
+                try:
+                    views = await self._store.buckets(timeout=FETCH_SECONDS)
+                    self._names, self._error = frozenset(view.name for view in views), None
+                except BlockStoreError as error:
+                    self._error = error
+                self._refresh_at = trio.current_time() + LISTING_SECONDS
+        if self._error is not None:
+            raise type(self._error)(*self._error.fields)
+        return name in self._names
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import threading
+from collections.abc import Sequence
 from pathlib import Path
 
 import click
+import trio
 
 import blockstore
 from blockstore.api.admin.stop_check import confirm_stop, describe_stop_warning
@@ -13,12 +15,12 @@ from blockstore.api.admin.usable_space import find_disk_class
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import generation_files
+from blockstore.daemon.setup.damaged_writes_driver import LostTail, discard_damaged_writes
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import NotFound
-from blockstore.formatting import format_nodes, format_size
+from blockstore.formatting import format_count, format_nodes, format_size
 from blockstore.ids import NodeId
 from blockstore_cli.cluster import decommission, disk_removal
-from blockstore_cli.cluster.damaged_writes import discard_damaged
 from blockstore_cli.cluster.disk_check import confirm_warnings, yes_option
 from blockstore_cli.cluster.disk_class import class_option, set_class
 from blockstore_cli.cluster.machine_report import machine_report
@@ -30,9 +32,39 @@ from blockstore_cli.cluster.node_report import (
     node_status_report,
 )
 from blockstore_cli.cluster.rotation import rotate_key
-from blockstore_cli.output import format_table, print_line, print_notice, print_result
+from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import MEMORY_SIZE
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
+
+
+@click.command("discard-damaged", cls=LocalCommand, epilog=example("blockstore node discard-damaged ./store"))
+@click.argument("directory", type=click.Path(path_type=Path, file_okay=False))
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def discard_damaged(directory: Path, yes: bool) -> None:
+    """Give up damaged last writes, so that their volumes open again.
+
+    DIRECTORY belongs to a stopped node or a closed embedded store. Unless another disk has an intact copy,
+    each affected volume returns to its state before the damaged write.
+    """
+
+    def ask(tails: Sequence[LostTail]) -> None:
+        confirm(f"Permanently discard {_describe(tails)}", yes)
+
+    tails = trio.run(discard_damaged_writes, NodeDirectory(directory), ask)
+    discarded = [
+        {"volume": tail.header.chunk.volume, "disk": tail.header.disk, "bytes": tail.lost_bytes}
+        for tail in tails
+    ]
+    text = f"Discarded {_describe(tails)}." if tails else "No last write is damaged."
+    print_result({"discarded": discarded}, text)
+
+
+def _describe(tails: Sequence[LostTail]) -> str:
+    locations = ", ".join(
+        f"{format_size(tail.lost_bytes)} of volume {tail.header.chunk.volume} on disk {tail.header.disk}"
+        for tail in tails
+    )
+    return f"{format_count(len(tails), 'damaged write')} ({locations})"
 
 
 @click.group(cls=CommandGroup)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import TypeVar, cast
 
@@ -10,6 +10,9 @@ import click
 
 import blockstore
 from blockstore.api.devices.guards import UNSERVED_ERRORS
+from blockstore.api.internal import bridge_of, resources_of
+from blockstore.api.store import Store
+from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.errors import AlreadyExists, Corrupt, kind_words
 from blockstore.formatting import format_size
 from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore
@@ -34,13 +37,28 @@ from blockstore_cli.volumes.kinds import (
     record_of,
 )
 from blockstore_cli.volumes.quota import build_set_quota, describe_quota
-from blockstore_cli.volumes.s3_settings import describe_settings, format_settings
 from blockstore_cli.volumes.set_policy import convert, durability_option, no_wait_option, policy_argument
 from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
 
 Run = TypeVar("Run", bound=Callable[..., None])
 
 yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+
+
+def describe_settings(store: blockstore.Store, name: str) -> dict[str, str]:
+    """Fetch the state of each setting that the bucket has: "enabled" or "disabled"."""
+
+    async def fetch(opened: Store) -> dict[str, str]:
+        bucket = await opened.bucket(name)
+        response = await fetch_bucket_settings(resources_of(opened).cluster, name, bucket.view.volume, None)
+        return {entry.name: "disabled" if entry.is_disabled else "enabled" for entry in response.settings}
+
+    return bridge_of(store).run(fetch)
+
+
+def format_settings(states: Mapping[str, str]) -> str:
+    """Format the result of `describe_settings`, as in "cors, policy (disabled)"."""
+    return ", ".join(name if state == "enabled" else f"{name} ({state})" for name, state in states.items())
 
 
 def _force_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:

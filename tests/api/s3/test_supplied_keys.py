@@ -17,7 +17,7 @@ from blockstore.codec.files.backup_file import SavedCredential, VersionSet
 from blockstore.control.replica import MEMBERS_FILES
 from blockstore.errors import AlreadyExists, InvalidRequest
 from blockstore.gateway.objects.access_keys import AccessKeyCache
-from blockstore_cli.backup.rebuild_credentials import report_credentials
+from blockstore_cli.backup.rebuild import report_credentials
 from tests.support.command_line import command  # noqa: F401
 from tests.support.s3.harness import gateway, send, signed
 from tests.support.waiting import wait_until

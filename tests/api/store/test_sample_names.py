@@ -82,7 +82,7 @@ def test_names_hold_no_object_per_sample(index: SnapshotIndex) -> None:
         names = SampleNames(fresh, "", skip_markers=True)
         assert sum(1 for _ in names) == len(NAMES) - len(MARKERS)
         held = tracemalloc.take_snapshot().filter_traces(
-            [tracemalloc.Filter(True, "*/sample_names.py"), tracemalloc.Filter(True, "*/index_positions.py")]
+            [tracemalloc.Filter(True, "*/sample_names.py"), tracemalloc.Filter(True, "*/snapshot_index.py")]
         )
     finally:
         tracemalloc.stop()

@@ -23,8 +23,7 @@ from blockstore.errors import Unavailable
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import POLICY_SETTING, PublicAccess
-from blockstore.gateway.web.formatting import shown
-from blockstore.gateway.web.layout import render_page
+from blockstore.gateway.web.layout import render_page, shown
 from blockstore.gateway.web.overview_page import Overview, OverviewStats, overview_page
 from blockstore.ids import GiB
 from tests.support.web.harness import PUBLIC

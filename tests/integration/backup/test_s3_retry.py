@@ -11,7 +11,7 @@ import blockstore
 from blockstore.errors import ConnectionLost, InvalidRequest, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.s3_client import connection as s3_connection
-from blockstore.s3_client.retry import S3Retry
+from blockstore.s3_client.connection import S3Retry
 from tests.support.backup.fixtures import BackupHarness
 from tests.support.backup.s3_proxy import RESET, ProxyRequest, ProxyResponse, S3Proxy, error_response, listing
 from tests.support.backup.s3_server import needs_server

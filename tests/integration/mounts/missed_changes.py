@@ -9,7 +9,7 @@ import os
 
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import WatchResponse
-from blockstore.gateway.fuse import protocol, stale_entries_driver, state
+from blockstore.gateway.fuse import background, protocol, state
 from blockstore_cli import main
 
 request = VolumeSession.request
@@ -25,5 +25,5 @@ async def miss_changes(*arguments, **options):
 if __name__ == "__main__":
     VolumeSession.request, state.DIRECTORY_SECONDS = miss_changes, state.FOREVER_SECONDS
     if os.environ.get("OLD_KERNEL"):
-        protocol.EXPIRE_ONLY, stale_entries_driver.can_expire_entries = 0, lambda: False
+        protocol.EXPIRE_ONLY, background.can_expire_entries = 0, lambda: False
     main.main()

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.daemon import embedded_add_disk
+from blockstore.daemon import embedded
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.daemon.setup.pending_node import PendingNode
 from blockstore.errors import Corrupt, NotAStore
@@ -103,7 +103,7 @@ def test_added_directories_become_disks(tmp_path: Path, monkeypatch: pytest.Monk
 
     for attribute in ("format_disk", "DiskLocation"):
         with monkeypatch.context() as patched:
-            patched.setattr(embedded_add_disk, attribute, end)
+            patched.setattr(embedded, attribute, end)
             with pytest.raises(Corrupt):
                 blockstore.open([first, second])
     for _ in range(2):

@@ -15,8 +15,7 @@ from urllib.parse import unquote
 import pytest
 
 from blockstore.ids import KiB
-from blockstore.s3_client.connection import S3Connection
-from blockstore.s3_client.retry import S3Retry
+from blockstore.s3_client.connection import S3Connection, S3Retry
 from blockstore.s3_client.store import BucketStore
 from tests.support.backup.s3_server import SeaweedServer
 

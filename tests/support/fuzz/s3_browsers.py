@@ -11,8 +11,7 @@ from blockstore.gateway.s3.cors_rules import (
     parse_cors_document,
     rule_element,
 )
-from blockstore.gateway.s3.post_body import PostBody
-from blockstore.gateway.s3.post_object import put_headers_of
+from blockstore.gateway.s3.post_object import PostBody, put_headers_of
 from blockstore.gateway.s3.post_policy import parse_post_policy
 from blockstore.gateway.s3.signature import parse_form_signature
 from blockstore.gateway.s3.xml_documents import tag

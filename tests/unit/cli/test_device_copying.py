@@ -21,8 +21,8 @@ from blockstore.client import stable_file
 from blockstore.errors import FileChanged, Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.output import ProgressLine
-from blockstore_cli.volumes import device_copy
-from blockstore_cli.volumes.device_copy import (
+from blockstore_cli.volumes import block
+from blockstore_cli.volumes.block import (
     copy_from_file,
     copy_from_stream,
     copy_to_file,
@@ -34,9 +34,9 @@ PIECE, HOLE, BLOCK, SIZE = 32, 8, 16, 400
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(device_copy, "PIECE_BYTES", PIECE)
-    monkeypatch.setattr(device_copy, "HOLE_BYTES", HOLE)
-    monkeypatch.setattr(device_copy, "ZEROS", bytes(PIECE))
+    monkeypatch.setattr(block, "PIECE_BYTES", PIECE)
+    monkeypatch.setattr(block, "HOLE_BYTES", HOLE)
+    monkeypatch.setattr(block, "ZEROS", bytes(PIECE))
 
 
 class Device:
@@ -106,9 +106,9 @@ def test_any_range_is_copied_to_file_and_stream(seed: int, tmp_path: Path) -> No
 def test_holes_are_not_read_and_become_holes_of_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(device_copy, "HOLE_BYTES", 64 * KiB)
-    monkeypatch.setattr(device_copy, "PIECE_BYTES", 256 * KiB)
-    monkeypatch.setattr(device_copy, "ZEROS", bytes(256 * KiB))
+    monkeypatch.setattr(block, "HOLE_BYTES", 64 * KiB)
+    monkeypatch.setattr(block, "PIECE_BYTES", 256 * KiB)
+    monkeypatch.setattr(block, "ZEROS", bytes(256 * KiB))
     image = bytearray(4096 * KiB)
     image[1000 * KiB] = image[3000 * KiB] = 1
     device = Device(bytes(image))
@@ -228,8 +228,8 @@ def test_unstable_file_error_describes_device_state(
     def fail(*_: object) -> int:
         raise FileChanged("disk.img")
 
-    monkeypatch.setattr(device_copy, "print_notice", notes.append)
-    monkeypatch.setattr(device_copy, "copy_stable_file", fail)
+    monkeypatch.setattr(block, "print_notice", notes.append)
+    monkeypatch.setattr(block, "copy_stable_file", fail)
     with pytest.raises(FileChanged):
         copy_from_stream(as_device(Device(b"x" * SIZE)), io.BytesIO(b"1"), 1_000)
     [note] = notes

@@ -11,8 +11,16 @@ import pytest
 import reedsolo
 
 from blockstore.codec import gf256
-from blockstore.codec.erasure import Buffer, ErasureCode, Kernel, PortableKernel, erasure_code, fastest_kernel
-from blockstore.codec.matrix import decode_rows, parity_matrix
+from blockstore.codec.erasure import (
+    Buffer,
+    ErasureCode,
+    Kernel,
+    PortableKernel,
+    decode_rows,
+    erasure_code,
+    fastest_kernel,
+    parity_matrix,
+)
 
 CODES = [(1, 1), (2, 1), (3, 2), (4, 2), (6, 3), (8, 3), (10, 4), (16, 4), (20, 8)]
 KERNELS: list[Kernel] = [PortableKernel()]

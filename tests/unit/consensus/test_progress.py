@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from blockstore.codec.files.raft_messages import COMMAND, LogEntry
 from blockstore.config import RAFT_APPENDS_IN_FLIGHT
+from blockstore.consensus.leader import RaftProgress, ReplicationMode
 from blockstore.consensus.log_view import LogView
-from blockstore.consensus.progress import RaftProgress, ReplicationMode
 
 
 def log_of(n: int, base: int = 0) -> LogView:

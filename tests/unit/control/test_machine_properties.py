@@ -10,7 +10,7 @@ from itertools import combinations
 
 from blockstore.codec.messages import MachineMargins
 from blockstore.control.health.checks import ClusterObservation
-from blockstore.control.health.machine_margins import assess_machines
+from blockstore.control.health.summary import assess_machines
 from blockstore.ids import NodeId
 from blockstore.placement.policy import Policy
 from tests.unit.control.cluster_state import Chunks, ControlStateHarness, build_owner_reports

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
-from blockstore.daemon.metrics_listener import listen_http
+from blockstore.daemon.network_backend import listen_http
 from blockstore.ids import NodeId
 from blockstore.metrics import gauge
 from tests.unit.control.cluster_state import ControlStateHarness

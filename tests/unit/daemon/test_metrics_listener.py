@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from blockstore.config import HTTP_CONNECTIONS_MAX, HTTP_HEADER_BYTES_MAX
-from blockstore.daemon import metrics_listener
-from blockstore.daemon.metrics_listener import listen_http
+from blockstore.daemon import network_backend
+from blockstore.daemon.network_backend import listen_http
 from blockstore.errors import AddressInUse, InvalidRequest
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
@@ -68,7 +68,7 @@ async def test_oversized_header_is_rejected(end: bytes) -> None:
 
 
 async def test_idle_connections_time_out_and_free_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(metrics_listener, "HTTP_SECONDS_MAX", 0.2)
+    monkeypatch.setattr(network_backend, "HTTP_SECONDS_MAX", 0.2)
     async with listening() as port:
         silent = [await trio.open_tcp_stream("127.0.0.1", port) for _ in range(HTTP_CONNECTIONS_MAX)]
         assert await ask(port, b"GET / HTTP/1.1\r\n\r\n") == b""  # one too many

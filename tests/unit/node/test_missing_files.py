@@ -14,10 +14,9 @@ import trio.testing
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.errors import FragmentSealed
-from blockstore.node import missing_files_driver, scrub_driver
-from blockstore.node.missing_files_driver import FILE_CHECK_SECONDS, MissingFileDetector
+from blockstore.node import scrub_driver
 from blockstore.node.scrub import ScrubRound, encode_round
-from blockstore.node.scrub_driver import Scrubber
+from blockstore.node.scrub_driver import FILE_CHECK_SECONDS, MissingFileDetector, Scrubber
 from blockstore.node.throttle import BackgroundThrottle
 from blockstore.runtime.disk.real_disk import open_real_disk
 from tests.unit.node.disks import DISK, DiskHarness, chunk, file_of
@@ -28,7 +27,7 @@ CLOCK = cast(Any, SimpleNamespace(now=trio.current_time, wall=trio.current_time)
 @pytest.fixture
 def files(harness: DiskHarness, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The files of seven fragments, which are checked two at a time."""
-    monkeypatch.setattr(missing_files_driver, "FILES_PER_BATCH", 2)
+    monkeypatch.setattr(scrub_driver, "FILES_PER_BATCH", 2)
     for number in range(1, 8):
         harness.appended(chunk(number), 0, b"data")
     return [file_of(harness, chunk(number)) for number in range(1, 8)]

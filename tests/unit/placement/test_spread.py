@@ -14,10 +14,9 @@ from blockstore.ids import DiskId, NodeId, TiB
 from blockstore.placement.assumptions import Assumptions
 from blockstore.placement.durability import DAYS_PER_YEAR
 from blockstore.placement.groups import groups
-from blockstore.placement.machine_loss import MachineLayout
 from blockstore.placement.policy import Policy
 from blockstore.placement.spread import MachineSpread
-from blockstore.placement.target import choose, forecast
+from blockstore.placement.target import MachineLayout, choose, forecast
 from blockstore.placement.topology import Topology, TopologyDisk
 
 THREE_BY_FOUR = "aaaabbbbcccc"

@@ -13,14 +13,14 @@ _VERBS = ("decode", "parse", "unpack", "unframe", "scan")
 
 _FUZZED_ELSEWHERE = {
     "runtime/interfaces.py": "says what there is, and does nothing",
-    "codec/matrix.py": "takes no bytes: which shards there are",
+    "codec/erasure.py": "takes no bytes: which shards there are",
     "runtime/net/rpc_socket.py:_parse": "hands what a socket brought to Inbox.parse",
     "api/objects/file_mode.py:parse_mode": "knows the letters of a file's mode, and refuses all others",
     "api/sync/local_source.py:scan": "lists a directory",
     "volume/chunks/repair.py:scan": "takes no bytes: it walks the chunk table",
     "api/file_tree.py:scandir": "lists a directory of the store",
-    "api/datasets/file_filter.py:scan": "takes no bytes: it walks a list of names",
-    "api/datasets/groups.py:scan": "takes no bytes: it walks a list of names",
+    "api/datasets/selection.py:scan": "takes no bytes: it walks a list of names",
+    "api/datasets/selection.py:scan": "takes no bytes: it walks a list of names",
     "api/datasets/selection.py:_scan": "takes no bytes: it walks a list of names",
     "api/datasets/tree_index.py:scandir": "is a protocol method without a body",
     "api/sync/upload.py:scandir": "says that there is such a method",

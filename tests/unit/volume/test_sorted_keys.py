@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from blockstore.volume.lsm import sorted_keys
-from blockstore.volume.lsm.sorted_keys import PART_KEYS, SortedKeys
+from blockstore.volume.lsm import memtable
+from blockstore.volume.lsm.memtable import PART_KEYS, SortedKeys
 
 KEYS = st.binary(max_size=2)
 
@@ -73,7 +73,7 @@ def test_copy_is_unaffected_by_later_changes() -> None:
 
 @pytest.mark.parametrize("seed", range(10))
 def test_parts_that_grow_shrink_and_vanish_keep_the_order(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(sorted_keys, "PART_KEYS", 2)
+    monkeypatch.setattr(memtable, "PART_KEYS", 2)
     rng, order, model = random.Random(seed), SortedKeys(), list[bytes]()
     for _ in range(400):
         new = sorted({b"%02d" % rng.randrange(60) for _ in range(rng.randrange(4))} - set(model))
