@@ -33,11 +33,11 @@ if TYPE_CHECKING:
     from blockstore.api.devices.guards import ClaimStatus
     from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
-    from blockstore.api.volumes.cloning import Sharing
     from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
     from blockstore.api.volumes.quotas import VolumeUsage
     from blockstore.api.volumes.volume_backup import VolumeBackup
     from blockstore.client.access_keys import AccessKey
+    from blockstore.client.cloning import Sharing
     from blockstore.codec.messages import (
         ArchiveView,
         AuditEvent,
@@ -126,7 +126,7 @@ _EXPORT_MODULES = {
     "Change": "blockstore.models.object_history",
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
-    "Sharing": "blockstore.api.volumes.cloning",
+    "Sharing": "blockstore.client.cloning",
     "MirrorCheck": "blockstore.models.site_results",
     "MirroredSite": "blockstore.models.site_results",
     "MirrorFinding": "blockstore.models.site_results",

@@ -23,10 +23,10 @@ from blockstore.api.snapshot import CachedSnapshot, Snapshot
 from blockstore.api.store import Store
 from blockstore.api.trees.file_handle import TreeFile
 from blockstore.api.trees.metadata import TreeEntry
-from blockstore.api.volumes.cloning import Sharing
 from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
 from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
+from blockstore.client.cloning import Sharing
 from blockstore.client.history import Changes
 from blockstore.errors import (
     AlreadyExists,

@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.api.opening import (
     CONNECT_SECONDS,
     as_cluster,
@@ -20,6 +19,7 @@ from blockstore.api.opening import (
 from blockstore.api.shared_directory import SharedDirectory
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import InvalidRequest
 from blockstore.public import public

@@ -29,8 +29,8 @@ from blockstore.api.devices.reading import (
 )
 from blockstore.api.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
 from blockstore.api.devices.writing import DeviceWriter
-from blockstore.api.volumes.cloning import create_clone
 from blockstore.api.volumes.volume import VolumeBase, ignore_progress
+from blockstore.client.cloning import create_clone
 from blockstore.client.history import SnapshotSelector
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit

@@ -28,9 +28,9 @@ from blockstore.api.objects.streaming import put_pieces
 from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
-from blockstore.api.volumes.cloning import create_clone
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
+from blockstore.client.cloning import create_clone
 from blockstore.client.history import (
     ChangeCursor,
     Changes,

@@ -32,8 +32,8 @@ from blockstore.api.admin.diagnosis import (
     list_file_systems,
 )
 from blockstore.api.admin.encryption_check import check_encryption, list_encryption
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, read_config, resolve
 from blockstore.api.opening import load_identity
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, read_config, resolve
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.daemon.setup.embedded_directories import find_directories

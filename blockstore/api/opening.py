@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.api.sync.protected import protect_credentials
 from blockstore.client.cluster import BACKOFF_SECONDS_MAX, ClusterSession
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello

@@ -23,7 +23,6 @@ import trio
 
 from blockstore.api.bridge import ConnectedBridge, Work
 from blockstore.api.embedded_bridge import STOP_SECONDS, EmbeddedBridge
-from blockstore.api.location import EmbeddedLocation
 from blockstore.api.opening import CONNECT_SECONDS, import_daemon, open_embedded
 from blockstore.api.shared_directory import (
     LivenessConnection,
@@ -32,6 +31,7 @@ from blockstore.api.shared_directory import (
 )
 from blockstore.api.shared_opening import open_shared
 from blockstore.api.shared_takeover import reach_server, serve_or_connect, stand_by
+from blockstore.client.location import EmbeddedLocation
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest

@@ -16,7 +16,7 @@ import time
 from contextlib import suppress
 from dataclasses import replace
 
-from blockstore.api.location import ClusterLocation, EmbeddedLocation
+from blockstore.client.location import ClusterLocation, EmbeddedLocation
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
 from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile

@@ -1,6 +1,6 @@
 """Global options (--store, --credentials, --read-only, --json) and the command classes that take them.
 
-The options may appear before or after a subcommand. For those that are omitted, `blockstore.api.location`
+The options may appear before or after a subcommand. For those that are omitted, `blockstore.client.location`
 consults the environment and the configuration file.
 """
 
@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 import blockstore
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, resolve
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, resolve
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore_cli.short_help import FullSummaryCommand
 from blockstore_cli.startup_gc import without_collections

@@ -13,11 +13,11 @@ from typing import ParamSpec
 
 from blockstore.api import aio_opening
 from blockstore.api.aio_opening import DeferredOpen, StoreTarget
-from blockstore.api.location import ClusterLocation
 from blockstore.api.opening import load_identity, max_backoff_seconds, new_rng, reconnect, wait_for_cluster
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
+from blockstore.client.location import ClusterLocation
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.frame import FrameWire
 from blockstore.daemon.setup.node_directory import host_id

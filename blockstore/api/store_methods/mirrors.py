@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from blockstore.api.location import PathLike, parse_seeds
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_renamed, fetch_status
+from blockstore.client.location import PathLike, parse_seeds
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS

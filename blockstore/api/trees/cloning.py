@@ -14,7 +14,7 @@ from datetime import datetime
 
 from blockstore.api.trees.locks import fetch_lock_entries
 from blockstore.api.trees.storage import try_commit
-from blockstore.api.volumes.cloning import create_clone
+from blockstore.client.cloning import create_clone
 from blockstore.client.history import choose_snapshot, fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit

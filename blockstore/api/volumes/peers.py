@@ -15,9 +15,9 @@ from typing import TypeVar
 import outcome
 import trio
 
-from blockstore.api.location import parse_seeds
 from blockstore.client.cluster import PEER_PATIENCE_SECONDS, ClusterSession
 from blockstore.client.credentials import check_server
+from blockstore.client.location import parse_seeds
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.credential import parse_bundle
 from blockstore.codec.frame import FrameWire

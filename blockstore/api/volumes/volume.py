@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from blockstore.api.volumes.cloning import Sharing, fetch_sharing, flatten
+from blockstore.client.cloning import Sharing, fetch_sharing, flatten
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots, take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit

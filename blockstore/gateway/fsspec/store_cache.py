@@ -14,7 +14,7 @@ from weakref import WeakValueDictionary, finalize
 
 from blockstore.api import blocking
 from blockstore.api.internal import bridge_of
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
 
 Location = PathLike | tuple[PathLike, ...] | None

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import click
 
-from blockstore.api.location import EmbeddedLocation
 from blockstore.backup.store_backup import find_retention_reasons, select_own_versions
+from blockstore.client.location import EmbeddedLocation
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_time_of_day
 from blockstore.schedules.normalization import normalize_rules, normalize_zone

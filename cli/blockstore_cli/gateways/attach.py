@@ -7,7 +7,7 @@ from pathlib import Path
 
 import click
 
-from blockstore.api.location import ClusterLocation, EmbeddedLocation
+from blockstore.client.location import ClusterLocation, EmbeddedLocation
 from blockstore.errors import InvalidRequest
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.gateways.attachment import Attachment, check_root, choose_attach_method

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from blockstore.api.location import ClusterLocation
+from blockstore.client.location import ClusterLocation
 from blockstore.errors import InvalidRequest
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings

@@ -15,7 +15,7 @@ import trio
 import blockstore
 from blockstore.api.devices import claims
 from blockstore.api.internal import resources_of
-from blockstore.api.location import ClusterLocation
+from blockstore.client.location import ClusterLocation
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.volumes.cloning import _is_clone_of
+from blockstore.client.cloning import _is_clone_of
 from blockstore.codec.messages import VolumeView
 from blockstore.errors import AlreadyExists, NotFound, TakenOver
 from blockstore.ids import KiB, MiB

@@ -9,7 +9,7 @@ import pytest
 
 import blockstore
 from blockstore.volume.serving.read_leases import IDLE_BEFORE_LEASE_SECONDS
-from tests.unit.api.fake_store import some_bytes
+from tests.unit.client.fake_store import some_bytes
 
 FIRST, SECOND = some_bytes(300_000), some_bytes(200_000)[::-1]
 

@@ -1,1 +1,1 @@
-from tests.unit.api.conftest import *  # noqa: F403
+from tests.unit.client.conftest import *  # noqa: F403

@@ -20,7 +20,7 @@ from blockstore.client.stable_file import READ_ATTEMPTS_MAX, FileStamp, StableFi
 from blockstore.errors import FileChanged, NotFound
 from blockstore.ids import KiB, MiB
 from blockstore.models.bucket import ObjectInfo
-from tests.unit.api.fake_store import FakeStore, some_bytes
+from tests.unit.client.fake_store import FakeStore, some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

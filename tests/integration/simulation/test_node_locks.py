@@ -11,7 +11,7 @@ import trio
 
 from blockstore.api.internal import context_of
 from blockstore.api.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
-from blockstore.api.volumes.cloning import create_clone
+from blockstore.client.cloning import create_clone
 from blockstore.codec.files.takeover_file import ConnectionRecord
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.operations import FuseDispatcher

@@ -8,7 +8,7 @@ import pytest
 
 from blockstore.client.session import VolumeSession
 from blockstore.errors import Unavailable
-from tests.unit.api.fake_store import some_bytes
+from tests.unit.client.fake_store import some_bytes
 
 LARGE = some_bytes(2_500_000)
 MIDDLE = some_bytes(200_000)

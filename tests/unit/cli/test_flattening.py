@@ -10,7 +10,7 @@ from typing import cast
 import pytest
 
 import blockstore
-from blockstore.api.volumes.cloning import Sharing
+from blockstore.client.cloning import Sharing
 from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli.volumes import clones

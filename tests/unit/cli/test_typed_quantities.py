@@ -5,7 +5,7 @@ from datetime import UTC, datetime, timedelta
 import click
 import pytest
 
-from blockstore.api.location import parse_seeds
+from blockstore.client.location import parse_seeds
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_size
 from blockstore.ids import GiB, KiB

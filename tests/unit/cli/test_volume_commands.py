@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from blockstore.api.volumes.cloning import Sharing
+from blockstore.client.cloning import Sharing
 from blockstore.codec.messages import (
     ChunkReport,
     CredentialView,

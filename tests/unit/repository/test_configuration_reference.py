@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from blockstore.api.location import VARIABLES
 from blockstore.client.config_parser import parse_config
+from blockstore.client.location import VARIABLES
 from tests.support.paths import ROOT
 
 PAGE = (ROOT / "docs" / "reference" / "configuration.md").read_text()

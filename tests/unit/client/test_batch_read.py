@@ -17,7 +17,7 @@ from blockstore.codec import messages as m
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound
 from blockstore.ids import KiB, MiB
-from tests.unit.api.fake_store import some_bytes
+from tests.unit.client.fake_store import some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

@@ -12,7 +12,7 @@ from blockstore.client import session, snapshot_reader
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
-from tests.unit.api.fake_store import some_bytes
+from tests.unit.client.fake_store import some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 PIECE = 256 * KiB

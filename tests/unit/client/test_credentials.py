@@ -7,7 +7,7 @@ from blockstore.client import credentials
 from blockstore.codec.credential import create_authority, issue, read_bundle, write_bundle
 from blockstore.errors import AlreadyExists, InvalidRequest, PermissionDenied
 from blockstore.runtime.interfaces import Address
-from tests.unit.api.fake_store import opened_store
+from tests.unit.client.fake_store import opened_store
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

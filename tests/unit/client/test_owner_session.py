@@ -21,7 +21,7 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.ids import MiB, NodeId
-from tests.unit.api.fake_store import FakeStore, opened_store, some_bytes
+from tests.unit.client.fake_store import FakeStore, opened_store, some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

@@ -27,7 +27,7 @@ from blockstore.errors import (
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB, NodeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
-from tests.unit.api.fake_store import FakeStore, Version, opened_store, some_bytes
+from tests.unit.client.fake_store import FakeStore, Version, opened_store, some_bytes
 
 SIZES = (0, 1, 4 * KiB, INLINE_BYTES_MAX, INLINE_BYTES_MAX + 1, 5 * MiB + 3, 17 * MiB)
 

@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from blockstore.api.bucket import Bucket
 from blockstore.api.store import Store
 from tests.support.simulator.scheduler import seeded_scheduling
-from tests.unit.api.fake_store import FakeStore, opened_store
+from tests.unit.client.fake_store import FakeStore, opened_store
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -8,7 +8,7 @@ import pytest
 
 import blockstore
 from blockstore import aio
-from blockstore.api.location import ClusterLocation, EmbeddedLocation, parse_seeds, resolve
+from blockstore.client.location import ClusterLocation, EmbeddedLocation, parse_seeds, resolve
 from blockstore.daemon.setup.embedded_directories import find_directories
 from blockstore.errors import InvalidRequest, NotAStore
 from blockstore.runtime.interfaces import Address

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from blockstore.codec import messages as m
 from blockstore.errors import InvalidRequest, NotFound, PlanOutdated, Unavailable
 from blockstore.ids import DiskId, GiB, MiB, NodeId
-from tests.unit.api.fake_store import some_bytes
+from tests.unit.client.fake_store import some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

@@ -7,7 +7,7 @@ from blockstore.client import session
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.ids import KiB, MiB
-from tests.unit.api.fake_store import Version, some_bytes
+from tests.unit.client.fake_store import Version, some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 OLD = some_bytes(MiB)

@@ -11,7 +11,7 @@ from blockstore.codec import messages as m
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Unavailable
 from blockstore.ids import MiB, NodeId
-from tests.unit.api.fake_store import opened_store, some_bytes
+from tests.unit.client.fake_store import opened_store, some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

@@ -14,7 +14,7 @@ from blockstore.client.failover_polling import _SLEEP_SECONDS_MIN, POLL_SECONDS
 from blockstore.codec import messages as m
 from blockstore.errors import Unavailable
 from blockstore.ids import NodeId
-from tests.unit.api.fake_store import FakeStore
+from tests.unit.client.fake_store import FakeStore
 
 IN_VIRTUAL_TIME = True  # read by conftest.py
 

@@ -18,7 +18,7 @@ from blockstore.ids import DiskId, NodeId
 from blockstore.runtime.interfaces import Address, Handler, IncomingCall, Peer
 from blockstore.runtime.net.memory_rpc import MemoryNetwork
 from blockstore.runtime.trio_caller import TrioCaller
-from tests.unit.api.fake_store import TrioClock
+from tests.unit.client.fake_store import TrioClock
 
 CLIENT = Peer("client", "tester", "admin")
 
