@@ -24,7 +24,7 @@ from blockstore.compat import install_finder as _install_finder
 if TYPE_CHECKING:
     from blockstore import aio, errors
     from blockstore import asyncio as asyncio
-    from blockstore.api.admin.node_info import NodeVitals
+    from blockstore.admin.node_info import NodeVitals
     from blockstore.api.blocking import Store, connect, open
     from blockstore.api.blocking_bucket import Batch, Bucket, CachedSnapshot, Snapshot
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
@@ -160,7 +160,7 @@ _EXPORT_MODULES = {
     "MachineStatus": "blockstore.codec.messages",
     "NodeStatus": "blockstore.codec.messages",
     "NodeView": "blockstore.codec.messages",
-    "NodeVitals": "blockstore.api.admin.node_info",
+    "NodeVitals": "blockstore.admin.node_info",
     "VolumeView": "blockstore.codec.messages",
     "Events": "blockstore.codec.messages",
     "DiskAdded": "blockstore.codec.messages",

@@ -19,10 +19,10 @@ if TYPE_CHECKING:
 # Maps released module -> released name -> current location. The keys are paths below the package. They use
 # slashes, so that replacing a dotted module path throughout the source changes only the targets.
 RELEASED_NAMES: dict[str, dict[str, str]] = {
-    "api/admin/node_info": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
-    "api/admin/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
-    "api/advice/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
-    "api/advice/vitals": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
+    "api/admin/node_info": {"NodeVitals": "blockstore.admin.node_info.NodeVitals"},
+    "api/admin/node_plan": {"NodePlan": "blockstore.admin.node_plan.NodePlan"},
+    "api/advice/node_plan": {"NodePlan": "blockstore.admin.node_plan.NodePlan"},
+    "api/advice/vitals": {"NodeVitals": "blockstore.admin.node_info.NodeVitals"},
     "api/aio_opening": {
         "connect": "blockstore.api.aio_opening.connect",
         "open": "blockstore.api.aio_opening.open",
@@ -112,7 +112,7 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "Directories": "blockstore.client.location.EmbeddedLocation",
         "EmbeddedLocation": "blockstore.client.location.EmbeddedLocation",
     },
-    "api/node_plan": {"NodePlan": "blockstore.api.admin.node_plan.NodePlan"},
+    "api/node_plan": {"NodePlan": "blockstore.admin.node_plan.NodePlan"},
     "api/object_reader": {"ObjectReader": "blockstore.api.objects.object_reader.ObjectReader"},
     "api/objects/async_file": {"AwaitedFile": "blockstore.api.objects.async_file.AwaitedFile"},
     "api/objects/awaited_file": {"AwaitedFile": "blockstore.api.objects.async_file.AwaitedFile"},
@@ -170,7 +170,7 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "connect": "blockstore.api.asyncio_support.opening.connect",
         "open": "blockstore.api.asyncio_support.opening.open",
     },
-    "api/vitals": {"NodeVitals": "blockstore.api.admin.node_info.NodeVitals"},
+    "api/vitals": {"NodeVitals": "blockstore.admin.node_info.NodeVitals"},
     "api/volumes/blocking_volume": {
         "BlockingVolumeBase": "blockstore.api.volumes.blocking_volume.BlockingVolumeBase",
         "Volume": "blockstore.api.volumes.blocking_volume.BlockingVolumeBase",

@@ -6,8 +6,8 @@ from dataclasses import asdict
 
 import click
 
-from blockstore.api.admin.diagnosis import DiagnosticFinding, worst_severity
-from blockstore.api.diagnosis_driver import examine
+from blockstore.admin.diagnosis import DiagnosticFinding, worst_severity
+from blockstore.admin.diagnosis_driver import examine
 from blockstore_cli.output import escape_lines, print_line, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from blockstore import errors
-from blockstore.api.admin.diagnosis import DiagnosticFinding
+from blockstore.admin.diagnosis import DiagnosticFinding
 from blockstore.backup.job import BackupJob
 from blockstore.backup.key_slots import KeySlot
 from blockstore.codec.files.backup_file import PruneMark, SuccessorCluster, VersionRecord, VersionSet

@@ -10,12 +10,12 @@ from functools import partial
 
 from msgspec.structs import replace as replace_fields
 
-from blockstore.api.admin.add_disk import add_disk, check_disk
-from blockstore.api.admin.chunk_reports import explain
-from blockstore.api.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
-from blockstore.api.admin.node_plan import Action, NodePlan, parse_digest, plan_node
-from blockstore.api.admin.remove_disk import DiskName, request_removal
-from blockstore.api.admin.stop_check import confirm_machine_stop, find_machine
+from blockstore.admin.add_disk import add_disk, check_disk
+from blockstore.admin.chunk_reports import explain
+from blockstore.admin.node_info import NodeVitals, diagnose_unreachable, fetch_node_info, query_all_nodes
+from blockstore.admin.node_plan import Action, NodePlan, parse_digest, plan_node
+from blockstore.admin.remove_disk import DiskName, request_removal
+from blockstore.admin.stop_check import confirm_machine_stop, find_machine
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.disk_messages import DiskRemoval
@@ -111,7 +111,7 @@ class AdministrationMethods(StoreBase):
             NotFound: The volume does not exist.
             PreconditionFailed: The volume does not have that problem. Nothing was changed.
         """
-        from blockstore.api.admin.accept_loss import accept_loss  # Short commands do not need it.
+        from blockstore.admin.accept_loss import accept_loss  # Short commands do not need it.
 
         await accept_loss(
             self._cluster, partial(self.status, timeout=timeout), volume, timeout, discard=discard

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from blockstore.api.admin.stored_policy import list_fallback_policies
+from blockstore.admin.stored_policy import list_fallback_policies
 from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan

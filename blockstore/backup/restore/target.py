@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.api.blocking_device import BlockDevice
 from blockstore.api.internal import bridge_of
 from blockstore.backup.store_backup import BackupSource

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from blockstore.api.admin.usable_space import find_usable_space, list_classes
+from blockstore.admin.usable_space import find_usable_space, list_classes
 from blockstore.api.blocking import Store
 from blockstore.codec.csi_record import CsiSnapshotRecord, CsiVolumeRecord
 from blockstore.codec.messages import SnapshotRecord

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import trio
 
-from blockstore.api.admin.usable_space import find_usable_space
+from blockstore.admin.usable_space import find_usable_space
 from blockstore.api.store import Store
 from blockstore.api.trees.acl_enforcement import fetch_acl_enforcement
 from blockstore.api.trees.context import TreeContext

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from blockstore.api.admin.diagnosis import format_advice
-from blockstore.api.admin.machine_groups import MachineGroup, machine_groups
+from blockstore.admin.diagnosis import format_advice
+from blockstore.admin.machine_groups import MachineGroup, machine_groups
 from blockstore.codec.messages import (
     BackupScheduleView,
     Fact,

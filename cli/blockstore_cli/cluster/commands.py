@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.admin.diagnosis import check_level, format_advice
+from blockstore.admin.diagnosis import check_level, format_advice
 from blockstore.daemon.setup import metrics_address, per_disk, readdressing, setup
 from blockstore.daemon.setup import recover as recovery
 from blockstore.daemon.setup.addresses import is_wildcard_address

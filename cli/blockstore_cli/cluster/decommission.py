@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.admin.node_plan import Action, NodePlan
+from blockstore.admin.node_plan import Action, NodePlan
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.formatting import format_short_duration, format_size
 from blockstore_cli.cluster.commands import parse_zone_levels

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import blockstore
-from blockstore.api.admin.machine_groups import MachineGroup, machine_groups
+from blockstore.admin.machine_groups import MachineGroup, machine_groups
 from blockstore.formatting import format_count, format_ranges, format_size
 from blockstore_cli.output import format_table
 

@@ -10,8 +10,8 @@ import click
 import trio
 
 import blockstore
-from blockstore.api.admin.stop_check import confirm_stop, describe_stop_warning
-from blockstore.api.admin.usable_space import find_disk_class
+from blockstore.admin.stop_check import confirm_stop, describe_stop_warning
+from blockstore.admin.usable_space import find_disk_class
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import generation_files

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import blockstore
-from blockstore.api.admin.machine_groups import machine_groups
-from blockstore.api.admin.usable_space import find_disk_class
+from blockstore.admin.machine_groups import machine_groups
+from blockstore.admin.usable_space import find_disk_class
 from blockstore.formatting import format_size
 from blockstore_cli.output import format_table
 

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.admin.usable_space import find_usable_space, list_classes
+from blockstore.admin.usable_space import find_usable_space, list_classes
 from blockstore.formatting import format_size
 from blockstore_cli.output import format_table, print_result
 from blockstore_cli.settings import StoreCommand, example, settings

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from blockstore.api.admin.upgrade_plan import UpgradePlan, plan_upgrade
+from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
 from blockstore.formatting import format_nodes
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import StoreCommand, example, settings

@@ -13,8 +13,8 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.admin.class_move import check_move_fits, list_stall_causes
-from blockstore.api.admin.stored_policy import find_class_name
+from blockstore.admin.class_move import check_move_fits, list_stall_causes
+from blockstore.admin.stored_policy import find_class_name
 from blockstore.errors import InvalidRequest, NoSpace, Unavailable
 from blockstore_cli.output import ProgressLine, print_notice, print_result
 from blockstore_cli.volumes.clones import format_clone_names

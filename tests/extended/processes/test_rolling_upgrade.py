@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.admin.upgrade_plan import UpgradePlan, plan_upgrade
+from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.files.control_record import decode_snapshot
 from blockstore.control.replica import MEMBERS_FILES

@@ -14,7 +14,7 @@ from urllib.request import Request, urlopen
 import pytest
 
 import blockstore
-from blockstore.api.admin.encryption_check import check_encryption
+from blockstore.admin.encryption_check import check_encryption
 from blockstore.client import mirror_control
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.runtime.machine.encryption import read_encryption

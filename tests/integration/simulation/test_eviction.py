@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from blockstore.api.admin.stop_check import confirm_stop
+from blockstore.admin.stop_check import confirm_stop
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.errors import Unavailable
 from tests.support.simulation.impairments import FAULTS, impaired

@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 from unittest.mock import patch
 
-from blockstore.api.admin.node_plan import parse_digest
-from blockstore.api.admin.upgrade_plan import _parse_version
+from blockstore.admin.node_plan import parse_digest
+from blockstore.admin.upgrade_plan import _parse_version
 from blockstore.api.objects.filters import parse_rule
 from blockstore.api.sync.file_comparison import MTIME, parse_mtime
 from blockstore.api.sync.name_list import decode_lines, parse_name_list

@@ -9,7 +9,7 @@ from contextlib import nullcontext
 import trio
 
 from blockstore import aio
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.ids import KiB
 from tests.support.simulation import settings
 from tests.support.simulation.cluster import SimCluster

@@ -9,7 +9,7 @@ from functools import partial
 import trio
 
 from blockstore import aio
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.config import CONTROL_COPY_SECONDS_MIN
 from blockstore.errors import BlockStoreError
 from blockstore.models.block import BLOCK_BYTES

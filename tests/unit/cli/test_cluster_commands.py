@@ -9,7 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.control_messages import BackupView
 from blockstore.codec.messages import AuditTrail, DiskScrub, Event, Vitals
 from blockstore.errors import QuorumLost, Unavailable

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import blockstore
-from blockstore.api.admin.diagnosis import DiagnosticFinding
+from blockstore.admin.diagnosis import DiagnosticFinding
 from blockstore.control.recovery import RecoveryObjection, RecoveryStatement
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import recover, setup

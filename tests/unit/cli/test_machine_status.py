@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.admin.node_info import NodeVitals
-from blockstore.api.admin.stop_check import confirm_machine_stop, find_machine
+from blockstore.admin.node_info import NodeVitals
+from blockstore.admin.stop_check import confirm_machine_stop, find_machine
 from blockstore.codec.messages import MachineMargins, MachineStatus, Status, Vitals
 from blockstore.errors import NotFound
 from blockstore.formatting import format_ranges

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.messages import Vitals
 from tests.unit.cli.scripted_store import ResultSequence, ScriptedCommands, ScriptedStore, node, status
 

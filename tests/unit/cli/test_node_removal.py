@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from blockstore.api.admin.node_plan import NodePlan
+from blockstore.admin.node_plan import NodePlan
 from blockstore.codec.messages import Fact, RepairFacts
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB

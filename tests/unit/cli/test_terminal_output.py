@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from blockstore.api.admin.node_plan import NodePlan
+from blockstore.admin.node_plan import NodePlan
 from blockstore.api.sync import local_target
 from blockstore.api.sync.local_source import open_source
 from blockstore.api.sync.local_target import TargetDirectory

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.codec.files.superblock import Superblock, decode_superblock, encode_superblock
 from blockstore.codec.messages import Volumes

@@ -7,8 +7,8 @@ from dataclasses import replace as replace_report
 import pytest
 from msgspec.structs import replace
 
-from blockstore.api.admin.node_plan import plan_node
-from blockstore.api.admin.usable_space import find_usable_space
+from blockstore.admin.node_plan import plan_node
+from blockstore.admin.usable_space import find_usable_space
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import ClassStatus, NodeStatus, RepairFacts, Status, VolumeView
 from blockstore.control import commands

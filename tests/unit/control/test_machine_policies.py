@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Volumes

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.control.health.checks import check_zones
 from blockstore.control.state.group_table import choose_policy
 from tests.unit.control.cluster_state import ControlStateHarness

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from blockstore.admin.diagnosis_driver import examine
+from blockstore.admin.encryption_check import check_encryption, list_encryption
+from blockstore.admin.node_info import NodeVitals
 from blockstore.api import blocking
-from blockstore.api.admin.encryption_check import check_encryption, list_encryption
-from blockstore.api.admin.node_info import NodeVitals
-from blockstore.api.diagnosis_driver import examine
 from blockstore.codec.messages import Vitals
 from blockstore.ids import DiskId, NodeId
 from blockstore.runtime.machine import encryption

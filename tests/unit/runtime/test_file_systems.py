@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.diagnosis_driver import examine
+from blockstore.admin.diagnosis_driver import examine
 from blockstore.runtime.machine import file_systems
 from blockstore.runtime.machine.file_systems import find_mount_type
 from tests.unit.mentions import mentions

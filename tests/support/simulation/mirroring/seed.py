@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from blockstore.api.admin.stored_policy import pin_stored_domain
+from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.ids import KiB
 from blockstore.mirroring import pair_driver
 from tests.support.simulation import settings

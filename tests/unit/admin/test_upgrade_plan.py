@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from blockstore.api.admin.upgrade_plan import UpgradePlan, plan_upgrade
+from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
 from blockstore.codec.messages import MachineStatus, NodeStatus, Status
 from blockstore.ids import NodeId
 from tests.unit.mentions import mentions

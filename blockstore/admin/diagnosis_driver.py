@@ -15,8 +15,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from blockstore.api import blocking
-from blockstore.api.admin.diagnosis import (
+from blockstore.admin.diagnosis import (
     DiagnosticFinding,
     DiskDirectoryInfo,
     DiskFileSystem,
@@ -31,7 +30,8 @@ from blockstore.api.admin.diagnosis import (
     finding_from_error,
     list_file_systems,
 )
-from blockstore.api.admin.encryption_check import check_encryption, list_encryption
+from blockstore.admin.encryption_check import check_encryption, list_encryption
+from blockstore.api import blocking
 from blockstore.api.opening import load_identity
 from blockstore.client.location import ClusterLocation, EmbeddedLocation, read_config, resolve
 from blockstore.codec.erasure import fastest_kernel

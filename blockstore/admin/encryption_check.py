@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from blockstore.api.admin.diagnosis import DiagnosticFinding
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.diagnosis import DiagnosticFinding
+from blockstore.admin.node_info import NodeVitals
 
 _DESCRIPTIONS: Final = {
     "encrypted": "Encrypted with dm-crypt",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from blockstore.api.admin.node_requests import call_node, fetch_node_address
+from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_FILE_SYSTEMS

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from blockstore import config
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import Fact, Status
 from blockstore.errors import BlockStoreError

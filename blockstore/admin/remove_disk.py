@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 
-from blockstore.api.admin.node_requests import call_node, fetch_node_address
+from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.disk_messages import DiskRemoval, RemoveDisk

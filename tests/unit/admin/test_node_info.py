@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from blockstore.api.admin.node_info import fetch_node_info, query_all_nodes
+from blockstore.admin.node_info import fetch_node_info, query_all_nodes
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.messages import FetchVitals, NodeView, Ok, View, Vitals
 from blockstore.errors import BlockStoreError, Unavailable

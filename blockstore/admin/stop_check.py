@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.messages import MachineStatus, NodeStatus, Status
 from blockstore.control.health.port_stop_rule import why_ports_forbid_stop
 from blockstore.errors import NotFound

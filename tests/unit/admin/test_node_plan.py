@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from blockstore.api.admin.node_plan import Action, parse_digest, plan_node
+from blockstore.admin.node_plan import Action, parse_digest, plan_node
 from blockstore.codec.messages import NodeStatus, Status, VolumeView
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, GiB, MiB, NodeId, VolumeId

@@ -16,8 +16,8 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from blockstore.api.admin.machine_groups import MachineGroup, all_machines
-from blockstore.api.admin.stop_check import describe_stop_warning
+from blockstore.admin.machine_groups import MachineGroup, all_machines
+from blockstore.admin.stop_check import describe_stop_warning
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import NodeStatus, Status
 from blockstore.control.health.shared_machine_checks import MACHINES_FOR_QUORUM

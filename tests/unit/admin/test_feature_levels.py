@@ -7,16 +7,16 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from blockstore.api.admin.diagnosis import check_level
-from blockstore.api.admin.node_info import NodeVitals
-from blockstore.api.admin.upgrade_plan import plan_upgrade
+from blockstore.admin.diagnosis import check_level
+from blockstore.admin.node_info import NodeVitals
+from blockstore.admin.upgrade_plan import plan_upgrade
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.messages import Vitals
 from blockstore.control.health.machine_checks import check_releases
 from blockstore.ids import NodeId
 from blockstore.version import RELEASE
 from tests.support.paths import ROOT
-from tests.unit.api.test_upgrade_plan import status
+from tests.unit.admin.test_upgrade_plan import status
 
 FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0", 6: "0.4.0"}
 """Add a row for each new level, and never change one. Levels 1 to 3 share 0.2.0 with level 4."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from blockstore.api.admin.usable_space import find_disk_class
+from blockstore.admin.usable_space import find_disk_class
 from blockstore.codec.messages import Status, VolumeView
 from blockstore.errors import NoSpace
 from blockstore.formatting import format_size

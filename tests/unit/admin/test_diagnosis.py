@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api import blocking, diagnosis_driver
-from blockstore.api.admin.diagnosis import (
+from blockstore.admin import diagnosis_driver
+from blockstore.admin.diagnosis import (
     DiagnosticFinding,
     DiskDirectoryInfo,
     LocalMachine,
@@ -17,8 +17,9 @@ from blockstore.api.admin.diagnosis import (
     check_status,
     worst_severity,
 )
-from blockstore.api.admin.node_info import NodeVitals
-from blockstore.api.diagnosis_driver import examine
+from blockstore.admin.diagnosis_driver import examine
+from blockstore.admin.node_info import NodeVitals
+from blockstore.api import blocking
 from blockstore.codec.messages import Fact, Status, Vitals
 from blockstore.ids import GiB, KiB, MiB, NodeId
 from blockstore.runtime.disk.directory_lock import DirectoryLock

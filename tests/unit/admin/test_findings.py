@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from blockstore import config
-from blockstore.api.admin.diagnosis import (
+from blockstore.admin.diagnosis import (
     DiagnosticFinding,
     DiskDirectoryInfo,
     LocalMachine,
@@ -20,7 +20,7 @@ from blockstore.api.admin.diagnosis import (
     finding_from_error,
     worst_severity,
 )
-from blockstore.api.admin.node_info import NodeVitals
+from blockstore.admin.node_info import NodeVitals
 from blockstore.codec.messages import Fact, Status, Vitals
 from blockstore.errors import NotFound
 from blockstore.ids import GiB, KiB, MiB, NodeId
