@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
     from blockstore.api.blocking_tree import FileTree, TreePath
     from blockstore.api.dataset_builder import mix
-    from blockstore.api.devices.guards import ClaimStatus
     from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
     from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
@@ -62,6 +61,7 @@ if TYPE_CHECKING:
         Status,
         VolumeView,
     )
+    from blockstore.devices.guards import ClaimStatus
     from blockstore.errors import (
         AlreadyExists,
         Archived,
@@ -110,7 +110,7 @@ _EXPORT_MODULES = {
     "CachedSnapshot": "blockstore.api.blocking_bucket",
     "BlockDevice": "blockstore.api.blocking_device",
     "DeviceSnapshot": "blockstore.api.blocking_device",
-    "ClaimStatus": "blockstore.api.devices.guards",
+    "ClaimStatus": "blockstore.devices.guards",
     "RangeChange": "blockstore.models.block",
     "FileTree": "blockstore.api.blocking_tree",
     "TreePath": "blockstore.api.blocking_tree",

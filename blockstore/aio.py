@@ -14,7 +14,6 @@ from __future__ import annotations
 from blockstore.api.aio_opening import connect, open
 from blockstore.api.block_device import BlockDevice, DeviceSnapshot, RangeChanges
 from blockstore.api.bucket import Batch, Bucket
-from blockstore.api.devices.guards import ClaimStatus
 from blockstore.api.file_tree import FileTree
 from blockstore.api.objects.async_file import AwaitedFile
 from blockstore.api.objects.object_reader import ObjectReader
@@ -28,6 +27,7 @@ from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.cloning import Sharing
 from blockstore.client.history import Changes
+from blockstore.devices.guards import ClaimStatus
 from blockstore.errors import (
     AlreadyExists,
     Archived,

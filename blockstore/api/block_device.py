@@ -11,24 +11,6 @@ import time
 from collections.abc import Callable
 from typing import Self
 
-from blockstore.api.devices.diff import RangeCursor
-from blockstore.api.devices.fencing import DeviceWriterState, grow, take_over
-from blockstore.api.devices.guards import (
-    ClaimStatus,
-    check_unclaimed,
-    fetch_claim_status,
-    guard_writer,
-    take_over_guarded,
-)
-from blockstore.api.devices.reading import (
-    SnapshotMapProvider,
-    describe_device,
-    fetch_size,
-    find_data,
-    read_range,
-)
-from blockstore.api.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
-from blockstore.api.devices.writing import DeviceWriter
 from blockstore.api.volumes.volume import VolumeBase, ignore_progress
 from blockstore.client.cloning import create_clone
 from blockstore.client.history import SnapshotSelector
@@ -40,6 +22,24 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.diff import RangeCursor
+from blockstore.devices.fencing import DeviceWriterState, grow, take_over
+from blockstore.devices.guards import (
+    ClaimStatus,
+    check_unclaimed,
+    fetch_claim_status,
+    guard_writer,
+    take_over_guarded,
+)
+from blockstore.devices.reading import (
+    SnapshotMapProvider,
+    describe_device,
+    fetch_size,
+    find_data,
+    read_range,
+)
+from blockstore.devices.rollback import OnRestored, check_nodes, has_changes, roll_back
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import InvalidRequest
 from blockstore.hidden_names import HidesNames
 from blockstore.models.block import RangeChange, check_range, check_size

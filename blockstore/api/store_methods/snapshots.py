@@ -8,8 +8,6 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from blockstore.api.block_device import DeviceSnapshot
 from blockstore.api.bucket import Bucket
-from blockstore.api.devices.group_snapshot import snapshot_together
-from blockstore.api.devices.reading import fetch_size
 from blockstore.api.file_tree import FileTree
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.store_methods.base import KIND, StoreBase
@@ -29,6 +27,8 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.group_snapshot import snapshot_together
+from blockstore.devices.reading import fetch_size
 from blockstore.errors import (
     InvalidRequest,
 )

@@ -7,9 +7,6 @@ from contextlib import nullcontext
 
 from blockstore.api.block_device import BlockDevice, open_for_writing
 from blockstore.api.bucket import Bucket
-from blockstore.api.devices.fencing import DeviceWriterState, make_header
-from blockstore.api.devices.guards import guard_deletion
-from blockstore.api.devices.reading import describe_device, fetch_size
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store_methods.base import KIND, StoreBase
 from blockstore.api.trees.client_state import TreeClientState
@@ -28,6 +25,9 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.fencing import DeviceWriterState, make_header
+from blockstore.devices.guards import guard_deletion
+from blockstore.devices.reading import describe_device, fetch_size
 from blockstore.errors import (
     AlreadyExists,
     SnapshotHeld,

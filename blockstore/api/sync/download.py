@@ -22,13 +22,13 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from blockstore.api.devices.sparse_file import copy_from_tree
 from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
 from blockstore.api.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
 from blockstore.api.sync.filter import EntryFilter
 from blockstore.api.sync.protected import StoreNotCopied, check_target, why_protected
 from blockstore.api.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
+from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged
 
 UNFINISHED_NAME = ".blockstore-unfinished"

@@ -12,10 +12,10 @@ import time
 from collections.abc import Callable
 from typing import BinaryIO, NamedTuple, TypeVar
 
-from blockstore.api.devices.sparse_file import read_fully, read_spans
 from blockstore.backoff import backoff_delay
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX, FileStamp
 from blockstore.codec.checksum import crc32c
+from blockstore.devices.sparse_file import read_fully, read_spans
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 

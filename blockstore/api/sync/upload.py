@@ -16,7 +16,6 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, Protocol
 
-from blockstore.api.devices.sparse_file import read_stream
 from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
 from blockstore.api.sync.download import (
     Copied,
@@ -34,6 +33,7 @@ from blockstore.api.sync.stable_read import copy_stable, read_small
 from blockstore.api.sync.walker import list_directory
 from blockstore.api.trees.atomic_write import AtomicFileWriter, NewTreeEntry
 from blockstore.api.trees.metadata import TreeEntry
+from blockstore.devices.sparse_file import read_stream
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time

@@ -15,7 +15,6 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from blockstore.api.devices.guards import check_unclaimed
 from blockstore.api.internal import bridge_of
 from blockstore.backup.archive.location import check_location
 from blockstore.backup.archive.names import ID_BYTES, make_backup_name, select_named
@@ -51,6 +50,7 @@ from blockstore.codec.files.backup_file import (
 from blockstore.codec.messages import ArchiveView, ListKeys, SnapshotRecord
 from blockstore.codec.role_messages import DEMOTED, MIRROR
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.guards import check_unclaimed
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,

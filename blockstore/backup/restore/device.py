@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import BinaryIO
 
 from blockstore.api.blocking_device import BlockDevice
-from blockstore.api.devices.guards import fence_claim
 from blockstore.backup.restore.plan import OnStep
 from blockstore.backup.volume import BackupVolume
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, KeyWrite
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.guards import fence_claim
 from blockstore.errors import of_path
 from blockstore.ids import KiB, MiB
 from blockstore.models import block

@@ -16,10 +16,10 @@ from contextlib import contextmanager, suppress
 from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
-from blockstore.api.devices.sparse_file import read_fully, read_stream
 from blockstore.api.internal import run_on_tree
 from blockstore.api.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
 from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
+from blockstore.devices.sparse_file import read_fully, read_stream
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, Range, RawReadFile

@@ -13,11 +13,11 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.api.devices import claims
-from blockstore.api.devices.claims import DeviceClaim, DeviceUse
-from blockstore.api.devices.fencing import DeviceWriterState
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.devices import claims
+from blockstore.devices.claims import DeviceClaim, DeviceUse
+from blockstore.devices.fencing import DeviceWriterState
 from blockstore.errors import PermissionDenied, TakenOver
 from blockstore.gateway.nbd.claim_rules import SavedState, may_drop_tokens, may_serve, owns_token
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore

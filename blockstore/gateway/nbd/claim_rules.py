@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from blockstore.api.devices.claims import DeviceUse
+from blockstore.devices.claims import DeviceUse
 from blockstore.models.device_claim import ClaimState, released_token
 
 

@@ -18,18 +18,18 @@ from typing import Final
 
 import trio
 
-from blockstore.api.devices.allocation import AllocationCursor
-from blockstore.api.devices.diff import RangeCursor
-from blockstore.api.devices.fencing import DeviceWriterState
-from blockstore.api.devices.reading import (
+from blockstore.client.session import VolumeSession
+from blockstore.devices.allocation import AllocationCursor
+from blockstore.devices.diff import RangeCursor
+from blockstore.devices.fencing import DeviceWriterState
+from blockstore.devices.reading import (
     SnapshotMapProvider,
     fetch_data_runs,
     fetch_size,
     read_now,
     read_range,
 )
-from blockstore.api.devices.writing import DeviceWriter
-from blockstore.client.session import VolumeSession
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, ReadOnlyVolume, TakenOver
 from blockstore.gateway.nbd.claim_driver import ClaimDriver
 from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient

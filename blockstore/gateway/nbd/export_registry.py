@@ -6,11 +6,11 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Final
 
-from blockstore.api.devices.reading import resolve_snapshot
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.history import fetch_snapshots
+from blockstore.devices.reading import resolve_snapshot
 from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.gateway.nbd.merge_driver import StartTask

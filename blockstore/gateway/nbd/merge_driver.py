@@ -9,9 +9,9 @@ from typing import Final
 
 import trio
 
-from blockstore.api.devices.fencing import DeviceWriterState
-from blockstore.api.devices.merging import MergeOutcome, SpanMerger
 from blockstore.client.session import VolumeSession
+from blockstore.devices.fencing import DeviceWriterState
+from blockstore.devices.merging import MergeOutcome, SpanMerger
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied, TakenOver
 from blockstore.models.device_claim import released_token
 from blockstore.models.span_merge import MergeQueue

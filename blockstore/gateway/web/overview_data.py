@@ -13,12 +13,12 @@ from typing import Final
 import trio
 
 from blockstore.api.bucket import Bucket
-from blockstore.api.devices.reading import fetch_size
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import VolumeInfo, VolumeView
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.reading import fetch_size
 from blockstore.errors import BlockStoreError, ProtocolViolation
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess

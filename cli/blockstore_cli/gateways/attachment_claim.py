@@ -9,10 +9,10 @@ from pathlib import Path
 import trio
 
 from blockstore import aio
-from blockstore.api.devices.claims import device_identity, fetch_use, lift_fence, release_claim
 from blockstore.api.internal import resources_of
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.claims import device_identity, fetch_use, lift_fence, release_claim
 from blockstore.errors import BlockStoreError, NotFound, TakenOver
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 

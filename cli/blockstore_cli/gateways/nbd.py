@@ -13,11 +13,11 @@ import click
 import trio
 
 import blockstore
-from blockstore.api.devices import claims
 from blockstore.api.internal import resources_of
 from blockstore.client.location import ClusterLocation
 from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices import claims
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
 from blockstore.gateway.nbd.claim_driver import ClaimDriver
 from blockstore.gateway.nbd.presence_driver import forget_when_idle

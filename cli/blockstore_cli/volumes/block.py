@@ -17,10 +17,10 @@ from typing import BinaryIO, cast
 import click
 
 import blockstore
-from blockstore.api.devices.sparse_file import copy_data
 from blockstore.api.internal import view_of
 from blockstore.api.sync.local_source import open_source
 from blockstore.client.stable_file import copy_stable_file
+from blockstore.devices.sparse_file import copy_data
 from blockstore.errors import BlockStoreError, FileChanged, InvalidRequest, of_path
 from blockstore.formatting import format_size
 from blockstore.ids import KiB, MiB

@@ -9,10 +9,10 @@ from typing import TypeVar, cast
 import click
 
 import blockstore
-from blockstore.api.devices.guards import UNSERVED_ERRORS
 from blockstore.api.internal import bridge_of, resources_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import fetch_bucket_settings
+from blockstore.devices.guards import UNSERVED_ERRORS
 from blockstore.errors import AlreadyExists, Corrupt, kind_words
 from blockstore.formatting import format_size
 from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore

@@ -5,11 +5,11 @@ from __future__ import annotations
 import click
 
 import blockstore
-from blockstore.api.devices.claims import DeviceClaim, device_in_use
-from blockstore.api.devices.guards import ClaimStatus, fetch_claim_status, take_over_guarded
 from blockstore.api.internal import bridge_of, resources_of
 from blockstore.backup.volume import BackupVolume
 from blockstore.config import OPERATION_SECONDS
+from blockstore.devices.claims import DeviceClaim, device_in_use
+from blockstore.devices.guards import ClaimStatus, fetch_claim_status, take_over_guarded
 from blockstore.formatting import escape_name
 from blockstore_cli.output import print_notice
 from blockstore_cli.timestamps import format_timestamp

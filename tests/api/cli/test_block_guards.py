@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.devices import guards
-from blockstore.api.devices.claims import DeviceClaim, claim_device
 from blockstore.backup.volume import BackupVolume
+from blockstore.devices import guards
+from blockstore.devices.claims import DeviceClaim, claim_device
 from blockstore.errors import Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.backup import restore_device

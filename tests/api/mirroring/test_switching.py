@@ -9,12 +9,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blockstore import aio
-from blockstore.api.devices.fencing import fetch_mark
 from blockstore.api.trees.locks import HeldLock, fetch_lock_entries, take_lock
 from blockstore.client import volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import KeyMutation
+from blockstore.devices.fencing import fetch_mark
 from blockstore.errors import AlreadyExists, PreconditionFailed, ReadOnlyVolume, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore.mirroring import pair_driver

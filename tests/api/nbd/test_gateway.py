@@ -10,9 +10,9 @@ import pytest
 import trio
 
 from blockstore import aio, errors
-from blockstore.api.devices import claims, fencing
-from blockstore.api.devices.reading import fetch_span
-from blockstore.api.devices.writing import DeviceWriter
+from blockstore.devices import claims, fencing
+from blockstore.devices.reading import fetch_span
+from blockstore.devices.writing import DeviceWriter
 from blockstore.gateway.nbd import retry, server
 from blockstore.gateway.nbd.server import unix_socket
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore

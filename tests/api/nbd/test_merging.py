@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from blockstore import aio, errors
-from blockstore.api.devices import claims, reading
-from blockstore.api.devices.claims import fetch_use
-from blockstore.api.devices.merging import MergeOutcome, SpanMerger
-from blockstore.api.devices.reading import fetch_span
 from blockstore.codec.messages import ListKeys, WriteMany
+from blockstore.devices import claims, reading
+from blockstore.devices.claims import fetch_use
+from blockstore.devices.merging import MergeOutcome, SpanMerger
+from blockstore.devices.reading import fetch_span
 from blockstore.gateway.nbd.merge_driver import BackgroundMerger
 from blockstore.ids import KiB, MiB
 from blockstore.models import block, span_merge

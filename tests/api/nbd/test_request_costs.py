@@ -10,8 +10,8 @@ import trio
 import trio.testing
 
 from blockstore import aio, errors
-from blockstore.api.devices import writing
 from blockstore.client.session import VolumeSession
+from blockstore.devices import writing
 from blockstore.ids import KiB, MiB
 from tests.support.nbd.harness import STATUS, nbd_gateway
 
@@ -135,7 +135,7 @@ async def test_interrupted_discard_exposes_no_overwritten_data(store, device, mo
 
 @pytest.mark.parametrize(("name", "listings_max"), [("vm", 310), ("vm@s", 6)])
 async def test_walk_by_extents_lists_few_keys(connect, device, pages, monkeypatch, name, listings_max):
-    monkeypatch.setattr("blockstore.api.devices.allocation.FOLLOWING_DATA_SECONDS", float("inf"))
+    monkeypatch.setattr("blockstore.devices.allocation.FOLLOWING_DATA_SECONDS", float("inf"))
     offsets = range(BLOCK, 150 * MiB, MiB // 2)
     await write_blocks(device, offsets)
     await device.snapshot("s")

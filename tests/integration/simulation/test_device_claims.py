@@ -18,9 +18,9 @@ import pytest
 import trio
 import trio.testing
 
-from blockstore.api.devices import claims, fencing
-from blockstore.api.devices.writing import DeviceWriter
 from blockstore.codec.messages import ABSENT, ANY, WriteResponse
+from blockstore.devices import claims, fencing
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import PreconditionFailed, TakenOver, Unavailable, no_object
 from blockstore.gateway.nbd import claim_driver, writer_tokens
 from blockstore.gateway.nbd.export import NbdExport

@@ -12,10 +12,10 @@ import trio
 import trio.testing
 
 from blockstore import aio
-from blockstore.api.devices import fencing
-from blockstore.api.devices.fencing import fetch_mark, grow, put_mark
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import WriteMany
+from blockstore.devices import fencing
+from blockstore.devices.fencing import fetch_mark, grow, put_mark
 from blockstore.errors import Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.models.block import BLOCK_BYTES, KIND, WriterRecord

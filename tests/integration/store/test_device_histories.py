@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from blockstore import aio
-from blockstore.api.devices import reading, writing
-from blockstore.api.devices.diff import SPANS_PER_DIFF
+from blockstore.devices import reading, writing
+from blockstore.devices.diff import SPANS_PER_DIFF
 from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.ids import KiB, MiB
 from blockstore.models import block_cache

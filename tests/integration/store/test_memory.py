@@ -9,10 +9,10 @@ from collections.abc import Callable
 import pytest
 
 import blockstore
-from blockstore.api.devices import reading
 from blockstore.api.objects import object_reader
 from blockstore.client import session, snapshot_reader
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.devices import reading
 from blockstore.ids import MiB
 
 SIZE = 24 * MiB

@@ -16,14 +16,8 @@ from typing import Any
 import pytest
 
 from blockstore import aio, api
-from tests.api.store import (
-    test_block_device,
-    test_clones,
-    test_copy_rename_delete,
-    test_device_consistency,
-    test_files,
-    test_store,
-)
+from tests.api.devices import test_block_device, test_consistency
+from tests.api.store import test_clones, test_copy_rename_delete, test_files, test_store
 from tests.support.store.variants import StoreVariant
 
 
@@ -79,7 +73,7 @@ async def test_buckets(bucket: aio.Bucket, scenario: Callable[[aio.Bucket], Any]
         test_clones.test_clone_starts_as_snapshot_and_diverges,
         test_clones.test_device_clone_has_its_own_writer,
         test_block_device.test_second_writer_fences_first,
-        test_device_consistency.test_group_snapshot_is_all_or_nothing,
+        test_consistency.test_group_snapshot_is_all_or_nothing,
     ],
 )
 async def test_stores(store: aio.Store, scenario: Callable[[aio.Store], Any]) -> None:

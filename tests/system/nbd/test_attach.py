@@ -17,8 +17,8 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.devices.claims import fetch_claim, take_over_unclaimed
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.devices.claims import fetch_claim, take_over_unclaimed
 from blockstore.errors import InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore_cli.gateways.attachment import Attachment, choose_attach_method

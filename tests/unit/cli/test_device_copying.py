@@ -15,9 +15,9 @@ from typing import BinaryIO, cast
 import pytest
 
 import blockstore
-from blockstore.api.devices import sparse_file as sparse_file_module
-from blockstore.api.devices.sparse_file import copy_data
 from blockstore.client import stable_file
+from blockstore.devices import sparse_file as sparse_file_module
+from blockstore.devices.sparse_file import copy_data
 from blockstore.errors import FileChanged, Unavailable
 from blockstore.ids import KiB
 from blockstore_cli.output import ProgressLine

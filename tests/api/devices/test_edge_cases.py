@@ -13,10 +13,10 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.devices import diff as block_diff
-from blockstore.api.devices import reading, writing
-from blockstore.api.devices.fencing import fetch_mark
 from blockstore.client import history
+from blockstore.devices import diff as block_diff
+from blockstore.devices import reading, writing
+from blockstore.devices.fencing import fetch_mark
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TakenOver
 from blockstore.ids import KiB, MiB
 from blockstore.models.block import BLOCK_BYTES, KIND

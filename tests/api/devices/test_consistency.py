@@ -15,10 +15,10 @@ import trio
 
 from blockstore import aio
 from blockstore.api.block_device import BlockDevice
-from blockstore.api.devices import fencing, group_snapshot
-from blockstore.api.devices.fencing import fetch_mark, put_mark, take_over
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import HoldChanges, SnapshotCreate, WriteMany
+from blockstore.devices import fencing, group_snapshot
+from blockstore.devices.fencing import fetch_mark, put_mark, take_over
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import MiB
 from blockstore.models.block import BLOCK_BYTES, KIND, WriterRecord

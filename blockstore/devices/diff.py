@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from blockstore.api.devices.reading import fetch_size, fetch_span, resolve_snapshot
 from blockstore.client.history import SnapshotSelector, fetch_changes
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.devices.reading import fetch_size, fetch_span, resolve_snapshot
 from blockstore.models import block
 from blockstore.models.block import RangeChange
 from blockstore.models.span_merge import undo_merge

@@ -10,9 +10,9 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
-from blockstore.api.devices.reading import DataRuns, fetch_data_runs
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.devices.reading import DataRuns, fetch_data_runs
 from blockstore.models.block import BLOCKS_PER_SPAN, SPAN_BYTES
 
 PAGE_KEYS_MIN: Final = 32

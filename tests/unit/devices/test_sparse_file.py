@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api.devices.sparse_file import copy_data
+from blockstore.devices.sparse_file import copy_data
 
 
 def test_concurrent_change_invalidates_copy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

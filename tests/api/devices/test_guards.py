@@ -6,10 +6,10 @@ import pytest
 
 from blockstore import aio
 from blockstore.api import block_device
-from blockstore.api.devices import guards
-from blockstore.api.devices.claims import DeviceClaim, claim_device, release_claim
-from blockstore.api.devices.writing import DeviceWriter
 from blockstore.client.volume_sessions import VolumeSessions
+from blockstore.devices import guards
+from blockstore.devices.claims import DeviceClaim, claim_device, release_claim
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import (
     NoSpace,
     PermissionDenied,

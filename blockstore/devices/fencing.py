@@ -9,11 +9,11 @@ import itertools
 from collections.abc import Callable
 from contextlib import suppress
 
-from blockstore.api.devices.reading import describe_device, fetch_header, fetch_size
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, Put, WriteMany
+from blockstore.devices.reading import describe_device, fetch_header, fetch_size
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, TakenOver
 from blockstore.models import block
 from blockstore.models.block import WriterRecord

@@ -16,12 +16,12 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 
-from blockstore.api.devices.fencing import fetch_mark, put_mark
-from blockstore.api.devices.reading import describe_device, fetch_size
 from blockstore.client.group_snapshot import FreezeFailed, retry_freeze, roll_back_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import SnapshotCreate, SnapshotRecord
+from blockstore.devices.fencing import fetch_mark, put_mark
+from blockstore.devices.reading import describe_device, fetch_size
 from blockstore.errors import BlockStoreError, PreconditionFailed, Unavailable
 from blockstore.models.block import TOKEN_BYTES, WriterRecord
 

@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from blockstore.api.devices.reading import fetch_span, read_range
-from blockstore.api.devices.writing import DeviceWriter
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import RewriteBudget
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ANY, KeyWrite
+from blockstore.devices.reading import fetch_span, read_range
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import BlockStoreError, StaleEpoch
 from blockstore.models import block
 from blockstore.models.block import SpanView

@@ -13,11 +13,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.api.devices.fencing import DeviceWriterState, fetch_mark
-from blockstore.api.devices.reading import fetch_size
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
+from blockstore.devices.fencing import DeviceWriterState, fetch_mark
+from blockstore.devices.reading import fetch_size
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.models.block import TOKEN_BYTES, WRITER_KEY
 from blockstore.models.bucket import is_missing_object

@@ -12,11 +12,11 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
 
-from blockstore.api.devices.writing import CHANGES_PER_BATCH, Condition, DeviceWriter
 from blockstore.client.history import fetch_changes, take_safety_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ChangeKeys, KeyChange, KeyMutation, SnapshotRecord
+from blockstore.devices.writing import CHANGES_PER_BATCH, Condition, DeviceWriter
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import MiB
 from blockstore.models import block

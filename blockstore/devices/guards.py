@@ -13,7 +13,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.api.devices.claims import (
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.messages import KeyWrite, WriteMany
+from blockstore.devices.claims import (
     LEVEL_WITH_CLAIMS,
     DeviceClaim,
     DeviceUse,
@@ -23,10 +26,7 @@ from blockstore.api.devices.claims import (
     fetch_use,
     take_over_unclaimed,
 )
-from blockstore.api.devices.fencing import DeviceWriterState
-from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.messages import KeyWrite, WriteMany
+from blockstore.devices.fencing import DeviceWriterState
 from blockstore.errors import (
     BlockStoreError,
     Busy,

@@ -15,9 +15,9 @@ import trio.testing
 import blockstore
 from blockstore import aio
 from blockstore.api.block_device import BlockDevice
-from blockstore.api.devices.fencing import take_over
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import WriteMany
+from blockstore.devices.fencing import take_over
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TakenOver, Unavailable
 from blockstore.ids import KiB, MiB, TiB
 from blockstore.models.block import BLOCK_BYTES, DEVICE_BYTES_MAX, KIND, span_key

@@ -8,12 +8,12 @@ from typing import Any
 import pytest
 
 from blockstore import aio
-from blockstore.api.devices import rollback
-from blockstore.api.devices.fencing import take_over
-from blockstore.api.devices.writing import DeviceWriter
 from blockstore.client import history
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.devices import rollback
+from blockstore.devices.fencing import take_over
+from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import InvalidRequest, NotFound, TakenOver
 from blockstore.ids import KiB, MiB
 from tests.api.named_errors import raises_for

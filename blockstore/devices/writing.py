@@ -14,8 +14,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 
-from blockstore.api.devices.fencing import DeviceWriterState, put_mark
-from blockstore.api.devices.reading import (
+from blockstore.chunk.gathered import GatheredValue
+from blockstore.client.session import RewriteBudget, VolumeSession
+from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.checksum import crc32c
+from blockstore.codec.messages import ANY, ChangeKeys, Extent, KeyWrite, WriteMany
+from blockstore.devices.fencing import DeviceWriterState, put_mark
+from blockstore.devices.reading import (
     describe_device,
     fetch_size,
     fetch_span,
@@ -23,11 +28,6 @@ from blockstore.api.devices.reading import (
     fetch_versions,
     read_range,
 )
-from blockstore.chunk.gathered import GatheredValue
-from blockstore.client.session import RewriteBudget, VolumeSession
-from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import ANY, ChangeKeys, Extent, KeyWrite, WriteMany
 from blockstore.errors import (
     BlockStoreError,
     NoSpace,

@@ -9,8 +9,10 @@ from typing import Any, cast
 
 import pytest
 
-from blockstore.api.devices import fencing, group_snapshot
-from blockstore.api.devices.fencing import (
+from blockstore.client.session import VolumeSession
+from blockstore.codec.messages import ABSENT, ANY, WriteMany, WriteResponse
+from blockstore.devices import fencing, group_snapshot
+from blockstore.devices.fencing import (
     HOLD_SECONDS,
     MAP_SECONDS,
     DeviceWriterState,
@@ -19,8 +21,6 @@ from blockstore.api.devices.fencing import (
     put_mark,
     take_over,
 )
-from blockstore.client.session import VolumeSession
-from blockstore.codec.messages import ABSENT, ANY, WriteMany, WriteResponse
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, TakenOver
 from blockstore.models import block
 from blockstore.models.block import WriterRecord
