@@ -22,10 +22,10 @@ import trio
 import blockstore
 import blockstore.aio
 from benchmarks.markdown import section, table
-from blockstore.api.trees.storage import commit
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.models.tree import Inode, entry_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit
 from blockstore_cli.dev import wait_until_settled
 from tests.support.mounts.file_handles import get_handle, open_handle
 

@@ -20,8 +20,6 @@ from blockstore.api.objects.object_reader import ObjectReader
 from blockstore.api.objects.reading import Listing
 from blockstore.api.snapshot import CachedSnapshot, Snapshot
 from blockstore.api.store import Store
-from blockstore.api.trees.file_handle import TreeFile
-from blockstore.api.trees.metadata import TreeEntry
 from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
 from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
@@ -54,6 +52,8 @@ from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.models.expiry_rules import Expiry
 from blockstore.models.object_history import Change, ObjectVersion, Restored
 from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
+from blockstore.trees.file_handle import TreeFile
+from blockstore.trees.metadata import TreeEntry
 
 __all__ = [
     "AccessKey",

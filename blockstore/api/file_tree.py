@@ -15,41 +15,6 @@ from functools import partial
 from blockstore.api.sync import download
 from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, raise_on_skipped
 from blockstore.api.sync.worker_thread import copy_in_thread
-from blockstore.api.trees import file_io, metadata, namespace
-from blockstore.api.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
-from blockstore.api.trees.atomic_write import (
-    FILE_MODE,
-    NewTreeEntry,
-    StagedContent,
-    commit_file,
-    create_entries,
-    drop_staged_data,
-    stage_part,
-)
-from blockstore.api.trees.batch_read import read_many, read_small_files
-from blockstore.api.trees.check import OnChecked, check_and_repair
-from blockstore.api.trees.client_state import TreeClientState
-from blockstore.api.trees.cloning import clone_without_locks
-from blockstore.api.trees.content.versions import upgrade
-from blockstore.api.trees.context import (
-    TreeContext,
-    allocate_number,
-    check_held_locks,
-    check_writable,
-    resolve_existing,
-    supports_blocks,
-    walk_path,
-)
-from blockstore.api.trees.diff import TreeChange, changes_below, diff_tree
-from blockstore.api.trees.file_handle import TreeFile
-from blockstore.api.trees.history import PathVersion, fetch_path_history
-from blockstore.api.trees.locks import UNDO_SECONDS, HeldLock, renew_lock
-from blockstore.api.trees.metadata import TreeEntry
-from blockstore.api.trees.namespace import DIRECTORY_MODE
-from blockstore.api.trees.path_locks import acquire_lock, keep_renewed, release_lock
-from blockstore.api.trees.path_resolution import WalkResult
-from blockstore.api.trees.removal import OnRemoved, remove_tree
-from blockstore.api.trees.rollback import OnRestored, roll_back
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.history import SnapshotSelector
@@ -63,6 +28,41 @@ from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import SUPERUSER, PosixUser
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import background_tasks, task_id
+from blockstore.trees import file_io, metadata, namespace
+from blockstore.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
+from blockstore.trees.atomic_write import (
+    FILE_MODE,
+    NewTreeEntry,
+    StagedContent,
+    commit_file,
+    create_entries,
+    drop_staged_data,
+    stage_part,
+)
+from blockstore.trees.batch_read import read_many, read_small_files
+from blockstore.trees.check import OnChecked, check_and_repair
+from blockstore.trees.client_state import TreeClientState
+from blockstore.trees.cloning import clone_without_locks
+from blockstore.trees.content.versions import upgrade
+from blockstore.trees.context import (
+    TreeContext,
+    allocate_number,
+    check_held_locks,
+    check_writable,
+    resolve_existing,
+    supports_blocks,
+    walk_path,
+)
+from blockstore.trees.diff import TreeChange, changes_below, diff_tree
+from blockstore.trees.file_handle import TreeFile
+from blockstore.trees.history import PathVersion, fetch_path_history
+from blockstore.trees.locks import UNDO_SECONDS, HeldLock, renew_lock
+from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.namespace import DIRECTORY_MODE
+from blockstore.trees.path_locks import acquire_lock, keep_renewed, release_lock
+from blockstore.trees.path_resolution import WalkResult
+from blockstore.trees.removal import OnRemoved, remove_tree
+from blockstore.trees.rollback import OnRestored, roll_back
 
 
 @public("blockstore.aio")
@@ -600,7 +600,7 @@ class FileTree(QuotaVolume["FileTree"]):
         Raises:
             FileExistsError: The destination exists and `replace` is false.
         """
-        from blockstore.api.trees.restore import PathRestore
+        from blockstore.trees.restore import PathRestore
 
         path = path_text(path)
         check_writable(self._context)

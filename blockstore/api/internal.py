@@ -14,8 +14,8 @@ if TYPE_CHECKING:
     from blockstore.api.bridge import Bridge
     from blockstore.api.file_tree import FileTree
     from blockstore.api.store_methods.base import StoreBase, StoreResources
-    from blockstore.api.trees.context import TreeContext
     from blockstore.codec.messages import VolumeView
+    from blockstore.trees.context import TreeContext
 
 T = TypeVar("T")
 

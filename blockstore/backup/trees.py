@@ -13,7 +13,6 @@ from typing import Any, TypeVar, cast
 from blockstore.api import file_tree as async_tree
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.bridge import Bridge
-from blockstore.api.trees.client_state import TreeClientState
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.listing import ListingItem, merge_listings
 from blockstore.backup.pack_reader import read_values
@@ -25,6 +24,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, SnapshotRecord, VolumeView
 from blockstore.ids import NodeId, VolumeId
 from blockstore.runtime.net.blocking_caller import run
+from blockstore.trees.client_state import TreeClientState
 
 T = TypeVar("T")
 

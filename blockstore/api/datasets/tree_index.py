@@ -13,12 +13,12 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Protocol
 
-from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 from blockstore.client.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, KeyPage
 from blockstore.ids import VolumeId
 from blockstore.models.bucket import encode_meta, key_of, prefix_key
+from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 
 _NAMES_PER_PAGE = 1_000
 

@@ -11,7 +11,6 @@ from blockstore.api.bucket import Bucket
 from blockstore.api.file_tree import FileTree
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.store_methods.base import KIND, StoreBase
-from blockstore.api.trees.client_state import TreeClientState
 from blockstore.client.group_snapshot import take_group_snapshot
 from blockstore.client.history import fetch_group_snapshot
 from blockstore.client.session import VolumeSession
@@ -37,6 +36,7 @@ from blockstore.models import block
 from blockstore.models.bucket import check_snapshot_name
 from blockstore.schedules.normalization import normalize_rules, normalize_zone
 from blockstore.schedules.slots import FALLBACK_ZONE, local_zone, parse_time
+from blockstore.trees.client_state import TreeClientState
 
 log = logging.getLogger("blockstore.api")
 

@@ -9,9 +9,6 @@ from blockstore.api.block_device import BlockDevice, open_for_writing
 from blockstore.api.bucket import Bucket
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store_methods.base import KIND, StoreBase
-from blockstore.api.trees.client_state import TreeClientState
-from blockstore.api.trees.content.versions import fetch_version
-from blockstore.api.trees.namespace import make_root
 from blockstore.client.cluster import require_volume
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.timeouts import TimeLimit
@@ -39,6 +36,9 @@ from blockstore.models.write_scheduler import WakeEvent
 from blockstore.placement.target import parse_target
 from blockstore.runtime.loop.async_compat import new_event
 from blockstore.runtime.loop.await_hints import explain_missing_await
+from blockstore.trees.client_state import TreeClientState
+from blockstore.trees.content.versions import fetch_version
+from blockstore.trees.namespace import make_root
 
 
 class VolumeMethods(StoreBase):

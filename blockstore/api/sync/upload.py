@@ -31,14 +31,14 @@ from blockstore.api.sync.filter import EntryFilter
 from blockstore.api.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
 from blockstore.api.sync.stable_read import copy_stable, read_small
 from blockstore.api.sync.walker import list_directory
-from blockstore.api.trees.atomic_write import AtomicFileWriter, NewTreeEntry
-from blockstore.api.trees.metadata import TreeEntry
 from blockstore.devices.sparse_file import read_stream
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
 from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
 from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
+from blockstore.trees.atomic_write import AtomicFileWriter, NewTreeEntry
+from blockstore.trees.metadata import TreeEntry
 
 BATCH_FILES_MAX = 300
 BATCH_BYTES_MAX = 8 * MiB

@@ -10,10 +10,10 @@ from functools import partial
 from typing import Any, TypeVar
 
 from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress
-from blockstore.api.trees.atomic_write import AtomicFileWriter
-from blockstore.api.trees.context import TreeContext
 from blockstore.models.tree import AnyPath
 from blockstore.runtime.loop.async_compat import run_in_loop, run_in_thread, run_sync_in_loop
+from blockstore.trees.atomic_write import AtomicFileWriter
+from blockstore.trees.context import TreeContext
 
 T = TypeVar("T")
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from blockstore.api.trees.inode_numbers.allocation import claim_range
-from blockstore.api.trees.namespace import make_root
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.repository import Repository
 from blockstore.backup.restore.plan import OnStep, RestorePlan
@@ -16,6 +14,8 @@ from blockstore.codec.files.backup_file import VersionRecord
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.models.tree import TREE_KEY, TREE_NUMBERS, highest_range
+from blockstore.trees.inode_numbers.allocation import claim_range
+from blockstore.trees.namespace import make_root
 
 
 def plan_tree_restore(repository: Repository, version: VersionRecord, volume: BackupVolume) -> RestorePlan:

@@ -12,7 +12,6 @@ from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.internal import run_on_store, view_of
 from blockstore.api.objects.file_uploads import FileUploads
 from blockstore.api.objects.object_file import FILE_BUFFER_BYTES
-from blockstore.api.trees.atomic_write import NewTreeEntry
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
@@ -25,6 +24,7 @@ from blockstore.gateway.fsspec.volume_files import (
     os_error,
 )
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, describe_object, encode_meta, is_missing_object
+from blockstore.trees.atomic_write import NewTreeEntry
 
 T = TypeVar("T")
 

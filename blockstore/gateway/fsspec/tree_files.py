@@ -17,8 +17,6 @@ from typing import Any, BinaryIO, cast
 
 from blockstore.api.blocking_tree import FileTree
 from blockstore.api.internal import run_on_tree
-from blockstore.api.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
-from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 from blockstore.devices.sparse_file import read_fully, read_stream
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.metadata import from_xattrs, to_xattrs
@@ -27,6 +25,8 @@ from blockstore.ids import KiB, MiB
 from blockstore.models.tree import Inode
 from blockstore.models.tree_acls import inherit_acls, plan_xattr_copy
 from blockstore.models.tree_rules import check_xattrs
+from blockstore.trees.atomic_write import FILE_MODE, AtomicFileWriter, NewTreeEntry
+from blockstore.trees.metadata import MISSING_PATH_ERRNOS, TreeEntry
 
 BUFFER_BYTES = 256 * KiB
 """Size of the read buffer, a compromise between sequential scans and small random reads."""

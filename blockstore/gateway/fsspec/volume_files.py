@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
-from blockstore.api.trees.atomic_write import NewTreeEntry
+from blockstore.trees.atomic_write import NewTreeEntry
 
 Info = dict[str, Any]
 """An fsspec info dict: `name` (including the volume), `size`, `type` and optional details."""

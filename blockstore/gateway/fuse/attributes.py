@@ -12,7 +12,6 @@ from typing import Any
 
 import msgspec
 
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SET
 from blockstore.errors import BlockStoreError
@@ -38,6 +37,7 @@ from blockstore.models.tree import (
 )
 from blockstore.models.tree_acls import ACCESS_ACL, ACL_NAMES, effective_xattrs, with_acl
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.storage import is_stored_at
 
 XATTR_CREATE, XATTR_REPLACE = 1, 2
 EXISTENCE_SECONDS = 10.0

@@ -9,10 +9,6 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.api.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
-from blockstore.api.trees.locks import fetch_lock_entries
-from blockstore.api.trees.orphans import reclaim_expired_orphans, reclaim_orphan, renew_orphan
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.codec.messages import Watch, WatchResponse
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse.cache.nodes import FuseNode
@@ -24,6 +20,10 @@ from blockstore.gateway.fuse.cache.tree_access import (
 )
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import inode_key
+from blockstore.trees.dir_leases import delete_recall, recall_prefix, recalled_directory, release_leases
+from blockstore.trees.locks import fetch_lock_entries
+from blockstore.trees.orphans import reclaim_expired_orphans, reclaim_orphan, renew_orphan
+from blockstore.trees.storage import is_stored_at
 
 WRITE_BACK_SECONDS = 5.0
 WATCH_SECONDS = 0.4

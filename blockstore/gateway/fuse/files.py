@@ -10,8 +10,6 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from blockstore.api.trees.context import allocate_number
-from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse import protocol as p
@@ -34,6 +32,8 @@ from blockstore.models.tree import (
 )
 from blockstore.models.tree_acls import ACCESS_ACL
 from blockstore.models.tree_rules import PosixUser, TreeTransaction, refuse
+from blockstore.trees.context import allocate_number
+from blockstore.trees.orphans import reclaim_orphan
 
 DIRTY_BYTES_MAX = 64 * MiB
 FILE_DIRTY_BYTES_MAX = 16 * MiB

@@ -20,21 +20,6 @@ from typing import NamedTuple
 
 import trio
 
-from blockstore.api.trees.context import allocate_number
-from blockstore.api.trees.locks import (
-    ALWAYS,
-    DEADLOCK_CHECK_SECONDS,
-    END_OF_FILE,
-    LOCK,
-    POLL_SECONDS_MAX,
-    RENEW_SECONDS,
-    HeldLock,
-    LockExpiry,
-    LockWaiter,
-    StoredLock,
-)
-from blockstore.api.trees.range_locks import NO_GROUP, LockGroup, RangeLock, change_locks, fetch_conflicts
-from blockstore.api.trees.storage import try_commit
 from blockstore.backoff import Backoff
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ADD
@@ -48,6 +33,21 @@ from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.gateway.fuse.wal_databases_driver import REMEMBERED_MAX, WalDatabases, select_index_locks
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.context import allocate_number
+from blockstore.trees.locks import (
+    ALWAYS,
+    DEADLOCK_CHECK_SECONDS,
+    END_OF_FILE,
+    LOCK,
+    POLL_SECONDS_MAX,
+    RENEW_SECONDS,
+    HeldLock,
+    LockExpiry,
+    LockWaiter,
+    StoredLock,
+)
+from blockstore.trees.range_locks import NO_GROUP, LockGroup, RangeLock, change_locks, fetch_conflicts
+from blockstore.trees.storage import try_commit
 
 READ, WRITE, UNLOCK = 0, 1, 2
 """The values of `F_RDLCK`, `F_WRLCK` and `F_UNLCK`."""

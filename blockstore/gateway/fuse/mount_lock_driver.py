@@ -14,8 +14,13 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.api.trees.context import allocate_number
-from blockstore.api.trees.locks import (
+from blockstore.errors import BlockStoreError, Unavailable, in_use
+from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
+from blockstore.gateway.fuse.state import MountState
+from blockstore.models.tree import MOUNTS
+from blockstore.models.tree_rules import refuse
+from blockstore.trees.context import allocate_number
+from blockstore.trees.locks import (
     ALWAYS,
     END_OF_FILE,
     POLL_SECONDS_MAX,
@@ -25,12 +30,7 @@ from blockstore.api.trees.locks import (
     delete_lock,
     take_lock,
 )
-from blockstore.api.trees.range_locks import fetch_conflicts
-from blockstore.errors import BlockStoreError, Unavailable, in_use
-from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
-from blockstore.gateway.fuse.state import MountState
-from blockstore.models.tree import MOUNTS
-from blockstore.models.tree_rules import refuse
+from blockstore.trees.range_locks import fetch_conflicts
 
 log = logging.getLogger("blockstore.fuse")
 

@@ -10,8 +10,6 @@ import errno
 import stat
 import time
 
-from blockstore.api.trees.context import allocate_number
-from blockstore.api.trees.orphans import reclaim_orphan
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
@@ -28,6 +26,8 @@ from blockstore.models.tree import (
     inode_key,
 )
 from blockstore.models.tree_rules import PosixUser, ResolvedPath, TreeTransaction, refuse
+from blockstore.trees.context import allocate_number
+from blockstore.trees.orphans import reclaim_orphan
 
 
 class NamespaceHandlers:

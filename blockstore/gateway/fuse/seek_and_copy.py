@@ -6,7 +6,6 @@ import errno
 import os
 from collections.abc import Sequence
 
-from blockstore.api.trees.storage import span_keys
 from blockstore.codec.messages import KeyMutation
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.gateway.fuse import protocol as p
@@ -18,6 +17,7 @@ from blockstore.gateway.fuse.publishing_driver import check_file_complete
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models.tree import SPAN_BYTES, span_of, span_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.storage import span_keys
 
 SPANS_MAX = 1 << 10
 """Maximum spans copied by one request. The reply cannot report more than 4 GiB."""

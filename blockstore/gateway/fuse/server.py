@@ -11,8 +11,6 @@ import trio
 
 from blockstore.admin.usable_space import find_usable_space
 from blockstore.api.store import Store
-from blockstore.api.trees.acl_enforcement import fetch_acl_enforcement
-from blockstore.api.trees.context import TreeContext
 from blockstore.api.volumes.quotas import fetch_volume_usage
 from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_setting
@@ -28,6 +26,8 @@ from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.state import MountState
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
+from blockstore.trees.acl_enforcement import fetch_acl_enforcement
+from blockstore.trees.context import TreeContext
 
 CLEANUP_SECONDS = 3.0
 """Time limit for releasing locks and leases at exit. If the store is unreachable, they expire later."""

@@ -9,8 +9,6 @@ from __future__ import annotations
 import errno
 import stat
 
-from blockstore.api.trees.client_state import TreeClientState
-from blockstore.api.trees.context import TreeContext
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.gateway.fuse import protocol as p
@@ -23,6 +21,8 @@ from blockstore.models.tree import (
     inode_key,
 )
 from blockstore.models.tree_rules import refuse
+from blockstore.trees.client_state import TreeClientState
+from blockstore.trees.context import TreeContext
 
 SNAPSHOTS_CHECKED_MAX = 300
 """Maximum number of snapshots that are checked for a directory.

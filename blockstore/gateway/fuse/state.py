@@ -13,8 +13,6 @@ from pathlib import Path
 
 import trio
 
-from blockstore.api.trees.context import TreeContext
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.cached_lookups import CachedLookups
@@ -32,6 +30,8 @@ from blockstore.models.tree import (
     Inode,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.context import TreeContext
+from blockstore.trees.storage import is_stored_at
 
 Reply = bytes | list[bytes | memoryview]
 HandlerTable = dict[int, Callable[[FuseRequest], Awaitable[Reply]]]

@@ -16,8 +16,6 @@ from typing import Final
 from blockstore.api.file_tree import FileTree
 from blockstore.api.internal import context_of
 from blockstore.api.store import Store
-from blockstore.api.trees.context import TreeContext
-from blockstore.api.trees.metadata import MISSING_PATH_ERRNOS, fetch_directory_page
 from blockstore.client.history import fetch_snapshots
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, Unavailable
@@ -31,6 +29,8 @@ from blockstore.gateway.web.urls import Query, WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
+from blockstore.trees.context import TreeContext
+from blockstore.trees.metadata import MISSING_PATH_ERRNOS, fetch_directory_page
 
 _SPECIAL_KINDS: Final = {
     stat.S_IFLNK: "symbolic link", stat.S_IFIFO: "named pipe", stat.S_IFSOCK: "socket",

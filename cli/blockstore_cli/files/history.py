@@ -10,9 +10,9 @@ import click
 
 import blockstore
 from blockstore.api.sync.bucket_prefix import as_folder
-from blockstore.api.trees.history import PathVersion
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
+from blockstore.trees.history import PathVersion
 from blockstore_cli.address import (
     ObjectAddress,
     object_basename,

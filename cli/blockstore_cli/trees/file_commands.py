@@ -12,9 +12,9 @@ from copy import copy
 import click
 
 import blockstore
-from blockstore.api.trees.metadata import TreeEntry
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
+from blockstore.trees.metadata import TreeEntry
 from blockstore_cli.files.objects import missing_names_error
 from blockstore_cli.output import ProgressLine, confirm, print_result
 from blockstore_cli.settings import example, settings

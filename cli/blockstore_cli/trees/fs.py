@@ -7,8 +7,8 @@ from collections import Counter
 import click
 
 from blockstore.api.internal import run_on_tree
-from blockstore.api.trees.context import supports_blocks
 from blockstore.errors import Corrupt, InvalidRequest
+from blockstore.trees.context import supports_blocks
 from blockstore_cli.output import ProgressLine, confirm, print_result
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.trees.cp import cp

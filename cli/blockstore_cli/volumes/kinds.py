@@ -11,9 +11,9 @@ from typing import Any, NamedTuple, Protocol
 
 import blockstore
 from blockstore.api.internal import run_on_tree
-from blockstore.api.trees.context import supports_blocks
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_size
+from blockstore.trees.context import supports_blocks
 from blockstore_cli.timestamps import parse_snapshot_or_time, parse_times
 
 Volume = blockstore.Bucket | blockstore.BlockDevice | blockstore.FileTree

@@ -10,9 +10,9 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.trees import orphans
 from blockstore.ids import MiB
 from blockstore.mirroring.pair_driver import force_promote
+from blockstore.trees import orphans
 from tests.api.mirroring.test_switching import mirror
 from tests.support.command_line import CommandRunner, command
 

@@ -9,7 +9,6 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blockstore import aio
-from blockstore.api.trees.locks import HeldLock, fetch_lock_entries, take_lock
 from blockstore.client import volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -21,6 +20,7 @@ from blockstore.mirroring import pair_driver
 from blockstore.mirroring.pair_driver import PairResult, demote, force_promote, form_pair
 from blockstore.mirroring.window import Window
 from blockstore.models.tree import MOUNTS
+from blockstore.trees.locks import HeldLock, fetch_lock_entries, take_lock
 
 SECONDS = 60.0
 

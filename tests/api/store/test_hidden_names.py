@@ -10,8 +10,8 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.trees.atomic_write import NewTreeEntry, StagedContent
 from blockstore.hidden_names import hidden_names
+from blockstore.trees.atomic_write import NewTreeEntry, StagedContent
 
 # For each class: methods that alias a private method, then other methods, properties and instance attributes.
 OLD_NAMES = {

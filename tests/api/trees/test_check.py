@@ -8,9 +8,6 @@ import time
 
 import pytest
 
-from blockstore.api.trees import context
-from blockstore.api.trees.atomic_write import NewTreeEntry
-from blockstore.api.trees.storage import commit
 from blockstore.codec.messages import ADD, ListKeys
 from blockstore.errors import DeadlineExceeded
 from blockstore.models.tree import (
@@ -24,6 +21,9 @@ from blockstore.models.tree import (
     span_key,
 )
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees import context
+from blockstore.trees.atomic_write import NewTreeEntry
+from blockstore.trees.storage import commit
 from tests.support.waiting import LIMIT_SECONDS
 
 MIB = 1 << 20

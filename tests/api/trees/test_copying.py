@@ -25,10 +25,10 @@ from blockstore.api.blocking_tree import FileTree
 from blockstore.api.sync.download import Copied, create_atomically
 from blockstore.api.sync.stable_read import read_small
 from blockstore.api.sync.upload import copy_file
-from blockstore.api.trees.atomic_write import AtomicFileWriter
-from blockstore.api.trees.metadata import TreeEntry
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
+from blockstore.trees.atomic_write import AtomicFileWriter
+from blockstore.trees.metadata import TreeEntry
 from tests.support.seeds import seeds
 
 

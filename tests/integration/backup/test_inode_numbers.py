@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 import blockstore
-from blockstore.api.trees.inode_numbers import allocation
 from blockstore.control.state.views import Views
 from blockstore.ids import MiB
+from blockstore.trees.inode_numbers import allocation
 from tests.support.backup.own_store import repository, run_released, run_released_python, select_store, store
 from tests.support.command_line import command
 

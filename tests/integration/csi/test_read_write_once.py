@@ -6,13 +6,13 @@ import os
 
 import pytest
 
-from blockstore.api.trees.locks import fetch_lock_entries, lock_prefix
-from blockstore.api.trees.storage import commit
 from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode
 from blockstore.gateway.fuse.mount_description import NODE_LOCK_XATTR_PREFIX
 from blockstore.models.tree import WRITING_NODE
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.locks import fetch_lock_entries, lock_prefix
+from blockstore.trees.storage import commit
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 ONCE = AccessMode.SINGLE_NODE_MULTI_WRITER

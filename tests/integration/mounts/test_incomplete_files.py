@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api.trees.storage import commit
 from blockstore.codec.messages import SET
 from blockstore.gateway.fuse.mount_sync_driver import sync_mount
 from blockstore.ids import KiB, MiB
 from blockstore.models.tree import WRITES, inode_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.fixtures import NUMBERS, MountProcess
 from tests.support.mounts.takeover import exchange

@@ -19,10 +19,10 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.trees.storage import commit
 from blockstore.gateway.fuse.mounting import is_tree_mounted, unmount
 from blockstore.models.tree import Inode, entry_key, orphan_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit
 from tests.support.mounts.fixtures import MountProcess
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 

@@ -6,10 +6,10 @@ import pytest
 import trio
 
 from blockstore.api.internal import context_of
-from blockstore.api.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from blockstore.gateway.fuse.mount_lock_driver import MountLock
 from blockstore.gateway.fuse.state import MountState
 from blockstore.ids import MiB
+from blockstore.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from tests.support.simulation.mounts import with_mount
 
 

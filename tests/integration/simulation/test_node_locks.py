@@ -10,7 +10,6 @@ import pytest
 import trio
 
 from blockstore.api.internal import context_of
-from blockstore.api.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from blockstore.client.cloning import create_clone
 from blockstore.codec.files.takeover_file import ConnectionRecord
 from blockstore.gateway.fuse import protocol as p
@@ -20,6 +19,7 @@ from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
 from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog, read_records
 from blockstore.ids import MiB
+from blockstore.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from tests.support.simulation.mounts import SimKernel
 from tests.support.simulation.scenario import run
 

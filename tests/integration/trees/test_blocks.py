@@ -9,8 +9,6 @@ import re
 import pytest
 
 import blockstore
-from blockstore.api.trees.namespace import new_root_inode
-from blockstore.api.trees.storage import commit
 from blockstore.codec.messages import KeyMutation, ListKeys
 from blockstore.errors import Corrupt
 from blockstore.models.tree import (
@@ -23,6 +21,8 @@ from blockstore.models.tree import (
     is_block,
 )
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.namespace import new_root_inode
+from blockstore.trees.storage import commit
 from tests.support.seeds import seeds
 from tests.support.waiting import LIMIT_SECONDS
 

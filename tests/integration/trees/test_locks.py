@@ -12,8 +12,8 @@ import trio
 
 import blockstore
 from blockstore import aio
-from blockstore.api.trees import cloning, locks
 from blockstore.codec.messages import ListKeys
+from blockstore.trees import cloning, locks
 from tests.support.simulation.scenario import SimScenario, run
 
 

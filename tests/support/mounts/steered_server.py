@@ -23,13 +23,13 @@ from typing import Any
 
 import trio
 
-from blockstore.api.trees import range_locks
 from blockstore.gateway.fuse import background
 from blockstore.gateway.fuse.cache import batch_driver, inodes, tree_access
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.takeover import kernel_driver, server_driver
 from blockstore.gateway.fuse.takeover.server_driver import RecordedConnection
+from blockstore.trees import range_locks
 from blockstore_cli import main
 from blockstore_cli.trees import mount  # noqa: F401 - imported once for all servers
 

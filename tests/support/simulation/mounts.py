@@ -22,7 +22,6 @@ import trio
 
 from blockstore import aio
 from blockstore.api.internal import context_of
-from blockstore.api.trees.locks import END_OF_FILE, EXPIRE_SECONDS
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Extent
@@ -32,6 +31,7 @@ from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import MountState
+from blockstore.trees.locks import END_OF_FILE, EXPIRE_SECONDS
 from tests.support.simulation.cluster import SimCluster
 from tests.support.simulation.scenario import SimScenario, run
 from tests.support.simulator.world import SimMachine

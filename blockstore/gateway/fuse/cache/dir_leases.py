@@ -1,6 +1,6 @@
 """The directory leases that a mount holds, and what it caches under them.
 
-This module performs no I/O; the protocol is in `api/trees/dir_leases.py`. A mount leases a directory that it
+This module performs no I/O; the protocol is in `trees/dir_leases.py`. A mount leases a directory that it
 created, or in which processes create several files in a row. It holds the lease until another client wants to
 add a name or the directory becomes idle. A recalled lease is not taken again for `COOLDOWN_SECONDS`.
 """

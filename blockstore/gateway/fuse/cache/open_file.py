@@ -20,18 +20,6 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from blockstore.api.trees.content.reading import read_spans
-from blockstore.api.trees.content.writing import (
-    FileWriteCache,
-    OpenFileLocation,
-    decode_head,
-    extend_file,
-    punch_hole,
-    truncate_file,
-    write_runs,
-)
-from blockstore.api.trees.context import supports_blocks
-from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.errors import NoSpace, PreconditionFailed, QuotaExceeded, Unavailable
@@ -42,6 +30,18 @@ from blockstore.ids import MiB
 from blockstore.models.tree import BLOCK_BYTES, SPAN_BYTES, Inode, decode_inode, span_key
 from blockstore.models.tree_blocks import DENSE, InodeLocation, put_span, without_suid
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.content.reading import read_spans
+from blockstore.trees.content.writing import (
+    FileWriteCache,
+    OpenFileLocation,
+    decode_head,
+    extend_file,
+    punch_hole,
+    truncate_file,
+    write_runs,
+)
+from blockstore.trees.context import supports_blocks
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, fetch_values, is_stored_at
 
 NodeT = TypeVar("NodeT", bound=InodeHandle)
 

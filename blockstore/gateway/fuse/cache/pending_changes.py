@@ -19,7 +19,6 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from blockstore.api.trees.storage import BATCH_RESERVE_BYTES
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, KeyMutation
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX
@@ -28,6 +27,7 @@ from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.ids import MiB
 from blockstore.models.tree import GID, MODE, UID, WRITES, Inode, decode_inode
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import BATCH_RESERVE_BYTES
 
 FIRST_PROVISIONAL = 1 << 62
 OUTDATED = 1

@@ -15,7 +15,6 @@ from __future__ import annotations
 import stat
 from collections.abc import Iterable
 
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.batch_read import FetchedVersion, extract_versions, unpack_lookup
 from blockstore.client.location_cache import LEASE_FRACTION_USED
@@ -30,6 +29,7 @@ from blockstore.gateway.fuse.cache.tree_access import (
 )
 from blockstore.ids import KiB, MiB
 from blockstore.models.tree import Inode, decode_inode
+from blockstore.trees.storage import is_stored_at
 
 FILE_BYTES_MAX = 64 * KiB
 BATCH_FILES_MAX = 64

@@ -12,10 +12,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
-from blockstore.api.trees.context import TreeContext
-from blockstore.api.trees.dir_leases import recall_lease, recall_leases
-from blockstore.api.trees.orphans import reclaim_removed_files
-from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
@@ -48,6 +44,10 @@ from blockstore.models.tree import (
     orphan_key,
 )
 from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
+from blockstore.trees.context import TreeContext
+from blockstore.trees.dir_leases import recall_lease, recall_leases
+from blockstore.trees.orphans import reclaim_removed_files
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 
 TIMEOUT_SECONDS = 300.0
 """How long requests wait for an unreachable owner before they fail."""

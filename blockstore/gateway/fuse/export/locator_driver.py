@@ -20,7 +20,6 @@ from contextlib import suppress
 
 import trio
 
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import ListKeys, Watch, WatchResponse
 from blockstore.errors import BlockStoreError, Corrupt, UnknownFormat
@@ -32,6 +31,7 @@ from blockstore.gateway.fuse.cache.tree_access import (
 )
 from blockstore.gateway.fuse.export.ledger_driver import Ledger
 from blockstore.models.tree import decode_inode, inode_key, orphan_key
+from blockstore.trees.storage import is_stored_at
 
 WATCH_SECONDS = 0.4
 SCANS_MAX = 3

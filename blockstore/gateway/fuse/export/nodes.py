@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from blockstore.api.trees.storage import is_stored_at
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
 from blockstore.gateway.fuse.cache.nodes import FIRST_VIRTUAL_ID, FuseNode, FuseNodeTable, SnapshotRoot
 from blockstore.gateway.fuse.cache.tree_access import InodeHandle, TreeAccess
@@ -27,6 +26,7 @@ from blockstore.gateway.fuse.export.node_ids import (
 )
 from blockstore.models.tree import Inode, inode_key, orphan_key
 from blockstore.models.tree_rules import refuse
+from blockstore.trees.storage import is_stored_at
 
 
 async def _no_snapshot(sequence: int) -> TreeAccess | None:

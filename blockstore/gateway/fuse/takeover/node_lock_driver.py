@@ -16,8 +16,14 @@ from contextlib import suppress
 import trio
 from msgspec.structs import replace
 
-from blockstore.api.trees.context import allocate_number
-from blockstore.api.trees.locks import (
+from blockstore.codec.files.takeover_file import ConnectionRecord
+from blockstore.errors import BlockStoreError, ReadOnlyVolume
+from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
+from blockstore.gateway.fuse.state import MountState
+from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
+from blockstore.models.tree import WRITING_NODE
+from blockstore.trees.context import allocate_number
+from blockstore.trees.locks import (
     ALWAYS,
     END_OF_FILE,
     RENEW_SECONDS,
@@ -28,13 +34,7 @@ from blockstore.api.trees.locks import (
     renew_lock,
     take_lock,
 )
-from blockstore.api.trees.range_locks import fetch_conflicts
-from blockstore.codec.files.takeover_file import ConnectionRecord
-from blockstore.errors import BlockStoreError, ReadOnlyVolume
-from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
-from blockstore.gateway.fuse.state import MountState
-from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
-from blockstore.models.tree import WRITING_NODE
+from blockstore.trees.range_locks import fetch_conflicts
 
 log = logging.getLogger("blockstore.fuse")
 

@@ -11,9 +11,6 @@ import errno
 from collections.abc import Container, Iterable, Sequence
 from contextlib import suppress
 
-from blockstore.api.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix
-from blockstore.api.trees.range_locks import RangeLock
-from blockstore.api.trees.storage import try_commit
 from blockstore.client.session import VolumeSession
 from blockstore.codec.files.takeover_file import (
     FileLocksRecord,
@@ -34,6 +31,9 @@ from blockstore.gateway.fuse.takeover.rules import choose_locks
 from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
 from blockstore.models.tree import MOUNTS
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix
+from blockstore.trees.range_locks import RangeLock
+from blockstore.trees.storage import try_commit
 
 
 async def delete_recorded_locks(session: VolumeSession, records: Iterable[TakeoverRecord]) -> None:

@@ -26,8 +26,6 @@ from msgspec.structs import replace
 
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
-from blockstore.api.trees.acl_enforcement import fetch_acl_enforcement
-from blockstore.api.trees.context import TreeContext
 from blockstore.codec.files.takeover_file import (
     ConnectionRecord,
     DirtyRecord,
@@ -74,6 +72,8 @@ from blockstore.gateway.fuse.takeover.state_dir_driver import (
     unusable_state_dir,
 )
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
+from blockstore.trees.acl_enforcement import fetch_acl_enforcement
+from blockstore.trees.context import TreeContext
 
 log = logging.getLogger("blockstore.fuse")
 

@@ -3,8 +3,8 @@
 Unlike a wrapper around the command, this also reaches the servers that a keeper starts.
 """
 
-from blockstore.api.trees import locks
 from blockstore.gateway.fuse.cache import dir_leases
+from blockstore.trees import locks
 
 LEASE_SECONDS = 3_600.0
 SETTINGS = ((locks, "EXPIRE_SECONDS"), (dir_leases, "IDLE_SECONDS"))

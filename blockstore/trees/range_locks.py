@@ -14,7 +14,11 @@ import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from blockstore.api.trees.locks import (
+from blockstore.client.session import VolumeSession
+from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.messages import ABSENT, KeyMutation
+from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.locks import (
     LOCK,
     OWNER,
     StoredLock,
@@ -22,11 +26,7 @@ from blockstore.api.trees.locks import (
     fetch_lock_entries,
     lock_prefix,
 )
-from blockstore.api.trees.storage import try_commit
-from blockstore.client.session import VolumeSession
-from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT, KeyMutation
-from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import try_commit
 
 NewNumber = Callable[[], Awaitable[int]]
 

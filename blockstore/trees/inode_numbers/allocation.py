@@ -12,7 +12,6 @@ See docs/decisions/0030-restored-trees-skip-sequences.md.
 
 from __future__ import annotations
 
-from blockstore.api.trees.storage import commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_SEQUENCE_SKIPS
@@ -29,6 +28,7 @@ from blockstore.models.tree import (
     span_prefix,
 )
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit
 
 UNTRACKED_RANGES = 1 << 32
 """More journal records than any volume of a release before 0.3.0 is expected to have."""

@@ -12,14 +12,14 @@ import os
 import time
 from collections.abc import Callable, Sequence
 
-from blockstore.api.trees.context import TreeContext, resolve_existing, walk_path
-from blockstore.api.trees.namespace import remove_directory, unlink
-from blockstore.api.trees.storage import try_commit
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.models.tree import Inode, decode_inode, directory_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.context import TreeContext, resolve_existing, walk_path
+from blockstore.trees.namespace import remove_directory, unlink
+from blockstore.trees.storage import try_commit
 
 ENTRIES_PER_REQUEST = 500
 PASSES_MAX = 10

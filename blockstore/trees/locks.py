@@ -23,7 +23,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from blockstore.api.trees.storage import fetch_values, try_commit
 from blockstore.backoff import Backoff
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.session import VolumeSession
@@ -34,6 +33,7 @@ from blockstore.errors import BlockStoreError, Corrupt, PreconditionFailed
 from blockstore.ids import VolumeId
 from blockstore.models.deadlock import LockRequest, is_deadlock_victim
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import fetch_values, try_commit
 
 EXPIRE_SECONDS = 30.0
 RENEW_SECONDS = 8.0

@@ -11,10 +11,10 @@ import threading
 from collections import Counter
 from typing import NamedTuple
 
-from blockstore.api.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.location_cache import KeyDependencies
 from blockstore.models.tree import FIRST_INO, RANGE_NUMBERS, Inode
+from blockstore.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
 
 CACHE_ENTRIES_MAX = 100_000
 

@@ -6,12 +6,12 @@ together with the ACLs, and earlier releases preserve it.
 
 from __future__ import annotations
 
-from blockstore.api.trees.storage import commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SET
 from blockstore.models.tree import DATA, ENFORCES_ACLS, ROOT, decode_inode, inode_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit
 
 
 async def fetch_acl_enforcement(session: VolumeSession, timeout: TimeLimit) -> bool:

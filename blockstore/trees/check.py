@@ -14,12 +14,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
-from blockstore.api.trees.context import TreeContext, allocate_number, check_writable
-from blockstore.api.trees.inode_numbers.allocation import UNTRACKED_RANGES, claim_range
-from blockstore.api.trees.inode_numbers.sharing import NumberUser, find_users, numbers_of, renumber
-from blockstore.api.trees.locks import UNDO_SECONDS
-from blockstore.api.trees.removal import remove_path
-from blockstore.api.trees.storage import commit, drop_spans, run_unless_conflict, try_commit
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -43,6 +37,12 @@ from blockstore.models.tree import (
 )
 from blockstore.models.tree_blocks import blocks_in, decode_bits
 from blockstore.models.tree_rules import DEPTH_MAX, TreeTransaction
+from blockstore.trees.context import TreeContext, allocate_number, check_writable
+from blockstore.trees.inode_numbers.allocation import UNTRACKED_RANGES, claim_range
+from blockstore.trees.inode_numbers.sharing import NumberUser, find_users, numbers_of, renumber
+from blockstore.trees.locks import UNDO_SECONDS
+from blockstore.trees.removal import remove_path
+from blockstore.trees.storage import commit, drop_spans, run_unless_conflict, try_commit
 
 OnChecked = Callable[[int], None]
 """A progress callback that receives a count of checked keys."""

@@ -17,8 +17,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from blockstore.api.trees.locks import LOCK, OWNER, HeldLock, LockWaiter, StoredLock, lock_prefix
-from blockstore.api.trees.storage import commit, fetch_values, try_commit
 from blockstore.backoff import Backoff
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
@@ -28,6 +26,8 @@ from blockstore.errors import PreconditionFailed, in_use
 from blockstore.ids import VolumeId
 from blockstore.models.tree import MOUNTS, WRITES, decode_inode, inode_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.locks import LOCK, OWNER, HeldLock, LockWaiter, StoredLock, lock_prefix
+from blockstore.trees.storage import commit, fetch_values, try_commit
 
 DIRECTORIES_PER_COMMIT = 50
 RECALL_INTERVAL_SECONDS = 1.0

@@ -10,9 +10,6 @@ import stat
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from blockstore.api.trees.client_state import TreeClientState
-from blockstore.api.trees.content.reading import read_rest
-from blockstore.api.trees.context import TreeContext
 from blockstore.client.batch_read import FetchedVersion, RemoteRead
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -20,6 +17,9 @@ from blockstore.codec.messages import clip
 from blockstore.errors import NotFound
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import ROOT, SPAN_BYTES, decode_inode, entry_key, split_path
+from blockstore.trees.client_state import TreeClientState
+from blockstore.trees.content.reading import read_rest
+from blockstore.trees.context import TreeContext
 
 
 class CachedPath(NamedTuple):

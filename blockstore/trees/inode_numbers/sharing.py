@@ -10,13 +10,13 @@ from collections.abc import Collection
 from contextlib import aclosing
 from typing import NamedTuple
 
-from blockstore.api.trees.storage import commit, copy_parts
 from blockstore.client.equality import iterate_entries
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SET
 from blockstore.models.tree import DATA, INO, Inode, decode_inode
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit, copy_parts
 
 
 class NumberUser(NamedTuple):

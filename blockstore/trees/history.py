@@ -6,9 +6,9 @@ import os
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from blockstore.api.trees.context import TreeContext
-from blockstore.api.trees.metadata import stat_path
 from blockstore.client.timeouts import TimeLimit
+from blockstore.trees.context import TreeContext
+from blockstore.trees.metadata import stat_path
 
 
 class PathVersion(NamedTuple):

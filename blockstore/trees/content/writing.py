@@ -12,16 +12,6 @@ import errno
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from blockstore.api.trees.content.in_place import fetch_layout, plan_in_place
-from blockstore.api.trees.content.reading import read_previous
-from blockstore.api.trees.storage import (
-    check_size,
-    commit,
-    fetch_value,
-    is_stored_at,
-    run_unless_conflict,
-    try_commit,
-)
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -53,6 +43,16 @@ from blockstore.models.tree_blocks import (
     without_suid,
 )
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.content.in_place import fetch_layout, plan_in_place
+from blockstore.trees.content.reading import read_previous
+from blockstore.trees.storage import (
+    check_size,
+    commit,
+    fetch_value,
+    is_stored_at,
+    run_unless_conflict,
+    try_commit,
+)
 
 SPANS_PLANNED_MAX = 250
 """The maximum number of spans that are planned for one commit."""

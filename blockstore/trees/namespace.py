@@ -7,15 +7,6 @@ import os
 import stat
 import time
 
-from blockstore.api.trees.context import (
-    TreeContext,
-    allocate_number,
-    apply_change,
-    resolve_existing,
-    resolve_path,
-)
-from blockstore.api.trees.metadata import format_etag
-from blockstore.api.trees.storage import commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, KeyMutation
@@ -34,6 +25,15 @@ from blockstore.models.tree import (
     path_text,
 )
 from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
+from blockstore.trees.context import (
+    TreeContext,
+    allocate_number,
+    apply_change,
+    resolve_existing,
+    resolve_path,
+)
+from blockstore.trees.metadata import format_etag
+from blockstore.trees.storage import commit
 
 DIRECTORY_MODE = 0o755
 

@@ -12,8 +12,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 
-from blockstore.api.trees.locks import fetch_lock_entries
-from blockstore.api.trees.storage import try_commit
 from blockstore.client.cloning import create_clone
 from blockstore.client.history import choose_snapshot, fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -23,6 +21,8 @@ from blockstore.config import BATCH_KEYS_MAX
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.models.tree import KIND
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.locks import fetch_lock_entries
+from blockstore.trees.storage import try_commit
 
 
 async def clone_without_locks(

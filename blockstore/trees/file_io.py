@@ -8,9 +8,14 @@ import stat
 import time
 from contextlib import suppress
 
-from blockstore.api.trees.atomic_write import drop_staged_data, is_refusal
-from blockstore.api.trees.content.reading import read_rest
-from blockstore.api.trees.context import (
+from blockstore.client.timeouts import TimeLimit
+from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
+from blockstore.models import tree_rules as rules
+from blockstore.models.tree import SPAN_BYTES, AnyPath, path_text
+from blockstore.models.tree_rules import READ, WRITE, TreeTransaction, check_access, refuse
+from blockstore.trees.atomic_write import drop_staged_data, is_refusal
+from blockstore.trees.content.reading import read_rest
+from blockstore.trees.context import (
     TreeContext,
     allocate_number,
     apply_change,
@@ -18,15 +23,10 @@ from blockstore.api.trees.context import (
     resolve_existing,
     resolve_path,
 )
-from blockstore.api.trees.file_handle import TreeFile
-from blockstore.api.trees.metadata import format_etag
-from blockstore.api.trees.path_cache import read_by_cached_path
-from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, write_spans
-from blockstore.client.timeouts import TimeLimit
-from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
-from blockstore.models import tree_rules as rules
-from blockstore.models.tree import SPAN_BYTES, AnyPath, path_text
-from blockstore.models.tree_rules import READ, WRITE, TreeTransaction, check_access, refuse
+from blockstore.trees.file_handle import TreeFile
+from blockstore.trees.metadata import format_etag
+from blockstore.trees.path_cache import read_by_cached_path
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, write_spans
 
 
 async def read_path(tree: TreeContext, path: AnyPath, start: int, length: int, timeout: TimeLimit) -> bytes:

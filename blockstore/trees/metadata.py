@@ -8,8 +8,6 @@ import stat
 import time
 from collections.abc import Mapping, Sequence
 
-from blockstore.api.trees.context import TreeContext, apply_change, resolve_existing, resolve_path
-from blockstore.api.trees.file_handle import stat_of
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.models import tree_rules as rules
@@ -17,6 +15,8 @@ from blockstore.models.tree import AnyPath, Inode, decode_inode, directory_prefi
 from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import READ, TreeTransaction, check_access, refuse
 from blockstore.public import public
+from blockstore.trees.context import TreeContext, apply_change, resolve_existing, resolve_path
+from blockstore.trees.file_handle import stat_of
 
 INODES_PER_REQUEST = 250
 MISSING_PATH_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)

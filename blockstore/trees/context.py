@@ -10,14 +10,6 @@ import errno
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
-from blockstore.api.trees.client_state import TreeClientState
-from blockstore.api.trees.content.versions import fetch_version
-from blockstore.api.trees.dir_leases import recall_leases
-from blockstore.api.trees.inode_numbers.allocation import claim_range
-from blockstore.api.trees.locks import check_locks
-from blockstore.api.trees.orphans import reclaim_expired_orphans, reclaim_removed_files
-from blockstore.api.trees.path_resolution import PathWalker, WalkResult
-from blockstore.api.trees.storage import commit
 from blockstore.client.retry import ConflictRetry
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -27,6 +19,14 @@ from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import FORMAT_VERSION, AnyPath, Inode, path_text
 from blockstore.models.tree_rules import SUPERUSER, PosixUser, ResolvedPath, TreeTransaction, refuse
+from blockstore.trees.client_state import TreeClientState
+from blockstore.trees.content.versions import fetch_version
+from blockstore.trees.dir_leases import recall_leases
+from blockstore.trees.inode_numbers.allocation import claim_range
+from blockstore.trees.locks import check_locks
+from blockstore.trees.orphans import reclaim_expired_orphans, reclaim_removed_files
+from blockstore.trees.path_resolution import PathWalker, WalkResult
+from blockstore.trees.storage import commit
 
 ChangeBuilder = Callable[[], Awaitable[TreeTransaction | None]]
 

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 
-from blockstore.api.trees.context import TreeContext, allocate_number, check_writable, resolve_existing
-from blockstore.api.trees.locks import (
+from blockstore.client.timeouts import TimeLimit
+from blockstore.config import OPERATION_SECONDS
+from blockstore.trees.context import TreeContext, allocate_number, check_writable, resolve_existing
+from blockstore.trees.locks import (
     END_OF_FILE,
     RENEW_SECONDS,
     HeldLock,
@@ -13,8 +15,6 @@ from blockstore.api.trees.locks import (
     renew_lock,
     take_lock,
 )
-from blockstore.client.timeouts import TimeLimit
-from blockstore.config import OPERATION_SECONDS
 
 
 async def acquire_lock(

@@ -8,7 +8,6 @@ instead of at some later point in their work.
 
 from __future__ import annotations
 
-from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, try_commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SET
@@ -23,6 +22,7 @@ from blockstore.models.tree import (
     inode_key,
 )
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, try_commit
 
 
 async def fetch_version(session: VolumeSession, timeout: TimeLimit) -> int:

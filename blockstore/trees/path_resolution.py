@@ -13,7 +13,6 @@ from collections import deque
 from itertools import pairwise
 from typing import NamedTuple
 
-from blockstore.api.trees.client_state import TreeClientState
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -21,6 +20,7 @@ from blockstore.codec.messages import ABSENT
 from blockstore.errors import NotFound
 from blockstore.models.tree import ROOT, Inode, decode_inode, entry_key, inode_key, split_path
 from blockstore.models.tree_rules import SEARCH, PosixUser, ResolvedPath, check_access, refuse
+from blockstore.trees.client_state import TreeClientState
 
 LINKS_MAX = 40
 """The maximum number of symbolic links in one path resolution."""

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from blockstore.api.trees.storage import SPANS_PER_REQUEST, fetch_value, fetch_values
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -29,6 +28,7 @@ from blockstore.models.tree_blocks import (
     decode_bits,
     overlay_blocks,
 )
+from blockstore.trees.storage import SPANS_PER_REQUEST, fetch_value, fetch_values
 
 KEYS_PER_REQUEST = 250
 

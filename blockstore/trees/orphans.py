@@ -9,12 +9,12 @@ from __future__ import annotations
 
 import time
 
-from blockstore.api.trees.storage import commit, drop_spans, try_commit
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SET, KeyMutation, ListKeys
 from blockstore.models.tree import CTIME, decode_inode, orphan_key
 from blockstore.models.tree_rules import TreeTransaction
+from blockstore.trees.storage import commit, drop_spans, try_commit
 
 ORPHAN_EXPIRY_SECONDS = 7 * 86_400
 

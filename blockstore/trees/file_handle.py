@@ -10,17 +10,6 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from typing import Any
 
-from blockstore.api.trees.content.reading import read_file
-from blockstore.api.trees.content.writing import (
-    FileWriteCache,
-    OpenFileLocation,
-    append,
-    truncate_file,
-    write_runs,
-)
-from blockstore.api.trees.context import TreeContext, check_held_locks, supports_blocks, walk_path
-from blockstore.api.trees.orphans import reclaim_orphan
-from blockstore.api.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, is_stored_at
 from blockstore.client.retry import ConflictRetry
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -31,6 +20,17 @@ from blockstore.ids import MiB
 from blockstore.models.tree import Inode, decode_inode, inode_key, orphan_key
 from blockstore.models.tree_rules import refuse
 from blockstore.public import public
+from blockstore.trees.content.reading import read_file
+from blockstore.trees.content.writing import (
+    FileWriteCache,
+    OpenFileLocation,
+    append,
+    truncate_file,
+    write_runs,
+)
+from blockstore.trees.context import TreeContext, check_held_locks, supports_blocks, walk_path
+from blockstore.trees.orphans import reclaim_orphan
+from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, check_size, is_stored_at
 
 BYTES_PER_COMMIT = 8 * MiB
 

@@ -12,13 +12,6 @@ import os
 import time
 from collections.abc import Sequence
 
-from blockstore.api.trees.context import TreeContext, allocate_number, walk_path
-from blockstore.api.trees.dir_leases import commit_with_recall
-from blockstore.api.trees.metadata import path_exists, set_attributes, set_xattrs, stat_path
-from blockstore.api.trees.namespace import DIRECTORY_MODE, exchange, make_directory, make_hard_link, rename
-from blockstore.api.trees.removal import remove_path
-from blockstore.api.trees.rollback import OnRestored
-from blockstore.api.trees.storage import copy_parts
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, SET, Entry, KeyMutation, ListKeys
 from blockstore.errors import NotFound
@@ -35,6 +28,13 @@ from blockstore.models.tree import (
 )
 from blockstore.models.tree_acls import plan_xattr_copy
 from blockstore.models.tree_rules import TreeTransaction, refuse
+from blockstore.trees.context import TreeContext, allocate_number, walk_path
+from blockstore.trees.dir_leases import commit_with_recall
+from blockstore.trees.metadata import path_exists, set_attributes, set_xattrs, stat_path
+from blockstore.trees.namespace import DIRECTORY_MODE, exchange, make_directory, make_hard_link, rename
+from blockstore.trees.removal import remove_path
+from blockstore.trees.rollback import OnRestored
+from blockstore.trees.storage import copy_parts
 
 ENTRIES_PER_REQUEST = 200
 HIDDEN_PREFIX = ".restoring-"

@@ -11,16 +11,16 @@ import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from blockstore.api.trees.context import TreeContext, resolve_existing, walk_path
-from blockstore.api.trees.file_io import read_path
-from blockstore.api.trees.metadata import TreeEntry
-from blockstore.api.trees.path_cache import CachedPath, find_cached_path
-from blockstore.api.trees.storage import fetch_values
 from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PreconditionFailed
 from blockstore.models.tree import SPAN_BYTES, AnyPath, Inode, decode_inode, entry_key, path_text
 from blockstore.models.tree_rules import READ, SEARCH, check_access
+from blockstore.trees.context import TreeContext, resolve_existing, walk_path
+from blockstore.trees.file_io import read_path
+from blockstore.trees.metadata import TreeEntry
+from blockstore.trees.path_cache import CachedPath, find_cached_path
+from blockstore.trees.storage import fetch_values
 
 FILES_PER_REQUEST = 200
 """The number of files per request. The request also includes the entries of their directories."""

@@ -15,14 +15,6 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from blockstore.api.trees.context import (
-    TreeContext,
-    allocate_number,
-    apply_change,
-    resolve_existing,
-    resolve_path,
-)
-from blockstore.api.trees.storage import check_size, drop_spans, write_spans
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT
 from blockstore.config import BATCH_BYTES_MAX, OPERATION_SECONDS
@@ -30,6 +22,14 @@ from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import SPAN_BYTES, Inode, entry_key
 from blockstore.models.tree_rules import SEARCH, WRITE, TreeTransaction, check_access, refuse
+from blockstore.trees.context import (
+    TreeContext,
+    allocate_number,
+    apply_change,
+    resolve_existing,
+    resolve_path,
+)
+from blockstore.trees.storage import check_size, drop_spans, write_spans
 
 FILE_MODE = 0o644
 UNDO_SECONDS = 3.0

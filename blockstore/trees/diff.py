@@ -13,13 +13,13 @@ from contextlib import aclosing
 from itertools import compress
 from typing import Literal, NamedTuple
 
-from blockstore.api.trees.file_handle import stat_of
 from blockstore.client.equality import compare_values, iterate_entries, may_be_equal
 from blockstore.client.history import fetch_changes
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, KeyChange
 from blockstore.models.tree import ROOT, Inode, decode_inode, directory_prefix, inode_key, span_prefix
+from blockstore.trees.file_handle import stat_of
 
 INODES_PER_REQUEST = 250
 NAMES, AFTER_NAMES = b"e", b"f"
