@@ -27,7 +27,6 @@ from blockstore.api.objects.restoring import ObjectRestorePlan, OnChanges, plan_
 from blockstore.api.objects.streaming import put_pieces
 from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.api.snapshot import Snapshot
-from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.cloning import create_clone
@@ -69,6 +68,7 @@ from blockstore.models.object_history import ObjectVersion, Restored
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import run_in_loop
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith, NeedsNoAwait, explain_missing_await
+from blockstore.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress, raise_on_skipped
 
 
 @public("blockstore.aio")
@@ -407,7 +407,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             InvalidRequest: The directory cannot be read, or a file cannot be copied.
             NotFound: `delete` is true and the source is empty. Skipped items count as content.
         """
-        from blockstore.api.sync.bucket_copy import BucketCopy  # A lazy import keeps startup fast.
+        from blockstore.sync.bucket_copy import BucketCopy  # A lazy import keeps startup fast.
 
         copy = BucketCopy(self, rules, names, replace=replace, delete=delete, checksum=checksum)
         return await copy.upload(source, target, on_progress, on_left_out)
@@ -457,7 +457,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             NotFound: The folder has no objects, or `delete` is true and there is nothing to copy. Nothing was
                 changed.
         """
-        from blockstore.api.sync.bucket_copy import BucketCopy
+        from blockstore.sync.bucket_copy import BucketCopy
 
         copy = BucketCopy(self, rules, names, replace=replace, delete=delete, checksum=checksum)
         return await copy.download(source, target, on_progress, on_left_out)

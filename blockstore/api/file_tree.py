@@ -12,9 +12,6 @@ from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
-from blockstore.api.sync import download
-from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, raise_on_skipped
-from blockstore.api.sync.worker_thread import copy_in_thread
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.history import SnapshotSelector
@@ -28,6 +25,9 @@ from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import SUPERUSER, PosixUser
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import background_tasks, task_id
+from blockstore.sync import download
+from blockstore.sync.download import Copied, OnProgress, OnSkipped, raise_on_skipped
+from blockstore.sync.worker_thread import copy_in_thread
 from blockstore.trees import file_io, metadata, namespace
 from blockstore.trees.acl_enforcement import change_acl_enforcement, fetch_acl_enforcement
 from blockstore.trees.atomic_write import (
@@ -421,7 +421,7 @@ class FileTree(QuotaVolume["FileTree"]):
             FileExistsError: A file exists in the target with different contents, and `replace` is false.
             NotFound: `delete` is true and there is nothing to copy.
         """
-        from blockstore.api.sync.tree_sync import upload_directory  # A lazy import keeps startup fast.
+        from blockstore.sync.tree_sync import upload_directory  # A lazy import keeps startup fast.
 
         return await copy_in_thread(
             upload_directory, self, self._context, source, target, on_progress, on_left_out,
@@ -459,7 +459,7 @@ class FileTree(QuotaVolume["FileTree"]):
                 time are not read.
             delete: Also delete target entries that are missing from the source, unless `rules` exclude them.
         """
-        from blockstore.api.sync.tree_sync import download_directory
+        from blockstore.sync.tree_sync import download_directory
 
         return await copy_in_thread(
             download_directory, self, self._context, source, target, on_progress, on_left_out,

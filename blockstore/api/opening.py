@@ -15,7 +15,6 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from blockstore.api.store_methods.base import StoreResources
-from blockstore.api.sync.protected import protect_credentials
 from blockstore.client.cluster import BACKOFF_SECONDS_MAX, ClusterSession
 from blockstore.client.location import ClusterLocation, EmbeddedLocation, PathLike, resolve
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -28,6 +27,7 @@ from blockstore.errors import InvalidRequest, PermissionDenied, ProtocolViolatio
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import no_forks_in_imports
+from blockstore.sync.protected import protect_credentials
 from blockstore.version import RELEASE
 from blockstore.volume.memory.shares import to_budget_bytes
 

@@ -20,12 +20,12 @@ import click
 import trio
 
 from blockstore import aio
-from blockstore.api.sync.object_transfer import run_concurrently
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
 from blockstore.daemon.setup import setup
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.formatting import format_size
 from blockstore.ids import MiB
+from blockstore.sync.object_transfer import run_concurrently
 from blockstore_cli.dev import wait_until_settled
 from blockstore_cli.files.transfers import run
 from blockstore_cli.output import print_notice, print_result

@@ -12,11 +12,11 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import SupportsIndex, overload
 
-from blockstore.api.sync.local_target import is_folder_marker
 from blockstore.client.snapshot_index import SnapshotIndex
 from blockstore.codec.files.run_file import RunEntry, StoredVersion, decode_version
 from blockstore.errors import Corrupt, no_object
 from blockstore.models.bucket import ObjectInfo, info_of, key_of, name_of, prefix_key
+from blockstore.sync.local_target import is_folder_marker
 
 
 class SampleNames(Sequence[str]):

@@ -9,8 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from blockstore.api.sync.file_comparison import parse_mtime
-from blockstore.api.sync.local_target import TargetDirectory, is_folder_marker, unsafe_path_reason
 from blockstore.backup.compare import find_differing
 from blockstore.backup.listing import ListingItem
 from blockstore.backup.objects import BackedUpObject
@@ -18,6 +16,8 @@ from blockstore.backup.pack_reader import ValuePart, read_values
 from blockstore.backup.restore.bucket import ObjectSelection
 from blockstore.backup.restore.plan import OnStep
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
+from blockstore.sync.file_comparison import parse_mtime
+from blockstore.sync.local_target import TargetDirectory, is_folder_marker, unsafe_path_reason
 
 
 class DirectoryRestore:

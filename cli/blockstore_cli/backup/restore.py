@@ -10,8 +10,6 @@ from pathlib import Path
 
 import click
 
-from blockstore.api.sync.bucket_prefix import as_folder
-from blockstore.api.sync.protected import check_target
 from blockstore.backup.histories import VersionFile, select_version
 from blockstore.backup.rebuild.sets import list_damaged_newer_versions
 from blockstore.backup.repository import Repository
@@ -23,6 +21,8 @@ from blockstore.backup.restore.target import create_volume, fetch_volume
 from blockstore.backup.restore.writer import apply_restore
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
+from blockstore.sync.bucket_prefix import as_folder
+from blockstore.sync.protected import check_target
 from blockstore_cli.address import (
     ObjectAddress,
     is_object_address,

@@ -9,8 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import click
 
-from blockstore.api.sync.download import copy_file_out, copy_out
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.key_names import fetch_key_names
 from blockstore.backup.repository import Repository
@@ -20,6 +18,8 @@ from blockstore.backup.restore.tree import apply_tree_restore, plan_tree_restore
 from blockstore.backup.trees import open_backup_tree
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, of_path
 from blockstore.formatting import escape_name, format_size
+from blockstore.sync.download import copy_file_out, copy_out
+from blockstore.sync.reporting import SkippedEntry
 from blockstore_cli.address import is_object_address, parse_writable_address
 from blockstore_cli.files.skipped import describe_skipped, report_skipped
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result

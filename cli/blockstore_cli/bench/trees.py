@@ -18,9 +18,9 @@ from typing import Any
 
 from blockstore import aio
 from blockstore.api.internal import context_of
-from blockstore.api.sync.object_transfer import run_concurrently
 from blockstore.config import OPERATION_SECONDS
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.sync.object_transfer import run_concurrently
 from blockstore.trees.atomic_write import NewTreeEntry, create_entries
 from blockstore_cli.dev import wait_until_settled
 from blockstore_cli.files.transfers import run

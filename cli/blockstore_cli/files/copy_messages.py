@@ -6,8 +6,8 @@ import stat
 from collections.abc import Sequence
 from pathlib import Path
 
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.errors import InvalidRequest
+from blockstore.sync.reporting import SkippedEntry
 
 NAMES_SHOWN = 5
 

@@ -7,12 +7,12 @@ from functools import partial
 
 import click
 
-from blockstore.api.sync.bucket_directions import SyncDirection
-from blockstore.api.sync.bucket_sync import BucketPlan, execute_sync, plan_sync
-from blockstore.api.sync.object_transfer import copy_object
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name, format_size
+from blockstore.sync.bucket_directions import SyncDirection
+from blockstore.sync.bucket_sync import BucketPlan, execute_sync, plan_sync
+from blockstore.sync.object_transfer import copy_object
+from blockstore.sync.reporting import SkippedEntry
 from blockstore_cli.address import (
     ObjectAddress,
     is_object_address,

@@ -9,9 +9,9 @@ from typing import Any, NamedTuple, TypeVar
 
 import click
 
-from blockstore.api.objects.filters import PathFilter
-from blockstore.api.sync.name_list import NameList, decode_lines, parse_name_list
 from blockstore.errors import InvalidRequest, of_path
+from blockstore.sync.filter_rules import PathFilter
+from blockstore.sync.name_list import NameList, decode_lines, parse_name_list
 
 Decorated = TypeVar("Decorated", bound=Callable[..., Any])
 

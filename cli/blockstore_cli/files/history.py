@@ -9,9 +9,9 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.api.sync.bucket_prefix import as_folder
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
+from blockstore.sync.bucket_prefix import as_folder
 from blockstore.trees.history import PathVersion
 from blockstore_cli.address import (
     ObjectAddress,

@@ -6,10 +6,10 @@ from functools import partial
 
 import click
 
-from blockstore.api.sync.bucket_prefix import as_folder
-from blockstore.api.sync.object_transfer import is_missing_object, run_concurrently, run_in_safe_order
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name
+from blockstore.sync.bucket_prefix import as_folder
+from blockstore.sync.object_transfer import is_missing_object, run_concurrently, run_in_safe_order
 from blockstore_cli.address import (
     ObjectAddress,
     is_object_address,

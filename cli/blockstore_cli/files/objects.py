@@ -12,12 +12,12 @@ from typing import BinaryIO, cast
 import click
 
 import blockstore
-from blockstore.api.sync.bucket_prefix import as_folder
-from blockstore.api.sync.local_source import open_source
-from blockstore.api.sync.local_target import TargetDirectory, unsafe_path_reason
-from blockstore.api.sync.object_transfer import PIECE_BYTES
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
+from blockstore.sync.bucket_prefix import as_folder
+from blockstore.sync.local_source import open_source
+from blockstore.sync.local_target import TargetDirectory, unsafe_path_reason
+from blockstore.sync.object_transfer import PIECE_BYTES
 from blockstore_cli.address import (
     ObjectAddress,
     parse_object_address,

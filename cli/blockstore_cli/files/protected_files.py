@@ -7,10 +7,10 @@ from contextlib import suppress
 
 import click
 
-from blockstore.api.sync.protected import CREDENTIALS_IN_USE, STORE_IN_USE, protecting
 from blockstore.client.location import EmbeddedLocation
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
+from blockstore.sync.protected import CREDENTIALS_IN_USE, STORE_IN_USE, protecting
 from blockstore_cli.output import print_notice
 from blockstore_cli.settings import settings
 

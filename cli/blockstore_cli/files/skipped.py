@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import click
 
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
 from blockstore.formatting import escape_name
+from blockstore.sync.reporting import SkippedEntry
 from blockstore_cli.output import print_notice
 
 

@@ -13,17 +13,17 @@ from functools import cache
 from pathlib import Path
 
 import blockstore
-from blockstore.api.objects.filters import PathFilter
-from blockstore.api.sync.bucket_directions import (
+from blockstore.errors import InvalidRequest, NotFound
+from blockstore.formatting import escape_name
+from blockstore.sync.bucket_directions import (
     BucketToBucketDirection,
     CombinedDirection,
     DownloadDirection,
     SyncDirection,
     UploadDirection,
 )
-from blockstore.api.sync.bucket_prefix import BucketPrefix, as_folder
-from blockstore.errors import InvalidRequest, NotFound
-from blockstore.formatting import escape_name
+from blockstore.sync.bucket_prefix import BucketPrefix, as_folder
+from blockstore.sync.filter_rules import PathFilter
 from blockstore_cli.address import (
     ObjectAddress,
     is_object_address,

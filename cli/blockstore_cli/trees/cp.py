@@ -16,22 +16,22 @@ from pathlib import Path
 import click
 
 import blockstore
-from blockstore.api.objects.filters import PathFilter
-from blockstore.api.sync.download import OnProgress, OnSkipped, copy_file_out, copy_out, is_per_file_error
-from blockstore.api.sync.protected import check_target
-from blockstore.api.sync.reporting import SkippedEntry
-from blockstore.api.sync.synchronizer import SyncChange
-from blockstore.api.sync.tree_sync import (
+from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, InvalidRequest, NotFound
+from blockstore.formatting import escape_name, format_size
+from blockstore.sync.download import OnProgress, OnSkipped, copy_file_out, copy_out, is_per_file_error
+from blockstore.sync.filter_rules import PathFilter
+from blockstore.sync.protected import check_target
+from blockstore.sync.reporting import SkippedEntry
+from blockstore.sync.synchronizer import SyncChange
+from blockstore.sync.tree_sync import (
     TreeMirror,
     find_download_changes,
     find_upload_changes,
     plan_mirror_download,
     plan_mirror_upload,
 )
-from blockstore.api.sync.upload import copy_file, copy_in, copy_stream
-from blockstore.api.sync.walker import list_directory
-from blockstore.errors import AlreadyExists, BlockStoreError, FileChanged, InvalidRequest, NotFound
-from blockstore.formatting import escape_name, format_size
+from blockstore.sync.upload import copy_file, copy_in, copy_stream
+from blockstore.sync.walker import list_directory
 from blockstore_cli.address import is_object_address
 from blockstore_cli.files.collisions import SourceEntry, find_collisions, refuse_collisions
 from blockstore_cli.files.copy_messages import CHANGE_SYMBOLS, format_deletion_prompt

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.sync.name_list import parse_name_list
+from blockstore.sync.name_list import parse_name_list
 
 
 @pytest.mark.parametrize(

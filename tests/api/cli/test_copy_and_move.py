@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.sync import bucket_directions, bucket_prefix, object_transfer
 from blockstore.errors import Corrupt, Unavailable
 from blockstore.ids import MiB
+from blockstore.sync import bucket_directions, bucket_prefix, object_transfer
 from blockstore_cli import main, output
 from blockstore_cli.files import transfers
 from tests.support.command_line import CommandRunner, command, mentions

@@ -1,6 +1,6 @@
 """Selecting what `cp` copies: patterns, file lists and multiple sources.
 
-Pattern semantics are tested in `tests/unit/api/test_selection.py`.
+Pattern semantics are tested in `tests/unit/sync/test_filter_rules.py`.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.sync.protected import protect_credentials
+from blockstore.sync.protected import protect_credentials
 from tests.support.command_line import run
 from tests.support.local_files import write_files
 

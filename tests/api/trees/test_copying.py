@@ -22,11 +22,11 @@ import pytest
 
 from blockstore.api import file_tree as async_tree
 from blockstore.api.blocking_tree import FileTree
-from blockstore.api.sync.download import Copied, create_atomically
-from blockstore.api.sync.stable_read import read_small
-from blockstore.api.sync.upload import copy_file
 from blockstore.errors import FileChanged
 from blockstore.ids import MiB
+from blockstore.sync.download import Copied, create_atomically
+from blockstore.sync.stable_read import read_small
+from blockstore.sync.upload import copy_file
 from blockstore.trees.atomic_write import AtomicFileWriter
 from blockstore.trees.metadata import TreeEntry
 from tests.support.seeds import seeds

@@ -1,6 +1,6 @@
 """Filters and file lists in `fs cp` and `FileTree.copy_in`.
 
-Pattern semantics are tested in `tests/unit/api/test_selection.py`.
+Pattern semantics are tested in `tests/unit/sync/test_filter_rules.py`.
 """
 
 from __future__ import annotations

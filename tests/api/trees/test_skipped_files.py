@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api.sync import upload
 from blockstore.errors import FileChanged
 from blockstore.models.tree_rules import DEPTH_MAX
+from blockstore.sync import upload
 from tests.support.command_line import CommandRunner, command
 from tests.support.embedded_store import directory, select_store
 from tests.support.embedded_store import store as opened

@@ -11,9 +11,9 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.objects.filters import INCLUDE_ALL
-from blockstore.api.sync.tree_sync import find_download_changes, find_upload_changes
 from blockstore.errors import NotFound
+from blockstore.sync.filter_rules import INCLUDE_ALL
+from blockstore.sync.tree_sync import find_download_changes, find_upload_changes
 from tests.api.trees.test_copying import describe_directory, fill
 from tests.support.command_line import CommandRunner, command
 from tests.support.embedded_store import directory, select_store, store

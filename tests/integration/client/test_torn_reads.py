@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api.sync.stable_read import copy_stable as copy_to_tree
 from blockstore.client import stable_file
 from blockstore.client.stable_file import FileStamp
 from blockstore.ids import MiB
+from blockstore.sync.stable_read import copy_stable as copy_to_tree
 from tests.integration.client.test_changing_files import rewrite
 from tests.support.equal_checksums import with_own_crc
 

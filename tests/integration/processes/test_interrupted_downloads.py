@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.sync import download
-from blockstore.api.sync.local_target import PartFile
+from blockstore.sync import download
+from blockstore.sync.local_target import PartFile
 from blockstore_cli import signals
 from tests.support.command_line import CommandRunner, command
 from tests.support.embedded_store import directory, select_store, store

@@ -10,9 +10,6 @@ from unittest.mock import patch
 
 from blockstore.admin.node_plan import parse_digest
 from blockstore.admin.upgrade_plan import _parse_version
-from blockstore.api.objects.filters import parse_rule
-from blockstore.api.sync.file_comparison import MTIME, parse_mtime
-from blockstore.api.sync.name_list import decode_lines, parse_name_list
 from blockstore.client import location
 from blockstore.client.history import choose_snapshot
 from blockstore.config import HTTP_HEADER_BYTES_MAX
@@ -31,6 +28,9 @@ from blockstore.placement.target import parse_target
 from blockstore.runtime.http.parsing import HttpParser
 from blockstore.s3_client.errors import parse_error_response
 from blockstore.schedules.slots import parse_schedule, parse_time
+from blockstore.sync.file_comparison import MTIME, parse_mtime
+from blockstore.sync.filter_rules import parse_rule
+from blockstore.sync.name_list import decode_lines, parse_name_list
 from blockstore_cli.address import is_object_address, parse_object_address, parse_writable_address
 from blockstore_cli.quantities import parse_duration
 from blockstore_cli.timestamps import parse_snapshot_or_time

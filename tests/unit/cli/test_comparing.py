@@ -6,10 +6,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from blockstore.api.sync.bucket_sync import BucketPlanner
-from blockstore.api.sync.file_comparison import SyncAttributes, format_mtime, is_same_time, parse_mtime
-from blockstore.api.sync.reporting import SkippedEntry
-from blockstore.api.sync.synchronizer import ComparisonResult
+from blockstore.sync.bucket_sync import BucketPlanner
+from blockstore.sync.file_comparison import SyncAttributes, format_mtime, is_same_time, parse_mtime
+from blockstore.sync.reporting import SkippedEntry
+from blockstore.sync.synchronizer import ComparisonResult
 
 SECOND = 10**9
 

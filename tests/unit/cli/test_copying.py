@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from blockstore.api.sync.local_target import TargetDirectory
-from blockstore.api.sync.object_download import BATCH_BYTES_MAX, ObjectDownloader, split_downloads
-from blockstore.api.sync.object_transfer import run_concurrently
-from blockstore.api.sync.synchronizer import SyncChange
 from blockstore.errors import Corrupt, NotFound
+from blockstore.sync.local_target import TargetDirectory
+from blockstore.sync.object_download import BATCH_BYTES_MAX, ObjectDownloader, split_downloads
+from blockstore.sync.object_transfer import run_concurrently
+from blockstore.sync.synchronizer import SyncChange
 from blockstore_cli.files import transfers
 from blockstore_cli.output import ProgressLine
 

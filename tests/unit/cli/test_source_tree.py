@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.api.sync.local_source import find, open_source, scan
 from blockstore.errors import InvalidRequest
+from blockstore.sync.local_source import find, open_source, scan
 from blockstore_cli.output import ProgressLine
 
 

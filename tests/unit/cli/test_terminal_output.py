@@ -12,12 +12,12 @@ from types import SimpleNamespace
 import pytest
 
 from blockstore.admin.node_plan import NodePlan
-from blockstore.api.sync import local_target
-from blockstore.api.sync.local_source import open_source
-from blockstore.api.sync.local_target import TargetDirectory
 from blockstore.codec.messages import DiskScrub, Status, VolumeView
 from blockstore.errors import InvalidRequest, NoSpace
 from blockstore.ids import GiB, MiB, TiB
+from blockstore.sync import local_target
+from blockstore.sync.local_source import open_source
+from blockstore.sync.local_target import TargetDirectory
 from blockstore_cli.output import CLEAR_LINE, ProgressLine, format_stats_table, format_table, print_notice
 from blockstore_cli.streams import prepare_standard_streams
 from blockstore_cli.timestamps import format_timestamp

@@ -8,10 +8,10 @@ from collections.abc import Mapping
 
 import pytest
 
-from blockstore.api.objects.filters import PathFilter
-from blockstore.api.sync.extraneous import Extraneous
-from blockstore.api.sync.tree_sync import ListDirectory, TreePlanner
 from blockstore.errors import NotFound
+from blockstore.sync.extraneous import Extraneous
+from blockstore.sync.filter_rules import PathFilter
+from blockstore.sync.tree_sync import ListDirectory, TreePlanner
 
 FILE = os.stat_result((stat.S_IFREG, *[0] * 9))
 DIRECTORY = os.stat_result((stat.S_IFDIR, *[0] * 9))

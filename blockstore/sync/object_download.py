@@ -10,12 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from blockstore.api.objects.reading import ReadMethods
-from blockstore.api.sync.local_target import TargetDirectory
-from blockstore.api.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
-from blockstore.api.sync.reporting import OnSkippedEntry, ProgressReporter, describe_skipped
-from blockstore.api.sync.synchronizer import SyncChange
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import MiB
+from blockstore.sync.local_target import TargetDirectory
+from blockstore.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
+from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, describe_skipped
+from blockstore.sync.synchronizer import SyncChange
 
 BATCH_OBJECTS_MAX = 64
 BATCH_BYTES_MAX = 4 * MiB

@@ -9,9 +9,9 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any, TypeVar
 
-from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress
 from blockstore.models.tree import AnyPath
 from blockstore.runtime.loop.async_compat import run_in_loop, run_in_thread, run_sync_in_loop
+from blockstore.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress
 from blockstore.trees.atomic_write import AtomicFileWriter
 from blockstore.trees.context import TreeContext
 

@@ -11,12 +11,12 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Literal
 
-from blockstore.api.sync.bucket_directions import SyncDirection
-from blockstore.api.sync.bucket_prefix import BucketOpener
-from blockstore.api.sync.extraneous import split_blocking, with_parents
-from blockstore.api.sync.file_comparison import SyncAttributes, compare_attributes
-from blockstore.api.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry
-from blockstore.api.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
+from blockstore.sync.bucket_directions import SyncDirection
+from blockstore.sync.bucket_prefix import BucketOpener
+from blockstore.sync.extraneous import split_blocking, with_parents
+from blockstore.sync.file_comparison import SyncAttributes, compare_attributes
+from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry
+from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
 
 Connect = Callable[[], AbstractAsyncContextManager[BucketOpener]]
 """Opens the store for one phase of the copy."""

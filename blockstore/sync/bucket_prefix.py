@@ -8,21 +8,21 @@ from dataclasses import dataclass
 from typing import Any, Protocol
 
 from blockstore.api.objects.checksums import checksum_in_etag
-from blockstore.api.objects.filters import PathFilter
 from blockstore.api.objects.reading import ReadMethods
-from blockstore.api.sync.content_comparison import ComparedContent, OpenContent, object_opener
-from blockstore.api.sync.file_comparison import SyncAttributes, parse_mtime
-from blockstore.api.sync.object_transfer import (
+from blockstore.client.probe import KeyRange, probe_ranges
+from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
+from blockstore.models.bucket import ObjectInfo, key_of
+from blockstore.sync.content_comparison import ComparedContent, OpenContent, object_opener
+from blockstore.sync.file_comparison import SyncAttributes, parse_mtime
+from blockstore.sync.filter_rules import PathFilter
+from blockstore.sync.object_transfer import (
     WritableBucket,
     delete_names,
     is_missing_object,
     run_concurrently,
 )
-from blockstore.api.sync.reporting import ProgressReporter, SkippedEntry
-from blockstore.client.probe import KeyRange, probe_ranges
-from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
-from blockstore.models.bucket import ObjectInfo, key_of
+from blockstore.sync.reporting import ProgressReporter, SkippedEntry
 
 STATS_MAX = 256
 """Up to this many names are looked up individually. For more, the entire prefix is listed."""

@@ -11,24 +11,24 @@ from functools import cache, partial
 from pathlib import Path, PurePosixPath
 from typing import BinaryIO, Protocol, cast
 
-from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
-from blockstore.api.sync import local_source
-from blockstore.api.sync.bucket_prefix import BucketOpener, BucketPrefix
-from blockstore.api.sync.content_comparison import file_opener, find_different
-from blockstore.api.sync.file_comparison import MTIME, SyncAttributes, format_mtime
-from blockstore.api.sync.local_target import TargetDirectory, plan_downloads
-from blockstore.api.sync.object_download import ObjectDownloader
-from blockstore.api.sync.object_transfer import (
+from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.runtime.loop.async_compat import checkpoint, run_in_thread
+from blockstore.sync import local_source
+from blockstore.sync.bucket_prefix import BucketOpener, BucketPrefix
+from blockstore.sync.content_comparison import file_opener, find_different
+from blockstore.sync.file_comparison import MTIME, SyncAttributes, format_mtime
+from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.local_target import TargetDirectory, plan_downloads
+from blockstore.sync.object_download import ObjectDownloader
+from blockstore.sync.object_transfer import (
     copy_object,
     is_missing_object,
     run_concurrently,
     run_in_safe_order,
 )
-from blockstore.api.sync.protected import check_source, check_target, find_protected, why_protected
-from blockstore.api.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry, describe_skipped
-from blockstore.api.sync.synchronizer import SyncChange
-from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
-from blockstore.runtime.loop.async_compat import checkpoint, run_in_thread
+from blockstore.sync.protected import check_source, check_target, find_protected, why_protected
+from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, SkippedEntry, describe_skipped
+from blockstore.sync.synchronizer import SyncChange
 
 
 class SyncDirection(Protocol):

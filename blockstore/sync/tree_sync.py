@@ -10,8 +10,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Literal, Protocol
 
-from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
-from blockstore.api.sync.download import (
+from blockstore.errors import NotFound
+from blockstore.models.tree import AnyPath, path_text
+from blockstore.sync.download import (
     Copied,
     OnProgress,
     OnSkipped,
@@ -20,10 +21,11 @@ from blockstore.api.sync.download import (
     is_equal,
     raise_on_skipped,
 )
-from blockstore.api.sync.download import DownloadSource as TreeToRead
-from blockstore.api.sync.extraneous import Extraneous
-from blockstore.api.sync.filter import build_selection
-from blockstore.api.sync.protected import (
+from blockstore.sync.download import DownloadSource as TreeToRead
+from blockstore.sync.entry_filter import build_selection
+from blockstore.sync.extraneous import Extraneous
+from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.protected import (
     STORE_IN_USE,
     StoreNotCopied,
     check_source,
@@ -32,12 +34,10 @@ from blockstore.api.sync.protected import (
     warn_spared,
     why_protected,
 )
-from blockstore.api.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
-from blockstore.api.sync.upload import UploadTarget as TreeToFill
-from blockstore.api.sync.upload import copy_in, is_up_to_date, upload_attributes
-from blockstore.api.sync.walker import list_directory
-from blockstore.errors import NotFound
-from blockstore.models.tree import AnyPath, path_text
+from blockstore.sync.synchronizer import ComparisonResult, SyncChange, SyncPlanner, sync_steps
+from blockstore.sync.upload import UploadTarget as TreeToFill
+from blockstore.sync.upload import copy_in, is_up_to_date, upload_attributes
+from blockstore.sync.walker import list_directory
 
 ListDirectory = Callable[[str], Mapping[str, os.stat_result]]
 """Returns the status of each entry of a directory, whose path is relative to the top directory."""

@@ -17,9 +17,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from types import MappingProxyType
 
-from blockstore.api.sync.walker import walk
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.disk.directory_lock import LOCK_NAME
+from blockstore.sync.walker import walk
 
 STORE_IN_USE = "the directory of a store that is in use"
 CREDENTIALS_IN_USE = "the credentials file that is in use"

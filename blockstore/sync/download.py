@@ -22,14 +22,14 @@ from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
-from blockstore.api.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
-from blockstore.api.sync.filter import EntryFilter
-from blockstore.api.sync.protected import StoreNotCopied, check_target, why_protected
-from blockstore.api.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
 from blockstore.client.stable_file import READ_ATTEMPTS_MAX
 from blockstore.devices.sparse_file import copy_from_tree
 from blockstore.errors import BlockStoreError, Corrupt, FileChanged
+from blockstore.sync.entry_filter import EntryFilter
+from blockstore.sync.file_permissions import open_private, read_stale_acls, remove_stale_acls
+from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.protected import StoreNotCopied, check_target, why_protected
+from blockstore.sync.small_files import SMALL_BYTES_MAX, SmallFileBatch
 
 UNFINISHED_NAME = ".blockstore-unfinished"
 TEMP_NAME = ".blockstore-draft"

@@ -6,8 +6,8 @@ import errno
 from collections.abc import Callable, Iterable
 from typing import Protocol, TypeVar
 
-from blockstore.api.objects.filters import PathFilter
 from blockstore.errors import InvalidRequest
+from blockstore.sync.filter_rules import PathFilter
 
 
 class PathEntry(Protocol):

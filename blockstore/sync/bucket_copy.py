@@ -9,16 +9,16 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from blockstore.api.sync.bucket_directions import DownloadDirection, SyncDirection, UploadDirection
-from blockstore.api.sync.bucket_prefix import BucketPrefix
-from blockstore.api.sync.bucket_sync import BucketPlan, execute_sync, plan_sync
-from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, exists_error, ignore_copy_progress
-from blockstore.api.sync.filter import build_selection
-from blockstore.api.sync.object_transfer import first_error
-from blockstore.api.sync.protected import STORE_IN_USE, StoreNotCopied, warn_spared
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
+from blockstore.sync.bucket_directions import DownloadDirection, SyncDirection, UploadDirection
+from blockstore.sync.bucket_prefix import BucketPrefix
+from blockstore.sync.bucket_sync import BucketPlan, execute_sync, plan_sync
+from blockstore.sync.download import Copied, OnProgress, OnSkipped, exists_error, ignore_copy_progress
+from blockstore.sync.entry_filter import build_selection
+from blockstore.sync.object_transfer import first_error
+from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, warn_spared
+from blockstore.sync.reporting import SkippedEntry
 
 
 class BucketCopy:

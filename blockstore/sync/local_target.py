@@ -18,11 +18,11 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-from blockstore.api.sync.file_comparison import SyncAttributes
-from blockstore.api.sync.file_permissions import inherit_permissions, stat_regular_file
-from blockstore.api.sync.protected import check_target, why_protected
-from blockstore.api.sync.reporting import SkippedEntry
 from blockstore.errors import NO_SPACE, InvalidRequest, NoSpace
+from blockstore.sync.file_comparison import SyncAttributes
+from blockstore.sync.file_permissions import inherit_permissions, stat_regular_file
+from blockstore.sync.protected import check_target, why_protected
+from blockstore.sync.reporting import SkippedEntry
 
 COMPONENT_BYTES_MAX = 255
 """NAME_MAX of every file system in use."""

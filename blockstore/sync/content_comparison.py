@@ -12,12 +12,12 @@ from functools import partial
 from typing import NamedTuple
 
 from blockstore.api.objects.reading import ReadMethods
-from blockstore.api.sync.local_source import SourceFile
-from blockstore.api.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
-from blockstore.api.sync.reporting import ProgressReporter
-from blockstore.api.sync.synchronizer import SyncChange
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.runtime.loop.async_compat import run_in_thread
+from blockstore.sync.local_source import SourceFile
+from blockstore.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
+from blockstore.sync.reporting import ProgressReporter
+from blockstore.sync.synchronizer import SyncChange
 
 COMPARISONS_MAX = 8
 """Concurrent comparisons. Each holds two pieces in memory."""

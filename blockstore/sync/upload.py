@@ -16,8 +16,13 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, Protocol
 
-from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
-from blockstore.api.sync.download import (
+from blockstore.devices.sparse_file import read_stream
+from blockstore.errors import FileChanged
+from blockstore.ids import MiB
+from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
+from blockstore.models.tree_acls import plan_xattr_copy
+from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
+from blockstore.sync.download import (
     Copied,
     OnProgress,
     OnSkipped,
@@ -27,16 +32,11 @@ from blockstore.api.sync.download import (
     new_temp_name,
     raise_on_skipped,
 )
-from blockstore.api.sync.filter import EntryFilter
-from blockstore.api.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
-from blockstore.api.sync.stable_read import copy_stable, read_small
-from blockstore.api.sync.walker import list_directory
-from blockstore.devices.sparse_file import read_stream
-from blockstore.errors import FileChanged
-from blockstore.ids import MiB
-from blockstore.models.tree import XATTR_BYTES_MAX, clamp_time
-from blockstore.models.tree_acls import plan_xattr_copy
-from blockstore.models.tree_rules import DEPTH_MAX, check_xattrs
+from blockstore.sync.entry_filter import EntryFilter
+from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.protected import STORE_IN_USE, StoreNotCopied, check_source, why_protected
+from blockstore.sync.stable_read import copy_stable, read_small
+from blockstore.sync.walker import list_directory
 from blockstore.trees.atomic_write import AtomicFileWriter, NewTreeEntry
 from blockstore.trees.metadata import TreeEntry
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.objects.filters import PathFilter, parse_rule
 from blockstore.errors import InvalidRequest
-from tests.unit.api.rsync_cases import NAMES, cases
+from blockstore.sync.filter_rules import PathFilter, parse_rule
+from tests.unit.sync.rsync_cases import NAMES, cases
 
 FOLDERS = {name[: at + 1] for name in NAMES for at, char in enumerate(name) if char == "/"}
 FILES = {name for name in NAMES if not name.endswith("/")}

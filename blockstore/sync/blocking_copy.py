@@ -18,8 +18,8 @@ from typing import Any, Self
 
 import trio
 
-from blockstore.api.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress
 from blockstore.models.bucket import ObjectInfo
+from blockstore.sync.download import Copied, OnProgress, OnSkipped, ignore_copy_progress
 
 LISTED_PER_CALL = 1_000
 

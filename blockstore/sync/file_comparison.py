@@ -12,7 +12,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from blockstore.api.sync.synchronizer import ComparisonResult
+from blockstore.sync.synchronizer import ComparisonResult
 
 SECOND_NS = 10**9
 

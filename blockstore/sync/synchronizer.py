@@ -19,7 +19,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Generic, Literal, NamedTuple, TypeVar
 
-from blockstore.api.sync.extraneous import Extraneous, nothing_to_copy
+from blockstore.sync.extraneous import Extraneous, nothing_to_copy
 
 Entry = TypeVar("Entry")
 Result = TypeVar("Result")

@@ -15,13 +15,13 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from blockstore.api.objects.filters import INCLUDE_ALL, PathFilter
-from blockstore.api.sync.file_comparison import SyncAttributes
-from blockstore.api.sync.protected import STORE_IN_USE, why_enclosed, why_protected
-from blockstore.api.sync.reporting import ProgressReporter, SkippedEntry
-from blockstore.api.sync.walker import walk
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import escape_name
+from blockstore.sync.file_comparison import SyncAttributes
+from blockstore.sync.filter_rules import INCLUDE_ALL, PathFilter
+from blockstore.sync.protected import STORE_IN_USE, why_enclosed, why_protected
+from blockstore.sync.reporting import ProgressReporter, SkippedEntry
+from blockstore.sync.walker import walk
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -1,6 +1,6 @@
 """Filter rules and the names that rsync excludes for them, recorded in `rsync_cases.txt`.
 
-`python -m tests.unit.api.rsync_cases` regenerates the file. It requires rsync.
+`python -m tests.unit.sync.rsync_cases` regenerates the file. It requires rsync.
 """
 
 from __future__ import annotations
