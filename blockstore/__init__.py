@@ -30,7 +30,6 @@ if TYPE_CHECKING:
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
     from blockstore.api.blocking_tree import FileTree, TreePath
     from blockstore.api.dataset_builder import mix
-    from blockstore.api.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.api.samples import Samples
     from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
     from blockstore.api.volumes.quotas import VolumeUsage
@@ -89,6 +88,7 @@ if TYPE_CHECKING:
     from blockstore.models.expiry_rules import Expiry
     from blockstore.models.object_history import Change, ObjectVersion, Restored
     from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
+    from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
 _install_finder()
@@ -115,8 +115,8 @@ _EXPORT_MODULES = {
     "FileTree": "blockstore.api.blocking_tree",
     "TreePath": "blockstore.api.blocking_tree",
     "Samples": "blockstore.api.samples",
-    "ObjectReader": "blockstore.api.objects.object_file",
-    "ObjectWriter": "blockstore.api.objects.object_file",
+    "ObjectReader": "blockstore.objects.object_file",
+    "ObjectWriter": "blockstore.objects.object_file",
     "ObjectInfo": "blockstore.models.bucket",
     "CommonPrefix": "blockstore.models.bucket",
     "Expiry": "blockstore.models.expiry_rules",

@@ -15,9 +15,6 @@ from blockstore.api.aio_opening import connect, open
 from blockstore.api.block_device import BlockDevice, DeviceSnapshot, RangeChanges
 from blockstore.api.bucket import Batch, Bucket
 from blockstore.api.file_tree import FileTree
-from blockstore.api.objects.async_file import AwaitedFile
-from blockstore.api.objects.object_reader import ObjectReader
-from blockstore.api.objects.reading import Listing
 from blockstore.api.snapshot import CachedSnapshot, Snapshot
 from blockstore.api.store import Store
 from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
@@ -52,6 +49,9 @@ from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.models.expiry_rules import Expiry
 from blockstore.models.object_history import Change, ObjectVersion, Restored
 from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
+from blockstore.objects.async_file import AwaitedFile
+from blockstore.objects.object_reader import ObjectReader
+from blockstore.objects.reading import Listing
 from blockstore.trees.file_handle import TreeFile
 from blockstore.trees.metadata import TreeEntry
 

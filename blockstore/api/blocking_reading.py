@@ -11,10 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator
 from typing import Any, Literal, TypeVar, overload
 
 from blockstore.api.bridge import Bridge
-from blockstore.api.objects import reading as async_reading
-from blockstore.api.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
-from blockstore.api.objects.object_file import ObjectReader, read_text
-from blockstore.api.objects.reading import NameOrRange, PageCursor
 from blockstore.api.store import Store as AsyncStore
 from blockstore.api.store_methods.base import KIND
 from blockstore.api.volumes.blocking_volume import blocking_method_using, documented_by
@@ -25,6 +21,10 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
+from blockstore.objects import reading as async_reading
+from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
+from blockstore.objects.object_file import ObjectReader, read_text
+from blockstore.objects.reading import NameOrRange, PageCursor
 
 T = TypeVar("T")
 

@@ -13,19 +13,6 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import BinaryIO, Literal, Self, cast, overload
 
-from blockstore.api.objects import write_buffer
-from blockstore.api.objects.async_file import AwaitedFile
-from blockstore.api.objects.async_source import AsyncData, AsyncPieces, is_async_data
-from blockstore.api.objects.batch import BatchChanges, commit, delete_many, expected_version
-from blockstore.api.objects.copying import copy, rename
-from blockstore.api.objects.file_mode import FileMode, ReadText, WriteBytes, WriteText, parse_mode
-from blockstore.api.objects.file_uploads import FileUploads
-from blockstore.api.objects.object_file import open_writer
-from blockstore.api.objects.object_reader import ObjectReader
-from blockstore.api.objects.reading import ReadMethods
-from blockstore.api.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore
-from blockstore.api.objects.streaming import put_pieces
-from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
@@ -65,6 +52,19 @@ from blockstore.models.bucket import (
 from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.models.expiry_rules import Expiry, StoredRule
 from blockstore.models.object_history import ObjectVersion, Restored
+from blockstore.objects import write_buffer
+from blockstore.objects.async_file import AwaitedFile
+from blockstore.objects.async_source import AsyncData, AsyncPieces, is_async_data
+from blockstore.objects.batch import BatchChanges, commit, delete_many, expected_version
+from blockstore.objects.copying import copy, rename
+from blockstore.objects.file_mode import FileMode, ReadText, WriteBytes, WriteText, parse_mode
+from blockstore.objects.file_uploads import FileUploads
+from blockstore.objects.object_file import open_writer
+from blockstore.objects.object_reader import ObjectReader
+from blockstore.objects.reading import ReadMethods
+from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore
+from blockstore.objects.streaming import put_pieces
+from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import run_in_loop
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith, NeedsNoAwait, explain_missing_await

@@ -8,7 +8,6 @@ from dataclasses import replace
 from os import PathLike
 
 from blockstore.api.datasets.sample_names import SampleNames
-from blockstore.api.objects.reading import ReadMethods
 from blockstore.api.samples import SampleBatch, prefetch_batches
 from blockstore.client.session import VolumeSession
 from blockstore.client.snapshot_index import SnapshotIndex
@@ -18,6 +17,7 @@ from blockstore.codec.messages import SnapshotRecord
 from blockstore.config import OPERATION_SECONDS
 from blockstore.models.bucket import prefix_key
 from blockstore.models.samples import Share
+from blockstore.objects.reading import ReadMethods
 from blockstore.public import public
 
 

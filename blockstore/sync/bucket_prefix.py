@@ -7,12 +7,12 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from blockstore.api.objects.checksums import checksum_in_etag
-from blockstore.api.objects.reading import ReadMethods
 from blockstore.client.probe import KeyRange, probe_ranges
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
 from blockstore.models.bucket import ObjectInfo, key_of
+from blockstore.objects.checksums import checksum_in_etag
+from blockstore.objects.reading import ReadMethods
 from blockstore.sync.content_comparison import ComparedContent, OpenContent, object_opener
 from blockstore.sync.file_comparison import SyncAttributes, parse_mtime
 from blockstore.sync.filter_rules import PathFilter

@@ -11,8 +11,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import NamedTuple
 
-from blockstore.api.objects.reading import ReadMethods
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
+from blockstore.objects.reading import ReadMethods
 from blockstore.runtime.loop.async_compat import run_in_thread
 from blockstore.sync.local_source import SourceFile
 from blockstore.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently

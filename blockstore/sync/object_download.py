@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from blockstore.api.objects.reading import ReadMethods
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import MiB
+from blockstore.objects.reading import ReadMethods
 from blockstore.sync.local_target import TargetDirectory
 from blockstore.sync.object_transfer import PIECE_BYTES, is_missing_object, run_concurrently
 from blockstore.sync.reporting import OnSkippedEntry, ProgressReporter, describe_skipped

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import BinaryIO, Protocol, TypeVar, cast
 
-from blockstore.api.objects.object_reader import ObjectReader
-from blockstore.api.objects.reading import ReadMethods
 from blockstore.api.volumes.volume import VolumeBase
 from blockstore.client.value_source import Data
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo
+from blockstore.objects.object_reader import ObjectReader
+from blockstore.objects.reading import ReadMethods
 from blockstore.runtime.loop.async_compat import is_under_asyncio, run_in_loop
 from blockstore.runtime.loop.lazy_trio import trio
 from blockstore.sync.reporting import ProgressReporter

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Sequence
 
-from blockstore.api.objects.reading import KeyPageCursor
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, Delete, Entry, Put
 from blockstore.errors import NotFound, PreconditionFailed, ReadOnlyVolume
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.expiry_undo import FENCE_KEY
+from blockstore.objects.reading import KeyPageCursor
 
 
 async def list_pages(

@@ -14,8 +14,6 @@ from typing import Final
 from blockstore.api.expiry.keys import acquire_fence, fetch_fence, list_pages
 from blockstore.api.expiry.rules import is_confirmed, to_stored
 from blockstore.api.expiry.undo import prune_undo
-from blockstore.api.objects.multipart import MultipartUploads
-from blockstore.api.objects.restoring import OnChanges
 from blockstore.client.expiry_control import fetch_cluster_time, fetch_expiry_state, record_run, register
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
@@ -47,6 +45,8 @@ from blockstore.models.expiry_undo import (
 )
 from blockstore.models.multipart import sequence_of
 from blockstore.models.object_history import change_between
+from blockstore.objects.multipart import MultipartUploads
+from blockstore.objects.restoring import OnChanges
 
 BATCH_ATTEMPTS_MAX: Final = 4
 """A batch whose objects keep changing is left to the next pass."""

@@ -11,7 +11,6 @@ from contextlib import aclosing, suppress
 
 from blockstore.api.expiry.keys import list_pages, stop_passes
 from blockstore.api.expiry.rules import edit_rules, fetch_rules, with_enabled
-from blockstore.api.objects.batch import delete_keys
 from blockstore.client.expiry_control import fetch_cluster_time
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -42,6 +41,7 @@ from blockstore.models.expiry_undo import (
     log_prefix,
     pin_prefix,
 )
+from blockstore.objects.batch import delete_keys
 
 OnRestored = Callable[[int], None]
 """A progress callback. It receives the number of objects that were restored since its previous call."""

@@ -10,8 +10,6 @@ from typing import Any, BinaryIO, TypeVar, cast
 
 from blockstore.api.blocking_bucket import Bucket, Snapshot
 from blockstore.api.internal import run_on_store, view_of
-from blockstore.api.objects.file_uploads import FileUploads
-from blockstore.api.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.config import BATCH_BYTES_MAX, BATCH_KEYS_MAX, INLINE_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.gateway.fsspec.empty_directories import EmptyDirectories
@@ -24,6 +22,8 @@ from blockstore.gateway.fsspec.volume_files import (
     os_error,
 )
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, describe_object, encode_meta, is_missing_object
+from blockstore.objects.file_uploads import FileUploads
+from blockstore.objects.object_file import FILE_BUFFER_BYTES
 from blockstore.trees.atomic_write import NewTreeEntry
 
 T = TypeVar("T")

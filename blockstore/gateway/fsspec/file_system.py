@@ -26,9 +26,6 @@ from fsspec.mapping import FSMap
 from fsspec.spec import AbstractFileSystem
 
 from blockstore.api.blocking import Store
-from blockstore.api.objects.file_mode import ENCODING
-from blockstore.api.objects.object_file import ObjectWriter, TextObjectWriter
-from blockstore.api.objects.part_writer import UploadTarget
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.fsspec.block_cache import BlockCachedFile
 from blockstore.gateway.fsspec.bucket_files import BucketFiles
@@ -71,6 +68,9 @@ from blockstore.gateway.fsspec.volume_files import (
     os_error,
 )
 from blockstore.models.bucket import check_volume_name
+from blockstore.objects.file_mode import ENCODING
+from blockstore.objects.object_file import ObjectWriter, TextObjectWriter
+from blockstore.objects.part_writer import UploadTarget
 
 # --- The mapping that `get_mapper` returns. Neither its root nor its keys are patterns.
 

@@ -12,14 +12,14 @@ from typing import Any, BinaryIO, Protocol, Self, cast
 from fsspec.compression import compr
 from fsspec.transaction import Transaction
 
-from blockstore.api.objects.file_mode import parse_mode
-from blockstore.api.objects.object_file import ObjectWriter
-from blockstore.api.objects.part_writer import PartWriter, UploadTarget
-from blockstore.api.objects.store_writer import StoreWriter
-from blockstore.api.objects.write_buffer import MEMORY_BYTES, ObjectWriteBuffer
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, InvalidRequest, PreconditionFailed
 from blockstore.gateway.fsspec.volume_files import FileContent, Info, RawReadFile
+from blockstore.objects.file_mode import parse_mode
+from blockstore.objects.object_file import ObjectWriter
+from blockstore.objects.part_writer import PartWriter, UploadTarget
+from blockstore.objects.store_writer import StoreWriter
+from blockstore.objects.write_buffer import MEMORY_BYTES, ObjectWriteBuffer
 
 
 class FileOwner(Protocol):

@@ -16,7 +16,6 @@ import trio
 
 from blockstore.api.bucket import Bucket
 from blockstore.api.internal import resources_of
-from blockstore.api.objects.copying import supports_key_mutations
 from blockstore.api.store import Store
 from blockstore.api.store_methods.base import KIND
 from blockstore.bounded_cache import BoundedDict
@@ -35,6 +34,7 @@ from blockstore.errors import (
 )
 from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.upload_buffer import WriteWindow
+from blockstore.objects.copying import supports_key_mutations
 
 T = TypeVar("T")
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.codec.messages import ANY
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.expected_version import ExpectedVersion
@@ -13,6 +12,7 @@ from blockstore.gateway.objects.upload_buffer import BodyChecksums, UploadBudget
 from blockstore.models.bucket import encode_meta, key_of
 from blockstore.models.s3_checksums import StoredChecksum, with_checksum
 from blockstore.models.s3_metadata import with_etag
+from blockstore.objects.streaming import put_pieces
 from blockstore.runtime.http.messages import Read
 
 

@@ -11,7 +11,6 @@ import hashlib
 import time
 from functools import partial
 
-from blockstore.api.objects.copying import supports_key_mutations
 from blockstore.codec.messages import ChangeKeys, KeyMutation, WriteResponse
 from blockstore.errors import NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
@@ -57,6 +56,7 @@ from blockstore.models.s3_metadata import (
     with_tags,
     without_content_entries,
 )
+from blockstore.objects.copying import supports_key_mutations
 from blockstore.runtime.http.messages import HttpResponse
 
 COPY_SOURCE = "x-amz-copy-source"

@@ -1,6 +1,6 @@
 """S3 multipart uploads.
 
-All state is in the bucket (`api/objects/multipart.py`), so any gateway can continue an upload.
+All state is in the bucket (`objects/multipart.py`), so any gateway can continue an upload.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from itertools import pairwise
 from typing import Final
 from xml.etree.ElementTree import Element
 
-from blockstore.api.objects.multipart import MultipartUpload, MultipartUploads, UploadedPart
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.reading import FULL_RANGE, ObjectDownload, parse_range, stat_object
@@ -57,6 +56,7 @@ from blockstore.models.s3_metadata import (
     with_etag,
 )
 from blockstore.models.s3_parts import part_size_entries
+from blockstore.objects.multipart import MultipartUpload, MultipartUploads, UploadedPart
 from blockstore.runtime.http.messages import HttpResponse, Read
 
 PART_BYTES_MIN: Final = 5 * MiB

@@ -6,7 +6,6 @@ import base64
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from blockstore.api.objects.multipart import UploadedPart
 from blockstore.codec.crc_combination import CRC32, CRC32C, combine_crcs
 from blockstore.gateway.s3.body import CHECKSUMS
 from blockstore.gateway.s3.checksums import (
@@ -21,6 +20,7 @@ from blockstore.gateway.s3.crc64 import CRC64NVME
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.models.s3_checksums import COMPOSITE, DIGEST_BYTES, FULL_OBJECT, StoredChecksum, to_base64
 from blockstore.models.s3_metadata import UPLOAD_CHECKSUM, s3_etag
+from blockstore.objects.multipart import UploadedPart
 
 _POLYNOMIALS: Final = {"CRC32": CRC32, "CRC32C": CRC32C, "CRC64NVME": CRC64NVME}
 

@@ -10,7 +10,6 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from blockstore.api.objects.copying import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, KeyMutation
 from blockstore.errors import PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
@@ -31,6 +30,7 @@ from blockstore.models.s3_metadata import (
     with_pinned_etag,
     with_tags,
 )
+from blockstore.objects.copying import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.runtime.http.messages import HttpResponse
 
 CHANGE_ATTEMPTS_MAX: Final = 8

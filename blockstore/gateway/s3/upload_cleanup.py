@@ -10,12 +10,12 @@ from typing import Final
 import trio
 
 from blockstore.api.expiry.rules import fetch_rules
-from blockstore.api.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 from blockstore.api.store import Store
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.s3.multipart import uploads_of
+from blockstore.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 
 UPLOAD_SECONDS_MAX: Final = 7 * 86_400.0
 INTERVAL_SECONDS: Final = 3_600.0

@@ -10,7 +10,6 @@ from __future__ import annotations
 from contextlib import aclosing
 from math import inf
 
-from blockstore.api.objects.multipart import MultipartUpload
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.s3.checksums import algorithm_elements
@@ -21,6 +20,7 @@ from blockstore.gateway.s3.multipart_checksums import find_upload_checksum
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document, iso_date, leaf, owner, tag
 from blockstore.models.multipart import sequence_of
+from blockstore.objects.multipart import MultipartUpload
 from blockstore.runtime.http.messages import HttpResponse
 
 _Position = tuple[str, float]

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from blockstore.api.objects.copying import supports_key_mutations
 from blockstore.api.store import Store
 from blockstore.codec.messages import ABSENT, ChangeKeys, Delete, KeyMutation
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
@@ -28,6 +27,7 @@ from blockstore.gateway.web.urls import WebPath, text_of
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag, encode_meta, key_of
 from blockstore.models.s3_checksums import find_checksum, with_checksum
+from blockstore.objects.copying import supports_key_mutations
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 ACTIONS: Final = ("delete", "restore", "share", "snapshot")

@@ -6,10 +6,10 @@ from datetime import UTC, datetime
 
 import click
 
-from blockstore.api.objects.s3_import import import_objects
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.formatting import escape_name
 from blockstore.gateway.objects.permissions import SNAPSHOT_FOLDER
+from blockstore.objects.s3_import import import_objects
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import parse_writable_address
 from blockstore_cli.output import ProgressLine, print_notice, print_result

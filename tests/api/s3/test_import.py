@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.objects import s3_import
 from blockstore.errors import NotFound
+from blockstore.objects import s3_import
 from blockstore.s3_client.reader import BucketReader
 from tests.support.equal_checksums import with_own_crc
 

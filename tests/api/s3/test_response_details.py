@@ -7,8 +7,8 @@ from xml.etree import ElementTree
 
 import pytest
 
-from blockstore.api.objects import multipart
 from blockstore.models.multipart import new_keys
+from blockstore.objects import multipart
 from tests.support.s3.harness import DOMAIN, raises_s3_error
 
 

@@ -14,7 +14,6 @@ import pytest
 import blockstore
 from blockstore import Expired, Expiry, ExpiryUndone, aio
 from blockstore.api.expiry import passes
-from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.client import expiry_control
 from blockstore.client.volume_settings import change_setting
 from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, WriteMany
@@ -22,6 +21,7 @@ from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, Unav
 from blockstore.models.bucket import encode_meta
 from blockstore.models.expiry_undo import UNDO_LOG
 from blockstore.models.s3_metadata import with_tags
+from blockstore.objects.multipart import MultipartUploads
 from tests.support.calendar_days import DAY_SECONDS, Days, days
 
 __all__ = ["days"]

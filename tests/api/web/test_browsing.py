@@ -7,11 +7,11 @@ import time
 
 import pytest
 
-from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.errors import Unavailable
 from blockstore.gateway.web import browsing
 from blockstore.gateway.web.file_page import TEXT_BYTES_MAX
 from blockstore.ids import GiB, MiB
+from blockstore.objects.multipart import MultipartUploads
 from tests.support.web.harness import ODD_NAMES
 
 MARKUP = "<b id=\"x\" onclick='y'>&amp;"

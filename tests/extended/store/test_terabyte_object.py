@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable
 import pytest
 import trio
 
-from blockstore.api.objects import copying
-from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.codec.messages import ANY, Delete, KeyWrite, ListKeys, Put
 from blockstore.ids import GiB, MiB, TiB
 from blockstore.models.bucket import encode_meta
 from blockstore.models.multipart import parse_id
+from blockstore.objects import copying
+from blockstore.objects.multipart import MultipartUploads
 from blockstore.volume.chunks.table import ChunkTable
 from tests.support.synthetic_volume import EXTENT_BYTES, VOLUME, SyntheticSession, bytes_at
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.objects.multipart import MultipartUploads
+from blockstore.objects.multipart import MultipartUploads
 from blockstore.runtime.machine import file_systems
 from tests.integration.backup.test_rebuild_coverage import BackupSite, command, site
 from tests.support.backup.archives import SECRET

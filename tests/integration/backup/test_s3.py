@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.objects.s3_import import import_objects
 from blockstore.backup.locations import parse_repository_location
 from blockstore.backup.mirror import copy_repository
 from blockstore.backup.prune import prune
@@ -16,6 +15,7 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.verify import verify_files
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import KiB, MiB
+from blockstore.objects.s3_import import import_objects
 from blockstore.runtime.object_store import DirectoryStore
 from blockstore.s3_client import listing as s3_listing
 from tests.support.backup.fixtures import BackupHarness, content_of

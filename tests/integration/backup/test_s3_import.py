@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.objects.s3_import import ImportResult, import_objects
 from blockstore.errors import Unavailable
+from blockstore.objects.s3_import import ImportResult, import_objects
 from tests.support.backup.s3_proxy import ProxyRequest, ProxyResponse, S3Proxy, error_response, listing
 from tests.support.backup.s3_server import needs_server
 

@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 
 import blockstore
-from blockstore.api.objects import part_writer, write_buffer
 from blockstore.client.value_source import BytesSource
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB
+from blockstore.objects import part_writer, write_buffer
 from blockstore_cli.dev import wait_until_settled
-from tests.api.store.test_streamed_files import count_hidden
+from tests.api.objects.test_streamed_files import count_hidden
 from tests.support.processes.release import released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
 from tests.support.waiting import LIMIT_SECONDS
@@ -46,7 +46,7 @@ def test_file_completes_after_its_owner_is_killed(
             assert bucket._run(count_hidden) == 4  # The upload and three parts.
             (view,) = store.buckets()
             (owner,) = [node for node in cluster.nodes if node.node == view.owner]
-            monkeypatch.setattr("blockstore.api.objects.file_uploads.BytesSource", kill_owner_and_start_part)
+            monkeypatch.setattr("blockstore.objects.file_uploads.BytesSource", kill_owner_and_start_part)
             file.write(DATA[5 * MiB :])
             assert not owner.running
             file.seek(0)  # The killed owner committed this part.

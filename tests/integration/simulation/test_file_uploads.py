@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 import trio
 
-from blockstore.api.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 from blockstore.errors import Corrupt, InvalidRequest, PreconditionFailed
 from blockstore.ids import KiB
+from blockstore.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 from tests.integration.simulation.test_uploads import hidden_keys, random_bytes, restart_owner
 from tests.support.simulation.scenario import SimScenario, run
 

@@ -9,8 +9,6 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.objects.multipart import MultipartUploads
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.value_source import BytesSource
 from blockstore.codec.checksum import crc32c
@@ -19,6 +17,8 @@ from blockstore.codec.segments import STAGED, is_segmented
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.ids import KiB
 from blockstore.models.bucket import crc_of_etag
+from blockstore.objects.multipart import MultipartUploads
+from blockstore.objects.streaming import put_pieces
 from tests.integration.simulation.test_uploads import (
     PIECE,
     SHORT_TIMEOUTS,

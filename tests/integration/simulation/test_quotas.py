@@ -10,10 +10,10 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.objects import multipart
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.errors import NotFound, QuotaExceeded, Unavailable
 from blockstore.ids import KiB
+from blockstore.objects import multipart
+from blockstore.objects.streaming import put_pieces
 from blockstore.volume.journal.state import VolumeState
 from tests.integration.simulation.test_uploads import (
     PIECE,

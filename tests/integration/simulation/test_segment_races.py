@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import trio
 
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import KiB
+from blockstore.objects.streaming import put_pieces
 from blockstore.volume.maintenance.segments_driver import SegmentCollector
 from tests.integration.simulation.test_large_objects import (
     BUSY_MAINTENANCE,

@@ -8,9 +8,6 @@ from collections.abc import Callable
 import pytest
 import trio
 
-from blockstore.api.objects import multipart as uploads_module
-from blockstore.api.objects.multipart import MultipartUpload, MultipartUploads, UploadedPart
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import ABSENT, ListKeys, Put, Restore, SnapshotList, VolumeInfo, Watch
@@ -18,6 +15,9 @@ from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, Unavailable
 from blockstore.ids import KiB
 from blockstore.models.bucket import encode_meta
+from blockstore.objects import multipart as uploads_module
+from blockstore.objects.multipart import MultipartUpload, MultipartUploads, UploadedPart
+from blockstore.objects.streaming import put_pieces
 from blockstore.volume.chunks.table import ChunkTable
 from tests.support.simulation.scenario import VALUES, SimScenario, run
 

@@ -9,11 +9,11 @@ from collections.abc import Callable
 import pytest
 
 import blockstore
-from blockstore.api.objects import object_reader
 from blockstore.client import session, snapshot_reader
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.devices import reading
 from blockstore.ids import MiB
+from blockstore.objects import object_reader
 
 SIZE = 24 * MiB
 DATA = random.Random(3).randbytes(SIZE)

@@ -3,11 +3,11 @@
 import pytest
 
 from blockstore import aio
-from blockstore.api.objects import copying, restoring
 from blockstore.client.session import VolumeSession
 from blockstore.codec import messages as m
 from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import MiB
+from blockstore.objects import copying, restoring
 
 SMALL, LARGE, NEWER = b"old", b"old!" * (MiB // 4), b"newer"
 

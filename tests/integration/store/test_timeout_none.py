@@ -17,7 +17,8 @@ import pytest
 
 from blockstore import aio, api
 from tests.api.devices import test_block_device, test_consistency
-from tests.api.store import test_clones, test_copy_rename_delete, test_files, test_store
+from tests.api.objects import test_copy_rename_delete, test_files
+from tests.api.store import test_clones, test_store
 from tests.support.store.variants import StoreVariant
 
 

@@ -13,13 +13,13 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.objects.multipart import MultipartUploads
-from blockstore.api.objects.streaming import put_pieces
 from blockstore.codec.checksum import crc32c
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.ids import MiB
 from blockstore.models.bucket import encode_meta
+from blockstore.objects.multipart import MultipartUploads
+from blockstore.objects.streaming import put_pieces
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE, RUN_COMMANDS

@@ -12,12 +12,12 @@ import pytest
 import blockstore.asyncio
 from blockstore import aio
 from blockstore.api import blocking_reading
-from blockstore.api.objects.file_mode import parse_mode
-from blockstore.api.objects.reading import ReadMethods
-from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.api.volumes.blocking_volume import blocking_method, documented_by
 from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.ids import NodeId, VolumeId
+from blockstore.objects.file_mode import parse_mode
+from blockstore.objects.reading import ReadMethods
+from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.runtime.net.blocking_caller import run
 
 ASYNC_CLASSES = {
@@ -229,7 +229,7 @@ def heard(monkeypatch):
         "ReadMethods",
         lambda *_: CallRecorder(ReadMethods, bridge.calls, answer),
     )
-    monkeypatch.setattr("blockstore.api.objects.reading.PageCursor.fetch", fetch)
+    monkeypatch.setattr("blockstore.objects.reading.PageCursor.fetch", fetch)
     monkeypatch.setattr("blockstore.client.history.ChangeCursor.fetch", fetch)
     monkeypatch.setattr("blockstore.api.blocking_bucket.fetch_snapshot_index", fetch_map)
     view = VolumeView(VolumeId(5), "b", "bucket", "replicated(3)", 1, NodeId(1))

@@ -4,7 +4,6 @@ import random
 
 import pytest
 
-from blockstore.api.objects.checksums import checksum_in_etag
 from blockstore.client import batch_read, session
 from blockstore.client.batch_read import (
     LOOKUP_KEY_BYTES_MAX,
@@ -17,6 +16,7 @@ from blockstore.codec import messages as m
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound
 from blockstore.ids import KiB, MiB
+from blockstore.objects.checksums import checksum_in_etag
 from tests.unit.client.fake_store import some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py

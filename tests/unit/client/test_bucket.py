@@ -250,7 +250,7 @@ async def test_read_many_of_small_objects_is_one_request(bucket: Bucket, fake: F
 
 
 async def test_listing_pages_and_folds(bucket: Bucket, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("blockstore.api.objects.reading.PAGE_KEYS", 3)
+    monkeypatch.setattr("blockstore.objects.reading.PAGE_KEYS", 3)
     names = sorted(
         [f"cats/{index}" for index in range(7)] + ["cats/old/a", "cats/old/b", "dogs", "cats", "z/z"]
     )

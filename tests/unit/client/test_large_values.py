@@ -7,11 +7,11 @@ import os
 
 import pytest
 
-from blockstore.api.objects import object_reader
 from blockstore.client import session, snapshot_reader
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB
+from blockstore.objects import object_reader
 from tests.unit.client.fake_store import some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py

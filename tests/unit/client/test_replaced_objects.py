@@ -2,11 +2,11 @@
 
 import pytest
 
-from blockstore.api.objects import object_reader
 from blockstore.client import session
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.ids import KiB, MiB
+from blockstore.objects import object_reader
 from tests.unit.client.fake_store import Version, some_bytes
 
 IN_VIRTUAL_TIME = True  # read by conftest.py

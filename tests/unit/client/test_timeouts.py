@@ -126,7 +126,7 @@ async def test_timeout_applies_per_piece_of_large_value(fake, bucket, monkeypatc
     elif kind == "get":
         assert await bucket.get("x", timeout=1.0) == data
     else:
-        monkeypatch.setattr("blockstore.api.objects.object_reader.READ_BYTES_MAX", MiB // 4)
+        monkeypatch.setattr("blockstore.objects.object_reader.READ_BYTES_MAX", MiB // 4)
         assert await (await bucket.open("x", timeout=1.0)).read() == data
     assert trio.current_time() - began > 2.0
     fake.slow.clear()

@@ -15,7 +15,7 @@ _FUZZED_ELSEWHERE = {
     "runtime/interfaces.py": "says what there is, and does nothing",
     "codec/erasure.py": "takes no bytes: which shards there are",
     "runtime/net/rpc_socket.py:_parse": "hands what a socket brought to Inbox.parse",
-    "api/objects/file_mode.py:parse_mode": "knows the letters of a file's mode, and refuses all others",
+    "objects/file_mode.py:parse_mode": "knows the letters of a file's mode, and refuses all others",
     "sync/local_source.py:scan": "lists a directory",
     "volume/chunks/repair.py:scan": "takes no bytes: it walks the chunk table",
     "api/file_tree.py:scandir": "lists a directory of the store",

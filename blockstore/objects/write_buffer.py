@@ -15,15 +15,15 @@ from functools import partial
 from tempfile import SpooledTemporaryFile
 from typing import BinaryIO, Protocol, cast
 
-from blockstore.api.objects.file_mode import FileMode
-from blockstore.api.objects.object_reader import ObjectReader
-from blockstore.api.objects.part_writer import PartWriter, UploadTarget
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.value_source import Offload
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo, describe_object, is_missing_object, key_of
 from blockstore.models.s3_metadata import without_content_entries
+from blockstore.objects.file_mode import FileMode
+from blockstore.objects.object_reader import ObjectReader
+from blockstore.objects.part_writer import PartWriter, UploadTarget
 
 MEMORY_BYTES = 16 * MiB
 """The size at which a buffer leaves memory. A transfer holds this much in memory anyway."""

@@ -16,9 +16,6 @@ from itertools import count
 from msgspec.structs import replace
 
 from blockstore import config
-from blockstore.api.objects.batch import delete_keys
-from blockstore.api.objects.part_extents import PartLimit, fetch_extent_counts, fewest_extents, group_parts
-from blockstore.api.objects.streaming import PieceSource, put_pieces
 from blockstore.client.segment_writer import (
     Conditions,
     JoinSource,
@@ -47,6 +44,9 @@ from blockstore.models.multipart import (
     parse_id,
     uploads_of,
 )
+from blockstore.objects.batch import delete_keys
+from blockstore.objects.part_extents import PartLimit, fetch_extent_counts, fewest_extents, group_parts
+from blockstore.objects.streaming import PieceSource, put_pieces
 
 LEVEL_WITH_UPLOADS = 4
 

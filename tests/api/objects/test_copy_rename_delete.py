@@ -10,11 +10,11 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.api.objects import copying
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import Delete, Restore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import KiB, MiB
+from blockstore.objects import copying
 from tests.api.named_errors import raises_for
 from tests.support.store.variants import put_all
 

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import NamedTuple
 
-from blockstore.api.objects.reading import KeyPageCursor
 from blockstore.client.equality import compare_values, may_be_equal
 from blockstore.client.history import (
     SnapshotSelector,
@@ -35,6 +34,7 @@ from blockstore.config import RESTORE_KEY_BYTES_MAX, RESTORE_KEYS_MAX
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.models.bucket import describe_object, info_of, is_missing_object, key_of, name_of, prefix_key
 from blockstore.models.object_history import Change, Restored, change_between, change_of
+from blockstore.objects.reading import KeyPageCursor
 
 OnChanges = Callable[[Sequence[Change]], None]
 """A progress callback. It receives each page of changes once it is applied, or found in a dry run."""

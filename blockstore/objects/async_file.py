@@ -12,12 +12,12 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from blockstore.api.objects.file_mode import FileMode
-from blockstore.api.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
-from blockstore.api.objects.object_reader import OpenVersion
-from blockstore.api.objects.with_block import WithBlock
-from blockstore.api.objects.write_buffer import ObjectWriteBuffer
 from blockstore.client.snapshot_reader import VersionSource
+from blockstore.objects.file_mode import FileMode
+from blockstore.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
+from blockstore.objects.object_reader import OpenVersion
+from blockstore.objects.with_block import WithBlock
+from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.public import public
 from blockstore.runtime.loop.async_compat import SerialExecutor, is_under_asyncio, run_in_loop
 from blockstore.runtime.loop.await_hints import NeedsAsyncWith

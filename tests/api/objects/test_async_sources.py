@@ -13,9 +13,9 @@ import trio
 import blockstore
 import blockstore.asyncio
 from blockstore import aio
-from blockstore.api.objects import async_source
 from blockstore.errors import InvalidRequest, PreconditionFailed
 from blockstore.ids import KiB, MiB
+from blockstore.objects import async_source
 
 PIECE = 256 * KiB
 DATA = random.Random(1).randbytes(3 * PIECE + 5)

@@ -15,11 +15,11 @@ import os
 from collections.abc import Callable, Coroutine
 from typing import Any, BinaryIO, NamedTuple, Protocol, TypeVar
 
-from blockstore.api.objects.file_uploads import FileUpload, FileUploads
 from blockstore.client.segment_writer import JoinSource, check_size_limit
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import MiB
 from blockstore.models.bucket import ObjectInfo
+from blockstore.objects.file_uploads import FileUpload, FileUploads
 from blockstore.runtime.machine.process_id import process_id
 
 log = logging.getLogger("blockstore.api")

@@ -84,7 +84,7 @@ def test_put_warns_about_a_linked_directory(fs, tmp_path):
 
 FORKING_PROGRAM = """
 import blockstore, os, sys
-from blockstore.api.objects import write_buffer
+from blockstore.objects import write_buffer
 write_buffer.MEMORY_BYTES = 1000
 
 def fork(work):

@@ -22,12 +22,12 @@ import trio
 import blockstore
 import blockstore.asyncio
 from blockstore import aio
-from blockstore.api.objects import file_uploads, part_writer, write_buffer
-from blockstore.api.objects.file_uploads import FileUploads
-from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import HIDDEN, ListKeys
 from blockstore.errors import AlreadyExists, InvalidRequest, Unavailable
+from blockstore.objects import file_uploads, part_writer, write_buffer
+from blockstore.objects.file_uploads import FileUploads
+from blockstore.objects.multipart import MultipartUploads
 from tests.support.waiting import LIMIT_SECONDS
 
 PART = 1_000
@@ -246,7 +246,8 @@ def test_deferred_file_cannot_be_committed_after_a_failed_write(
 
 FORKING_PROGRAM = """
 import blockstore, os, sys
-from blockstore.api.objects import part_writer, write_buffer
+from blockstore.objects import part_writer
+from blockstore.objects import write_buffer
 part_writer.PART_BYTES = write_buffer.MEMORY_BYTES = 1000
 with blockstore.open(sys.argv[1]) as store:
     bucket = store.create_bucket("b")

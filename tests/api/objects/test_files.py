@@ -21,9 +21,9 @@ import pytest
 
 import blockstore
 from blockstore import aio
-from blockstore.api.objects import write_buffer
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import MiB
+from blockstore.objects import write_buffer
 from tests.api.named_errors import raises_for
 
 LINES = "one\r\ntwo\nthree äöü 日本\rfour"

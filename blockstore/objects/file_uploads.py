@@ -14,7 +14,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from blockstore.api.objects.multipart import MultipartUploads
 from blockstore.client.segment_writer import JoinSource
 from blockstore.client.timeouts import seconds
 from blockstore.client.value_source import BytesSource
@@ -23,6 +22,7 @@ from blockstore.codec.messages import ABSENT, ANY, Entry, FetchVitals, Put
 from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, PreconditionFailed
 from blockstore.models.bucket import ObjectInfo, decode_meta, describe_object, encode_meta, etag_of, key_of
 from blockstore.models.multipart import FileUploadKeys, decode_upload, encode_upload, new_keys
+from blockstore.objects.multipart import MultipartUploads
 
 LEVEL_WITH_FILE_UPLOADS = 5
 

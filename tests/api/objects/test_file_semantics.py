@@ -8,8 +8,8 @@ import pytest
 
 import blockstore
 from blockstore import aio
-from blockstore.api.objects.file_mode import parse_mode
 from blockstore.errors import InvalidRequest
+from blockstore.objects.file_mode import parse_mode
 
 MODES = ["rb", "wb", "xb", "ab", "r+b", "w+b", "x+b", "a+b", "r", "w", "x", "a", "r+", "w+", "x+", "a+"]
 

@@ -23,15 +23,15 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeVar, cast
 
-from blockstore.api.objects.file_mode import FileMode
-from blockstore.api.objects.object_reader import OpenVersion, fetch_block, seek_position
-from blockstore.api.objects.part_writer import RunUpload, UploadTarget
-from blockstore.api.objects.with_block import WithBlock
-from blockstore.api.objects.write_buffer import ObjectWriteBuffer, PutWriteBuffer
 from blockstore.client.snapshot_reader import VersionSource
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import KiB
 from blockstore.models.bucket import ObjectInfo
+from blockstore.objects.file_mode import FileMode
+from blockstore.objects.object_reader import OpenVersion, fetch_block, seek_position
+from blockstore.objects.part_writer import RunUpload, UploadTarget
+from blockstore.objects.with_block import WithBlock
+from blockstore.objects.write_buffer import ObjectWriteBuffer, PutWriteBuffer
 from blockstore.public import public
 from blockstore.runtime.machine.fork_safety import no_forks
 from blockstore.runtime.machine.process_id import process_id

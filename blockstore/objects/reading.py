@@ -11,9 +11,6 @@ from collections.abc import Iterable
 from operator import index
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
-from blockstore.api.objects.async_file import AwaitedFile, text_file
-from blockstore.api.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
-from blockstore.api.objects.object_reader import ObjectReader, OpenVersion
 from blockstore.client.snapshot_reader import PAGE_KEYS, VersionSource
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
@@ -30,6 +27,9 @@ from blockstore.models.bucket import (
     name_of,
     prefix_key,
 )
+from blockstore.objects.async_file import AwaitedFile, text_file
+from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
+from blockstore.objects.object_reader import ObjectReader, OpenVersion
 from blockstore.public import public
 from blockstore.runtime.loop.await_hints import NeedsNoAwait, explain_missing_await
 
