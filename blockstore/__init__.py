@@ -29,8 +29,6 @@ if TYPE_CHECKING:
     from blockstore.api.blocking_bucket import Batch, Bucket, CachedSnapshot, Snapshot
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
     from blockstore.api.blocking_tree import FileTree, TreePath
-    from blockstore.api.dataset_builder import mix
-    from blockstore.api.samples import Samples
     from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
     from blockstore.api.volumes.quotas import VolumeUsage
     from blockstore.api.volumes.volume_backup import VolumeBackup
@@ -60,6 +58,8 @@ if TYPE_CHECKING:
         Status,
         VolumeView,
     )
+    from blockstore.datasets.builder import mix
+    from blockstore.datasets.samples import Samples
     from blockstore.devices.guards import ClaimStatus
     from blockstore.errors import (
         AlreadyExists,
@@ -100,7 +100,7 @@ _EXPORT_MODULES = {
     "errors": "blockstore.errors",
     "open": "blockstore.api.blocking",
     "connect": "blockstore.api.blocking",
-    "mix": "blockstore.api.dataset_builder",
+    "mix": "blockstore.datasets.builder",
     "keep_freed_memory": "blockstore.runtime.machine.malloc_tuning",
     "ClassStatus": "blockstore.codec.messages",
     "Store": "blockstore.api.blocking",
@@ -114,7 +114,7 @@ _EXPORT_MODULES = {
     "RangeChange": "blockstore.models.block",
     "FileTree": "blockstore.api.blocking_tree",
     "TreePath": "blockstore.api.blocking_tree",
-    "Samples": "blockstore.api.samples",
+    "Samples": "blockstore.datasets.samples",
     "ObjectReader": "blockstore.objects.object_file",
     "ObjectWriter": "blockstore.objects.object_file",
     "ObjectInfo": "blockstore.models.bucket",

@@ -7,14 +7,14 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from os import PathLike
 
-from blockstore.api.datasets.sample_names import SampleNames
-from blockstore.api.samples import SampleBatch, prefetch_batches
 from blockstore.client.session import VolumeSession
 from blockstore.client.snapshot_index import SnapshotIndex
 from blockstore.client.snapshot_reader import CachedSnapshotReader, OnProgress, fetch_snapshot_index
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.config import OPERATION_SECONDS
+from blockstore.datasets.sample_names import SampleNames
+from blockstore.datasets.samples import SampleBatch, prefetch_batches
 from blockstore.models.bucket import prefix_key
 from blockstore.models.samples import Share
 from blockstore.objects.reading import ReadMethods

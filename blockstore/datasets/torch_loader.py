@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from blockstore.api.datasets import frameworks
+from blockstore.datasets import frameworks
 
 
 class SampleLoader(DataLoader):  # type: ignore[misc]  # torch need not be installed, so it has no types

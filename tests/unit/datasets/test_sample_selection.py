@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
-from blockstore.api.datasets.mixture import compute_quotas
-from blockstore.api.datasets.selection import Grouping, is_validation, split_key
+from blockstore.datasets.mixture import compute_quotas
+from blockstore.datasets.selection import Grouping, is_validation, split_key
 from blockstore.errors import InvalidRequest
 
 

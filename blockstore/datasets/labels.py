@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from unicodedata import normalize
 
-from blockstore.api.datasets.sample_names import SampleNames
+from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import InvalidRequest
 
 _METADATA = "metadata:"

@@ -17,8 +17,8 @@ from itertools import accumulate
 from numbers import Real
 from typing import Any
 
-from blockstore.api.datasets.lazy_names import LazyNames
-from blockstore.api.datasets.selection import Selection
+from blockstore.datasets.lazy_names import LazyNames
+from blockstore.datasets.selection import Selection
 from blockstore.errors import InvalidRequest
 from blockstore.models.samples import Permutation, check_integer
 

@@ -19,10 +19,10 @@ from posixpath import splitext
 from typing import Any, Literal, NamedTuple
 from unicodedata import normalize
 
-from blockstore.api.datasets.labels import LabelReader, check_classes
-from blockstore.api.datasets.lazy_names import LazyNames
-from blockstore.api.datasets.sample_cache import ReadSamples
-from blockstore.api.datasets.sample_names import SampleNames
+from blockstore.datasets.labels import LabelReader, check_classes
+from blockstore.datasets.lazy_names import LazyNames
+from blockstore.datasets.sample_cache import ReadSamples
+from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import InvalidRequest
 
 Split = Literal["train", "validation"]

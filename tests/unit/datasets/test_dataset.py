@@ -11,7 +11,7 @@ from blockstore.errors import InvalidRequest
 
 def test_missing_torch_error_suggests_install(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "torch", None)
-    monkeypatch.delitem(sys.modules, "blockstore.api.datasets.torch_data", raising=False)
+    monkeypatch.delitem(sys.modules, "blockstore.datasets.torch_data", raising=False)
     with blockstore.open(tmp_path / "store") as store:
         snapshot = store.create_bucket("samples").snapshot("v1")
         with pytest.raises(InvalidRequest, match=r"pip install torch$"):

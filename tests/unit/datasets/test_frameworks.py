@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.datasets.frameworks import check_not_sharded_again
+from blockstore.datasets.frameworks import check_not_sharded_again
 from blockstore.errors import InvalidRequest
 
 

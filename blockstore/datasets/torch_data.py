@@ -1,4 +1,4 @@
-"""PyTorch datasets backed by a snapshot. Only `dataset_builder.py` imports this module.
+"""PyTorch datasets backed by a snapshot. Only `datasets/builder.py` imports this module.
 
 A worker's samples are determined when it starts iterating (`models/samples.py`). `DataLoader` copies the
 dataset into each worker, and does so only once with `persistent_workers`. State that changes between epochs
@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from itertools import chain, islice
 from typing import Any, Protocol, SupportsIndex
 
-from blockstore.api.datasets import frameworks
-from blockstore.api.datasets.ranks import RankAndWorldSize, rank_from_environment
+from blockstore.datasets import frameworks
+from blockstore.datasets.ranks import RankAndWorldSize, rank_from_environment
 from blockstore.errors import InvalidRequest
 from blockstore.models.samples import Part
 from blockstore.runtime.machine.process_id import process_id
@@ -25,7 +25,7 @@ try:
     from torch import distributed
     from torch.utils.data import Dataset, IterableDataset, get_worker_info
 
-    from blockstore.api.datasets.torch_loader import SampleLoader
+    from blockstore.datasets.torch_loader import SampleLoader
 except ModuleNotFoundError:
     raise InvalidRequest("dataset() requires PyTorch. Install it with: pip install torch") from None
 

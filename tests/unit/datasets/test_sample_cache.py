@@ -3,8 +3,8 @@
 import pytest
 
 import blockstore
-from blockstore.api.datasets.sample_cache import SampleCache
-from blockstore.api.datasets.sample_names import SampleNames
+from blockstore.datasets.sample_cache import SampleCache
+from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import InvalidRequest, NoAccess
 from tests.support.equal_checksums import with_own_crc
 

@@ -7,19 +7,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from blockstore.api.datasets.markers import warn_about_samples
-from blockstore.api.datasets.mixture import Mixture, compute_quotas
-from blockstore.api.datasets.ranks import rank_from_arguments
-from blockstore.api.datasets.sample_cache import ReadSamples
-from blockstore.api.datasets.sample_names import SampleNames
-from blockstore.api.datasets.selection import SampleOptions, Selection, digest_of
-from blockstore.api.samples import Samples, check_prefetch
+from blockstore.datasets.markers import warn_about_samples
+from blockstore.datasets.mixture import Mixture, compute_quotas
+from blockstore.datasets.ranks import rank_from_arguments
+from blockstore.datasets.sample_cache import ReadSamples
+from blockstore.datasets.sample_names import SampleNames
+from blockstore.datasets.samples import Samples, check_prefetch
+from blockstore.datasets.selection import SampleOptions, Selection, digest_of
 from blockstore.errors import InvalidRequest
 from blockstore.models.samples import Part
 from blockstore.public import public
 
 if TYPE_CHECKING:
-    from blockstore.api.datasets.torch_data import SampleStream, SampleTable
+    from blockstore.datasets.torch_data import SampleStream, SampleTable
 else:
     SampleStream = Any  # Lets `typing.get_type_hints(mix)` work without PyTorch.
 
@@ -37,7 +37,7 @@ class DatasetBuilder:
 
     def __post_init__(self) -> None:
         """Fail before the index is fetched if PyTorch is missing or the arguments conflict."""
-        import blockstore.api.datasets.torch_data  # noqa: F401
+        import blockstore.datasets.torch_data  # noqa: F401
 
         check_prefetch(self.prefetch)
         if self.indexed and (self.seed or self.equal or self.rank is not None or self.world_size is not None):
@@ -50,7 +50,7 @@ class DatasetBuilder:
         self, identity: dict[str, str | int], files: SampleNames, read: ReadSamples, options: SampleOptions
     ) -> SampleStream | SampleTable:
         """Return the dataset. `identity` names the snapshot and the prefix of `files`."""
-        from blockstore.api.datasets.torch_data import SampleStream, SampleTable
+        from blockstore.datasets.torch_data import SampleStream, SampleTable
 
         selection = Selection(files, read, options, str(identity["prefix"]))
         names = selection.names
@@ -103,7 +103,7 @@ def mix(
         InvalidRequest: A dataset is empty, indexed or a mixture, or has its own `seed`, `equal` or `rank`;
             the datasets have different classes; or the weights are invalid.
     """
-    from blockstore.api.datasets.torch_data import SampleStream
+    from blockstore.datasets.torch_data import SampleStream
 
     check_prefetch(prefetch)
     if not isinstance(datasets, list | tuple) or not datasets:

@@ -15,10 +15,10 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api.datasets.sample_names import SampleNames
 from blockstore.client import snapshot_index
 from blockstore.client.snapshot_index import SnapshotIndex
 from blockstore.codec.messages import ListKeys
+from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import Corrupt
 
 MARKERS = ["a/", "a/0/", "a/00/", "b/", *(f"b/{number:04}/" for number in range(0, 3_000, 97)), "é/"]

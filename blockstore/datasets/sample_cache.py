@@ -22,8 +22,8 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
-from blockstore.api.datasets.sample_names import SampleNames
 from blockstore.codec.checksum import crc32c
+from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import InvalidRequest, of_path
 from blockstore.ids import GiB
 from blockstore.models.bucket import ObjectInfo, crc_of_etag
