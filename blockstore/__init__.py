@@ -82,10 +82,10 @@ if TYPE_CHECKING:
         TakenOver,
         Unavailable,
     )
+    from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
+    from blockstore.expiry.rules import Expiry
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
-    from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
-    from blockstore.models.expiry_rules import Expiry
     from blockstore.models.object_history import Change, ObjectVersion, Restored
     from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
@@ -119,10 +119,10 @@ _EXPORT_MODULES = {
     "ObjectWriter": "blockstore.objects.object_file",
     "ObjectInfo": "blockstore.models.bucket",
     "CommonPrefix": "blockstore.models.bucket",
-    "Expiry": "blockstore.models.expiry_rules",
-    "Expired": "blockstore.models.expiry_results",
-    "ExpiryStatus": "blockstore.models.expiry_results",
-    "ExpiryUndone": "blockstore.models.expiry_results",
+    "Expiry": "blockstore.expiry.rules",
+    "Expired": "blockstore.expiry.results",
+    "ExpiryStatus": "blockstore.expiry.results",
+    "ExpiryUndone": "blockstore.expiry.results",
     "Change": "blockstore.models.object_history",
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",

@@ -43,10 +43,10 @@ from blockstore.errors import (
     TakenOver,
     Unavailable,
 )
+from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
+from blockstore.expiry.rules import Expiry
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
-from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
-from blockstore.models.expiry_rules import Expiry
 from blockstore.models.object_history import Change, ObjectVersion, Restored
 from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.objects.async_file import AwaitedFile

@@ -42,6 +42,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
+from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
+from blockstore.expiry.rules import Expiry, StoredRule
 from blockstore.models.bucket import (
     ObjectInfo,
     describe_object,
@@ -49,8 +51,6 @@ from blockstore.models.bucket import (
     etag_of,
     key_of,
 )
-from blockstore.models.expiry_results import Expired, ExpiryStatus, ExpiryUndone
-from blockstore.models.expiry_rules import Expiry, StoredRule
 from blockstore.models.object_history import ObjectVersion, Restored
 from blockstore.objects import write_buffer
 from blockstore.objects.async_file import AwaitedFile
@@ -616,7 +616,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
 
     async def rules(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Expiry]:
         """Return the bucket's expiry rules."""
-        from blockstore.api.expiry.rules import fetch_rules
+        from blockstore.expiry.rules_driver import fetch_rules
 
         return [stored.rule for stored in await fetch_rules(self._session, timeout)]
 
@@ -636,7 +636,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             PermissionDenied: The credential needs the role `write`. Nothing was changed.
             Unavailable: The timeout expired. The rules may be stored but unconfirmed. Repeat the call.
         """
-        from blockstore.api.expiry.rules import store_rules, to_stored
+        from blockstore.expiry.rules_driver import store_rules, to_stored
 
         return [stored.rule for stored in await store_rules(self._session, to_stored(rules), timeout)]
 
@@ -649,7 +649,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         Raises:
             InvalidRequest: The rule is invalid or its ID is in use. Nothing was changed.
         """
-        from blockstore.api.expiry.rules import edit_rules
+        from blockstore.expiry.rules_driver import edit_rules
 
         return (await edit_rules(self._session, lambda rules: [*rules, StoredRule(rule)], timeout))[-1].rule
 
@@ -659,7 +659,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         Raises:
             NotFound: The rule does not exist.
         """
-        from blockstore.api.expiry.rules import edit_rule
+        from blockstore.expiry.rules_driver import edit_rule
 
         await edit_rule(self._session, name, None, timeout)
 
@@ -671,7 +671,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         Raises:
             NotFound: The rule does not exist.
         """
-        from blockstore.api.expiry.rules import edit_rule
+        from blockstore.expiry.rules_driver import edit_rule
 
         await edit_rule(self._session, name, bool(enabled), timeout)
 
@@ -681,13 +681,13 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         Returns:
             The confirmed rules.
         """
-        from blockstore.api.expiry.rules import confirm_rules
+        from blockstore.expiry.rules_driver import confirm_rules
 
         return [stored.rule for stored in await confirm_rules(self._session, timeout)]
 
     async def expiry_status(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> ExpiryStatus:
         """Report whether the expiry rules are confirmed, and the result of the last pass."""
-        from blockstore.api.expiry.rules import fetch_status
+        from blockstore.expiry.rules_driver import fetch_status
 
         return await fetch_status(self._session, timeout)
 
@@ -714,7 +714,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             PreconditionFailed: The rules are not confirmed. Nothing was deleted.
             InvalidRequest: `rules` was given without `dry_run`. Nothing was deleted.
         """
-        from blockstore.api.expiry.passes import expire_now, preview_pass
+        from blockstore.expiry.passes import expire_now, preview_pass
 
         if dry_run:
             return await preview_pass(self._session, rules, on_changes, timeout)
@@ -747,6 +747,6 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
                 during the call.
             NoSpace: The objects do not fit in the bucket's quota. Raise the quota and repeat the call.
         """
-        from blockstore.api.expiry.undo import undo_passes
+        from blockstore.expiry.undo import undo_passes
 
         return await undo_passes(self._session, rule, on_progress, timeout, dry_run=dry_run)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from blockstore.backup.volume import BackupVolume
-from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
 from blockstore.config import OPERATION_SECONDS
+from blockstore.expiry import control_requests as expiry_control
 
 QUOTA, RULES = QUOTA_SETTING, EXPIRY_SETTING
 """The keys of a backup version's `volume_settings`."""

@@ -48,7 +48,7 @@ class ChangeExpiry(Request[Ok], frozen=True, tag=234):
     """A request to change a bucket's expiry record. Fails with NotFound if the bucket was deleted."""
 
     volume: VolumeId
-    action: str  # "register", "confirm", "suspend", "forget" or "remove"; see `client/expiry_control.py`.
+    action: str  # "register", "confirm", "suspend", "forget" or "remove"; see `expiry/control_requests.py`.
     request: RequestId
     digest: bytes = b""  # For "confirm".
     revision: int = 0  # For "remove", which does nothing if the record has changed since.

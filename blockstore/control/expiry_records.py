@@ -2,7 +2,7 @@
 
 A record is keyed by the bucket's ID, so neither a clone nor a later bucket of the same name inherits it. No
 record outlives its bucket: a change compares the bucket's name record, and the deletion of a bucket removes
-the key unconditionally (`deleted_parents.py`). `client/expiry_control.py` describes the actions.
+the key unconditionally (`deleted_parents.py`). `expiry/control_requests.py` describes the actions.
 """
 
 from __future__ import annotations

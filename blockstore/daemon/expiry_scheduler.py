@@ -1,6 +1,6 @@
 """The daily expiry passes of a cluster, or of an embedded store while it is open.
 
-The control plane leader starts one process (`api/expiry_job.py`) for the buckets that are due, so that passes
+The control plane leader starts one process (`expiry/job.py`) for the buckets that are due, so that passes
 neither block the node's event loop nor crash the node. The job stores each result in the control plane, so a
 new leader continues with the remaining buckets. A former leader stops its job. Overlapping passes are safe
 nevertheless, because every delete is conditional.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from blockstore.client.expiry_control import fetch_cluster_time
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -18,6 +17,7 @@ from blockstore.codec.messages import (
     SnapshotRevision,
 )
 from blockstore.errors import PreconditionFailed, Unavailable
+from blockstore.expiry.control_requests import fetch_cluster_time
 from blockstore.mirroring import retention
 from blockstore.mirroring.retention import SourceListing
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS

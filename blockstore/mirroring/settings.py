@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from blockstore.codec.messages import EXPIRY_SETTING, SETTING_NAMES, MirroredSetting, RoleState, SettingsBase
 from blockstore.codec.mirrored_settings import MIRRORED_SETTINGS, SCHEDULE_SETTING, digest_setting
 from blockstore.errors import BlockStoreError
-from blockstore.models.expiry_rules import Expiry, decode_rules
+from blockstore.expiry.rules import Expiry, decode_rules
 
 
 @dataclass(frozen=True, slots=True)

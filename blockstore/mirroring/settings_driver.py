@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from blockstore.client import site_control
 from blockstore.client.bucket_settings import fetch_bucket_settings
-from blockstore.client.expiry_control import fetch_expiry_state
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -39,6 +38,7 @@ from blockstore.codec.mirrored_settings import (
 )
 from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
+from blockstore.expiry.control_requests import fetch_expiry_state
 from blockstore.ids import VolumeId
 from blockstore.mirroring import settings
 from blockstore.mirroring.settings import SettingsStep, SideSettings

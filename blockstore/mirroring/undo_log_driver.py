@@ -10,7 +10,6 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_roles import write_mirrored
 from blockstore.codec.feature_level import LEVEL_WITH_SNAPSHOT_NOTES
@@ -24,9 +23,10 @@ from blockstore.codec.messages import (
     RoleState,
     SnapshotRecord,
 )
+from blockstore.expiry import control_requests
+from blockstore.expiry.undo_log import is_undo_snapshot
 from blockstore.mirroring.plan import DiffCursor, batch_steps, listing_as_diff, merge_diffs
 from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source
-from blockstore.models.expiry_undo import is_undo_snapshot
 
 
 async def copy_undo_log(
@@ -38,8 +38,8 @@ async def copy_undo_log(
     if not any(is_undo_snapshot(snapshot.name) for snapshot in snapshots):
         await _merge(None, mirror, 0, until)  # A log is useless without its snapshot.
         return
-    if await expiry_control.fetch_expiry_state(mirror, REQUEST_SECONDS) is None:
-        await expiry_control.register(mirror, REQUEST_SECONDS)  # The daily job prunes after a promotion.
+    if await control_requests.fetch_expiry_state(mirror, REQUEST_SECONDS) is None:
+        await control_requests.register(mirror, REQUEST_SECONDS)  # The daily job prunes after a promotion.
     has_diffs = await source.session.cluster.supports_level(LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS)
     await _merge(source, mirror, base if has_diffs else 0, until)
 

@@ -9,8 +9,8 @@ import re
 from collections.abc import Iterable
 
 from blockstore.codec.messages import SnapshotRecord
+from blockstore.expiry.undo_log import is_undo_snapshot
 from blockstore.mirroring.snapshots import is_named
-from blockstore.models.expiry_undo import is_undo_snapshot
 
 _BACKUP_NAME = re.compile(r".+\.archive-[0-9a-f]{16}")
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from blockstore.api.expiry.rules import is_confirmed, store_rules
-from blockstore.client.expiry_control import fetch_expiry_state
 from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import EXPIRY_SETTING
 from blockstore.config import OPERATION_SECONDS
+from blockstore.expiry.control_requests import fetch_expiry_state
+from blockstore.expiry.rules import decode_rules
+from blockstore.expiry.rules_driver import is_confirmed, store_rules
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.errors import S3Error
@@ -15,7 +16,6 @@ from blockstore.gateway.s3.lifecycle_rules import ROOT, lifecycle_rule_element, 
 from blockstore.gateway.s3.private_settings import check_may_see
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document
-from blockstore.models.expiry_rules import decode_rules
 from blockstore.runtime.http.messages import HttpResponse
 
 

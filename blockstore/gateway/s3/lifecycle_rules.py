@@ -16,12 +16,12 @@ from typing import Final
 from xml.etree.ElementTree import Element
 
 from blockstore.errors import InvalidRequest
+from blockstore.expiry.rules import RULES_MAX, Expiry, StoredRule, check_rules
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import parse_unsigned
 from blockstore.gateway.s3.snapshot_folder import FOLDER
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, check_tags
 from blockstore.gateway.s3.xml_documents import leaf, parse, tag
-from blockstore.models.expiry_rules import RULES_MAX, Expiry, StoredRule, check_rules
 
 ROOT: Final = "LifecycleConfiguration"
 

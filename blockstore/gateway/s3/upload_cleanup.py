@@ -9,10 +9,10 @@ from typing import Final
 
 import trio
 
-from blockstore.api.expiry.rules import fetch_rules
 from blockstore.api.store import Store
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
+from blockstore.expiry.rules_driver import fetch_rules
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.s3.multipart import uploads_of
 from blockstore.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads

@@ -254,7 +254,7 @@ def _restore_announced(
     bucket: blockstore.Bucket, rule_id: str | None, announced: blockstore.ExpiryUndone
 ) -> blockstore.ExpiryUndone:
     """Run the undo, and raise NotFound if a snapshot that its dry run counted on has been deleted since."""
-    from blockstore.api.expiry.undo import lost_snapshot_error
+    from blockstore.expiry.undo import lost_snapshot_error
 
     progress = ProgressLine("restored", announced.objects, 0)
     try:

@@ -12,7 +12,7 @@ from blockstore_cli.output import print_notice
 
 def warn_of_expiry(bucket: blockstore.Bucket, name: str, *, is_prefix: bool) -> None:
     """Print a notice if an active rule may delete the object `name`, or objects with that prefix."""
-    from blockstore.api.expiry.forecast import find_first_due_day  # Importing it would slow every start.
+    from blockstore.expiry.forecast import find_first_due_day  # Importing it would slow every start.
 
     today = datetime.datetime.fromtimestamp(time.time(), datetime.UTC).date()
     due_days = {

@@ -10,8 +10,8 @@ import click
 import blockstore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import format_time_of_day
-from blockstore.schedules.expiry import RetentionForecast, forecast_retention
 from blockstore.schedules.normalization import normalize_rules, normalize_zone
+from blockstore.schedules.retention_forecast import RetentionForecast, forecast_retention
 from blockstore.schedules.slots import FALLBACK_ZONE, Schedule, local_zone, parse_schedule, parse_time
 from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
 from blockstore_cli.settings import CommandGroup, example, settings

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.client import expiry_control
 from blockstore.daemon.one_shot import is_one_shot
+from blockstore.expiry import control_requests
 from tests.support.calendar_days import Days, days
 from tests.support.command_line import CommandRunner, command, mentions
 from tests.support.embedded_store import select_store
@@ -64,7 +64,7 @@ def test_a_rule_is_previewed_added_run_and_undone(logs: blockstore.Bucket, comma
 
 def test_confirming_rules_asks_first(logs: blockstore.Bucket, command: CommandRunner) -> None:
     command(*EXPIRE, "--date", "2020-01-01", "--larger-than", "4", "--yes")
-    logs._run_in_session(lambda session: expiry_control.suspend(session, None))
+    logs._run_in_session(lambda session: control_requests.suspend(session, None))
     assert mentions(command.run(*EXPIRE, "--now", "--yes").err, "--confirm")
     assert mentions(command.run(*RULES, "--confirm").err, "3 objects", "--yes")
     listed = command(*RULES, "--json").json()

@@ -12,8 +12,8 @@ from blockstore import Expiry
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.errors import InvalidRequest, Unavailable
+from blockstore.expiry.undo_log import UNDO_LOG
 from blockstore.mirroring import copier_driver
-from blockstore.models.expiry_undo import UNDO_LOG
 from tests.support.calendar_days import DAY_SECONDS, days
 from tests.support.snapshot_sites import create_sites, pair_sites, sites, switch_over
 from tests.support.waiting import LIMIT_SECONDS

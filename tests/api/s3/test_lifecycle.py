@@ -10,7 +10,7 @@ import trio
 
 import blockstore
 from blockstore import Expiry, aio
-from blockstore.client import expiry_control
+from blockstore.expiry import control_requests
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.s3.upload_cleanup import delete_abandoned_uploads
 from tests.support.calendar_days import Days
@@ -91,7 +91,7 @@ def test_unsupported_element_refuses_the_whole_request(s3, bucket, elements):
 def test_unconfirmed_rules_read_as_disabled(s3, store_path, bucket):
     async def suspend():
         async with aio.open(store_path) as store:
-            await expiry_control.suspend((await BucketCache(store).find(bucket.name)).session, 60)
+            await control_requests.suspend((await BucketCache(store).find(bucket.name)).session, 60)
 
     put_rules(s3, bucket, rule())
     trio.run(suspend)

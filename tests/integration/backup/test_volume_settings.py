@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 import blockstore
 from blockstore import Expiry
-from blockstore.api.expiry.rules import to_stored
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.volume_settings import change_setting
 from blockstore.errors import InvalidRequest, NoSpace, PreconditionFailed, Unavailable
-from blockstore.models.expiry_rules import encode_rules
+from blockstore.expiry.rules import encode_rules
+from blockstore.expiry.rules_driver import to_stored
 from blockstore_cli.backup import rebuild, restore
 from tests.integration.backup.test_rebuild_coverage import BackupSite, command, site
 from tests.support.calendar_days import Days, days

@@ -14,7 +14,7 @@ from blockstore.backup.histories import VersionFile, select_version
 from blockstore.backup.store_backup import find_retention_reasons
 from blockstore.codec.files.backup_file import VersionRecord
 from blockstore.codec.messages import SnapshotRecord
-from blockstore.schedules.expiry import forecast_retention
+from blockstore.schedules.retention_forecast import forecast_retention
 from blockstore.schedules.slots import parse_schedule
 from blockstore.volume.maintenance.scheduled_snapshots import slot_name
 from tests.unit.volume.test_scheduled_snapshots import DAY, FIRST_DAY, Owner

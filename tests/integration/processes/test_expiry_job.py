@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.client.expiry_control import _fetch_states
 from blockstore.codec.messages import ExpiryRun, ExpiryState
 from blockstore.daemon.local_cluster import LocalCluster, LocalNode
+from blockstore.expiry.control_requests import _fetch_states
 from blockstore.ids import VolumeId
 from blockstore_cli.dev import wait_until_settled
 from tests.support.waiting import wait_for, wait_until

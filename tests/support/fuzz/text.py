@@ -17,10 +17,12 @@ from blockstore.daemon import local_cluster
 from blockstore.daemon.setup.node_directory import NodeDirectory, parse_listen
 from blockstore.daemon.setup.readdressing import parse_node_address, read_moved
 from blockstore.errors import BlockStoreError
+from blockstore.expiry import rules as expiry_rules
+from blockstore.expiry import undo_log
 from blockstore.formatting import parse_size
 from blockstore.gateway.s3.conditions import _parse_date
 from blockstore.gateway.web.security import parse_basic_auth
-from blockstore.models import bucket, expiry_rules, expiry_undo, tree
+from blockstore.models import bucket, tree
 from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_blocks import decode_bits, encode_bits
 from blockstore.placement.policy import Policy
@@ -138,8 +140,8 @@ def _expiry_rules() -> FuzzTarget:
 
 
 def _expiry_undo() -> FuzzTarget:
-    record = expiry_undo.UndoRecord(1_700_000_000.5, ((b"id" * 4, b"ef" * 4),), (b"a", b"tmp/b"))
-    return FuzzTarget(expiry_undo.decode_undo_record, [expiry_undo.encode_undo_record(record)])
+    record = undo_log.UndoRecord(1_700_000_000.5, ((b"id" * 4, b"ef" * 4),), (b"a", b"tmp/b"))
+    return FuzzTarget(undo_log.decode_undo_record, [undo_log.encode_undo_record(record)])
 
 
 def _names() -> FuzzTarget:

@@ -9,11 +9,12 @@ import pytest
 
 from blockstore import Expiry
 from blockstore.api.volumes import mirrors, sites
-from blockstore.client import expiry_control, mirror_control
+from blockstore.client import mirror_control
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.messages import SETTING_NAMES
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
+from blockstore.expiry import control_requests
 from blockstore.mirroring import pair_driver, settings_driver
 from blockstore.mirroring.site_driver import SitePairer
 from tests.support.node_harness import running
@@ -88,7 +89,7 @@ async def test_settings_follow_in_both_directions(stores):
     await copy.set_quota()
     await munich.remove_schedule("photos")
     await set_s3(munich, "acl", None)
-    await expiry_control.suspend(munich.session("photos", "bucket"), LIMIT_SECONDS)
+    await control_requests.suspend(munich.session("photos", "bucket"), LIMIT_SECONDS)
     assert await sync(berlin) == ()
     copied = await read(berlin)
     assert (copied, len(copied), copied["expiry"][1]) == (await read(munich), 4, True)

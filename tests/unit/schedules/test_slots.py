@@ -9,8 +9,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from blockstore.errors import InvalidRequest
-from blockstore.schedules.expiry import forecast_retention
 from blockstore.schedules.retention import reasons
+from blockstore.schedules.retention_forecast import forecast_retention
 from blockstore.schedules.slots import Schedule, local_timestamp, next_first_day, parse_schedule, parse_time
 
 BERLIN = ZoneInfo("Europe/Berlin")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import datetime
 
-from blockstore.models.expiry_due import DATE_RULE_DAYS
-from blockstore.models.expiry_rules import Expiry
+from blockstore.expiry.due import DATE_RULE_DAYS
+from blockstore.expiry.rules import Expiry
 
 
 def find_first_due_day(rule: Expiry, written: datetime.date) -> datetime.date | None:

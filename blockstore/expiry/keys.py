@@ -8,8 +8,8 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, Delete, Entry, Put
 from blockstore.errors import NotFound, PreconditionFailed, ReadOnlyVolume
+from blockstore.expiry.undo_log import FENCE_KEY
 from blockstore.models.bucket import is_missing_object
-from blockstore.models.expiry_undo import FENCE_KEY
 from blockstore.objects.reading import KeyPageCursor
 
 

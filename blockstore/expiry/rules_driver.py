@@ -11,15 +11,15 @@ from collections.abc import Callable, Iterable, Sequence
 
 from msgspec.structs import replace
 
-from blockstore.api.expiry.keys import stop_passes
-from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_settings import change_setting, fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryState
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, in_use
-from blockstore.models.expiry_results import ExpiryStatus
-from blockstore.models.expiry_rules import Expiry, StoredRule, decode_rules, encode_rules, with_ids
+from blockstore.expiry import control_requests
+from blockstore.expiry.keys import stop_passes
+from blockstore.expiry.results import ExpiryStatus
+from blockstore.expiry.rules import Expiry, StoredRule, decode_rules, encode_rules, with_ids
 
 RuleEdit = Callable[[list[StoredRule]], Sequence[StoredRule]]
 
@@ -49,7 +49,7 @@ async def fetch_rules(session: VolumeSession, timeout: TimeLimit) -> list[Stored
 async def fetch_status(session: VolumeSession, timeout: TimeLimit) -> ExpiryStatus:
     """Fetch whether the rules are confirmed, and the result of the last pass."""
     data = await fetch_setting(session, EXPIRY_SETTING, timeout)
-    state = await expiry_control.fetch_expiry_state(session, timeout)
+    state = await control_requests.fetch_expiry_state(session, timeout)
     run = None if state is None else state.last_run
     if run is None or run.outcome not in ("done", "failed"):
         return ExpiryStatus(is_confirmed(data, state))
@@ -63,7 +63,7 @@ async def store_rules(
     stored = with_ids(rules)
     data = encode_rules(stored) if stored else None
     if data is not None:
-        await expiry_control.register(session, timeout)
+        await control_requests.register(session, timeout)
     await change_setting(session, EXPIRY_SETTING, data, timeout)
     await _activate(session, data, timeout, confirms=True)
     return stored
@@ -75,13 +75,13 @@ async def edit_rules(session: VolumeSession, edit: RuleEdit, timeout: TimeLimit)
     until = caller.now() + seconds(timeout)
     while True:
         previous = await fetch_setting(session, EXPIRY_SETTING, timeout)
-        was_confirmed = is_confirmed(previous, await expiry_control.fetch_expiry_state(session, timeout))
+        was_confirmed = is_confirmed(previous, await control_requests.fetch_expiry_state(session, timeout))
         stored = with_ids(edit(decode_rules(previous)))
         data = encode_rules(stored) if stored else None
         if data == previous:
             return stored
         if data is not None:
-            await expiry_control.register(session, timeout)
+            await control_requests.register(session, timeout)
         try:
             await change_setting(session, EXPIRY_SETTING, data, timeout, expected=previous)
         except PreconditionFailed:
@@ -130,8 +130,8 @@ async def _activate(
 
 async def _record(session: VolumeSession, data: bytes | None, timeout: TimeLimit, *, confirms: bool) -> None:
     if data is None:
-        await expiry_control.forget(session, timeout)
+        await control_requests.forget(session, timeout)
     elif confirms:
-        await expiry_control.confirm(session, rules_digest(data), timeout)
+        await control_requests.confirm(session, rules_digest(data), timeout)
     else:
-        await expiry_control.suspend(session, timeout)
+        await control_requests.suspend(session, timeout)

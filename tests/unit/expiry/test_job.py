@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.api import expiry_job
-from blockstore.client import expiry_control
 from blockstore.client.session import VolumeSession
 from blockstore.errors import Unavailable
+from blockstore.expiry import control_requests
+from blockstore.expiry import job as expiry_job
 from tests.support import volume_pair
 from tests.support.calendar_days import Days, days
 
@@ -37,7 +37,7 @@ class JobHarness:
     def visit(self):
         """Let the job visit the bucket, and return its state afterwards."""
         self.store.bridge.run(lambda opened: expiry_job.visit_bucket(opened, "logs", self.volume))
-        return self.call(expiry_control.fetch_expiry_state)
+        return self.call(control_requests.fetch_expiry_state)
 
     def codes(self) -> list[str]:
         return [fact.code for fact in self.store.status().facts if fact.code.startswith("expiry-")]
@@ -60,7 +60,7 @@ def test_a_bucket_gets_one_pass_per_day(job: JobHarness, days: Days) -> None:
 
 
 def test_rules_with_another_digest_delete_nothing(job: JobHarness, days: Days) -> None:
-    job.call(expiry_control.confirm, b"the digest of earlier rules")
+    job.call(control_requests.confirm, b"the digest of earlier rules")
     days.advance(4)
     job.visit()
     assert (job.bucket.get("a"), job.codes()) == (b"12", ["expiry-unconfirmed"])

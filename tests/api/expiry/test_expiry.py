@@ -13,13 +13,12 @@ import pytest
 
 import blockstore
 from blockstore import Expired, Expiry, ExpiryUndone, aio
-from blockstore.api.expiry import passes
-from blockstore.client import expiry_control
 from blockstore.client.volume_settings import change_setting
 from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, WriteMany
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, Unavailable
+from blockstore.expiry import control_requests, passes
+from blockstore.expiry.undo_log import UNDO_LOG
 from blockstore.models.bucket import encode_meta
-from blockstore.models.expiry_undo import UNDO_LOG
 from blockstore.models.s3_metadata import with_tags
 from blockstore.objects.multipart import MultipartUploads
 from tests.support.calendar_days import DAY_SECONDS, Days, days
@@ -161,7 +160,7 @@ async def test_a_pass_stops_after_an_interrupted_change_of_rules(bucket, days: D
 
 async def test_unconfirmed_rules_delete_nothing_even_after_an_edit(bucket: aio.Bucket, days: Days) -> None:
     await fill_due(bucket, days, "a")
-    await expiry_control.suspend(bucket._session, None)
+    await control_requests.suspend(bucket._session, None)
     await bucket.add_rule(Expiry("other/", 5))
     assert not (await bucket.expiry_status()).confirmed
     with pytest.raises(PreconditionFailed):

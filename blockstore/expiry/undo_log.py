@@ -18,8 +18,8 @@ from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.messages import HIDDEN, UNDO_LOG, Entry
 from blockstore.config import BATCH_KEYS_MAX
 from blockstore.errors import Corrupt, UnknownFormat
+from blockstore.expiry.rules import Expiry
 from blockstore.ids import KiB
-from blockstore.models.expiry_rules import Expiry
 
 FENCE_KEY: Final = HIDDEN + b"d"
 """Every batch of a pass requires this key to be unchanged. Deleting it stops all running passes."""

@@ -11,9 +11,9 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from blockstore.codec.messages import Entry, Marks
+from blockstore.expiry.rules import Expiry
+from blockstore.expiry.undo_log import DueGroup, RuleDigests, effect_digest, id_digest
 from blockstore.models.bucket import decode_meta, prefix_key
-from blockstore.models.expiry_rules import Expiry
-from blockstore.models.expiry_undo import DueGroup, RuleDigests, effect_digest, id_digest
 from blockstore.models.s3_metadata import find_tags
 
 DAY_SECONDS: Final = 86_400

@@ -11,10 +11,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
 
-from blockstore.api.expiry.keys import acquire_fence, fetch_fence, list_pages
-from blockstore.api.expiry.rules import is_confirmed, to_stored
-from blockstore.api.expiry.undo import prune_undo
-from blockstore.client.expiry_control import fetch_cluster_time, fetch_expiry_state, record_run, register
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -30,11 +26,14 @@ from blockstore.codec.messages import (
     WriteMany,
 )
 from blockstore.errors import NotFound, PreconditionFailed, read_only_volume
-from blockstore.models.bucket import info_of
-from blockstore.models.expiry_due import DueSelector
-from blockstore.models.expiry_results import Expired
-from blockstore.models.expiry_rules import Expiry, decode_rules
-from blockstore.models.expiry_undo import (
+from blockstore.expiry.control_requests import fetch_cluster_time, fetch_expiry_state, record_run, register
+from blockstore.expiry.due import DueSelector
+from blockstore.expiry.keys import acquire_fence, fetch_fence, list_pages
+from blockstore.expiry.results import Expired
+from blockstore.expiry.rules import Expiry, decode_rules
+from blockstore.expiry.rules_driver import is_confirmed, to_stored
+from blockstore.expiry.undo import prune_undo
+from blockstore.expiry.undo_log import (
     FENCE_KEY,
     DueGroup,
     UndoRecord,
@@ -43,6 +42,7 @@ from blockstore.models.expiry_undo import (
     record_key,
     undo_snapshot_name,
 )
+from blockstore.models.bucket import info_of
 from blockstore.models.multipart import sequence_of
 from blockstore.models.object_history import change_between
 from blockstore.objects.multipart import MultipartUploads

@@ -9,9 +9,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 
-from blockstore.api.expiry.keys import list_pages, stop_passes
-from blockstore.api.expiry.rules import edit_rules, fetch_rules, with_enabled
-from blockstore.client.expiry_control import fetch_cluster_time
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -26,10 +23,12 @@ from blockstore.codec.messages import (
     SnapshotRecord,
 )
 from blockstore.errors import NotFound, PreconditionFailed, SnapshotHeld, in_use
-from blockstore.formatting import format_count
-from blockstore.models.expiry_results import ExpiryUndone
-from blockstore.models.expiry_rules import RULES_MAX, StoredRule
-from blockstore.models.expiry_undo import (
+from blockstore.expiry.control_requests import fetch_cluster_time
+from blockstore.expiry.keys import list_pages, stop_passes
+from blockstore.expiry.results import ExpiryUndone
+from blockstore.expiry.rules import RULES_MAX, StoredRule
+from blockstore.expiry.rules_driver import edit_rules, fetch_rules, with_enabled
+from blockstore.expiry.undo_log import (
     SEPARATOR,
     UNDO_SECONDS,
     UndoRecord,
@@ -41,6 +40,7 @@ from blockstore.models.expiry_undo import (
     log_prefix,
     pin_prefix,
 )
+from blockstore.formatting import format_count
 from blockstore.objects.batch import delete_keys
 
 OnRestored = Callable[[int], None]

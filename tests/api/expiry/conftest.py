@@ -1,0 +1,1 @@
+from tests.support.store.fixtures import *  # noqa: F403
