@@ -21,11 +21,11 @@ import trio
 import blockstore
 import blockstore.aio
 from benchmarks.markdown import section, table
-from blockstore.api.volumes.peers import connect_peer
 from blockstore.client.session import VolumeSession
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.ids import MiB
 from blockstore.mirroring.pair_driver import form_pair, sync_pair
+from blockstore.mirroring.peers import connect_peer
 from blockstore.mirroring.window import Window
 from tests.support.link_proxy import LinkProxy
 

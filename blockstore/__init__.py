@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from blockstore.api.blocking_bucket import Batch, Bucket, CachedSnapshot, Snapshot
     from blockstore.api.blocking_device import BlockDevice, DeviceSnapshot
     from blockstore.api.blocking_tree import FileTree, TreePath
-    from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
     from blockstore.api.volumes.quotas import VolumeUsage
     from blockstore.api.volumes.volume_backup import VolumeBackup
     from blockstore.client.access_keys import AccessKey
@@ -84,10 +83,11 @@ if TYPE_CHECKING:
     )
     from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.expiry.rules import Expiry
+    from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
+    from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
     from blockstore.models.object_history import Change, ObjectVersion, Restored
-    from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
@@ -127,13 +127,13 @@ _EXPORT_MODULES = {
     "ObjectVersion": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
-    "MirrorCheck": "blockstore.models.site_results",
-    "MirroredSite": "blockstore.models.site_results",
-    "MirrorFinding": "blockstore.models.site_results",
-    "SiteResult": "blockstore.models.site_results",
-    "Peer": "blockstore.api.volumes.mirror_status",
-    "MirrorStatus": "blockstore.api.volumes.mirror_status",
-    "MirrorSync": "blockstore.api.volumes.mirror_status",
+    "MirrorCheck": "blockstore.mirroring.site_results",
+    "MirroredSite": "blockstore.mirroring.site_results",
+    "MirrorFinding": "blockstore.mirroring.site_results",
+    "SiteResult": "blockstore.mirroring.site_results",
+    "Peer": "blockstore.mirroring.results",
+    "MirrorStatus": "blockstore.mirroring.results",
+    "MirrorSync": "blockstore.mirroring.results",
     "VolumeUsage": "blockstore.api.volumes.quotas",
     "VolumeBackup": "blockstore.api.volumes.volume_backup",
     "AlreadyExists": "blockstore.errors",

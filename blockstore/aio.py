@@ -17,7 +17,6 @@ from blockstore.api.bucket import Batch, Bucket
 from blockstore.api.file_tree import FileTree
 from blockstore.api.snapshot import CachedSnapshot, Snapshot
 from blockstore.api.store import Store
-from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer
 from blockstore.api.volumes.quotas import VolumeUsage
 from blockstore.client.access_keys import AccessKey
 from blockstore.client.cloning import Sharing
@@ -45,10 +44,11 @@ from blockstore.errors import (
 )
 from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.expiry.rules import Expiry
+from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
+from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
 from blockstore.models.object_history import Change, ObjectVersion, Restored
-from blockstore.models.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import Listing

@@ -11,13 +11,13 @@ from functools import partial
 from typing import NamedTuple
 
 from blockstore.api.bridge import Bridge
-from blockstore.api.volumes.mirror_status import MirrorStatus
-from blockstore.api.volumes.mirrors import FirstCopy
 from blockstore.backup.mirror_values_driver import open_backup_values
 from blockstore.backup.repository import Repository
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
 from blockstore.mirroring.cycle import CycleProgress
+from blockstore.mirroring.operations import FirstCopy
+from blockstore.mirroring.results import MirrorStatus
 
 
 class SeededMirror(NamedTuple):

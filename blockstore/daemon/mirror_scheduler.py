@@ -1,7 +1,7 @@
 """The copiers of a cluster, or of an embedded store while it is open.
 
 One node is responsible for each peer that is mirrored: the configured node, or else the control plane leader.
-It keeps one process (`api/mirror_job.py`) running for that peer, so that copying neither blocks the node's
+It keeps one process (`mirroring/job.py`) running for that peer, so that copying neither blocks the node's
 event loop nor crashes the node. A copier stores no position, so any node can continue after a kill. Two
 copiers can overlap after a change of leader, which the volume's owner makes safe.
 """

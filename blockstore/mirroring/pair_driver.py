@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from blockstore.client import mirror_control, volume_roles
+from blockstore.client import volume_roles
 from blockstore.client.history import fetch_changes, fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -19,7 +19,7 @@ from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorV
 from blockstore.codec.role_messages import MIRROR, NO_ROLE
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
-from blockstore.mirroring import pair, partner_driver
+from blockstore.mirroring import control_requests, pair, partner_driver
 from blockstore.mirroring.continuity_driver import keep_state
 from blockstore.mirroring.copier_driver import run_cycle
 from blockstore.mirroring.cycle import CycleResult, OnProgress
@@ -112,7 +112,7 @@ async def sync_pair(
             if step is PairStep.LEAD:
                 return PairResult(local, peer, None, diverged)
             if record is not None and (step is PairStep.STEP_DOWN or pair.has_diverged(local, peer)):
-                pair.check_may_depose(record.name, await mirror_control.fetch_mirror(peer_session, timeout))
+                pair.check_may_depose(record.name, await control_requests.fetch_mirror(peer_session, timeout))
             await partner_driver.register(peer_session, peer, local_session, timeout, replaces=False)
             match step:
                 case PairStep.STEP_DOWN:

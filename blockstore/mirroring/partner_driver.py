@@ -5,13 +5,14 @@ A source below feature level 6 stores no partner.
 
 from __future__ import annotations
 
-from blockstore.client import mirror_control, volume_roles
+from blockstore.client import volume_roles
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import RoleState
 from blockstore.codec.role_messages import MIRROR
+from blockstore.mirroring import control_requests as mirror_control
 from blockstore.mirroring import partner
 
 

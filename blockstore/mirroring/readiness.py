@@ -14,7 +14,7 @@ from blockstore.formatting import format_duration
 from blockstore.mirroring import pair
 from blockstore.mirroring.pair import PairStep
 from blockstore.mirroring.site import SiteListing, SiteStep
-from blockstore.models.site_results import MirrorCheck, MirrorFinding
+from blockstore.mirroring.site_results import MirrorCheck, MirrorFinding
 
 KEYS_SUBJECT: Final = "access-keys"
 _NOTES: Final = frozenset({"skipped", "promotable", "secrets", "key-revoked"})

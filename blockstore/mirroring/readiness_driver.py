@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from blockstore.client import site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -14,10 +13,10 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import FetchStatus, ListKeyScopes, MirrorView, RoleState
 from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import BlockStoreError
-from blockstore.mirroring import readiness, settings, snapshots
+from blockstore.mirroring import readiness, settings, site_requests, snapshots
 from blockstore.mirroring.settings_driver import fetch_side
 from blockstore.mirroring.site_driver import SitePairer
-from blockstore.models.site_results import MirrorFinding
+from blockstore.mirroring.site_results import MirrorFinding
 
 
 class ReadinessProbe:
@@ -58,8 +57,8 @@ class ReadinessProbe:
             with self._checking(record.name, record.name):
                 await self._compare_pair(record, there, listing.peer_mirrors.get(record.remote))
         with self._checking(readiness.KEYS_SUBJECT, f"The access keys of {peer}"):
-            theirs = await site_control.send(there, ListKeyScopes(), self._timeout)
-            ours = await site_control.send(self._here, ListKeyScopes(), self._timeout)
+            theirs = await site_requests.send(there, ListKeyScopes(), self._timeout)
+            ours = await site_requests.send(self._here, ListKeyScopes(), self._timeout)
             self.findings += readiness.check_keys(peer, theirs.keys, ours.keys, records)
 
     async def check_without_peer(
@@ -75,7 +74,7 @@ class ReadinessProbe:
                 f"--peer {peer}`.",
             )
         )
-        for name, reason in (await site_control.fetch_site(self._here, peer, self._timeout)).failures:
+        for name, reason in (await site_requests.fetch_site(self._here, peer, self._timeout)).failures:
             if name:
                 message = f"{name} of {peer} is not mirrored. {reason}"
                 self.findings.append(MirrorFinding("unmirrored", name, message, ""))
@@ -86,7 +85,7 @@ class ReadinessProbe:
                 self.findings += readiness.check_copy(record, local)
                 self.findings += readiness.check_without_peer(record, local)
                 if local.role == MIRROR:
-                    differing = await site_control.fetch_differing(session, self._timeout)
+                    differing = await site_requests.fetch_differing(session, self._timeout)
                     self.findings += readiness.check_settings(record, differing)
 
     async def _compare_pair(

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from blockstore.client import site_control
 from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -40,7 +39,7 @@ from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
 from blockstore.expiry.control_requests import fetch_expiry_state
 from blockstore.ids import VolumeId
-from blockstore.mirroring import settings
+from blockstore.mirroring import settings, site_requests
 from blockstore.mirroring.settings import SettingsStep, SideSettings
 
 STEPS_MAX: Final = 40
@@ -74,7 +73,7 @@ async def fetch_side(session: VolumeSession, timeout: TimeLimit) -> SideSettings
     """Fetch a volume's base, and then its settings."""
     volume = session.volume or (await session.fetch_view(timeout)).volume
     if await session.cluster.supports_level(LEVEL_WITH_SITES, timeout):
-        stored = await site_control.send(session.cluster, FetchMirrorSettings(volume), timeout)
+        stored = await site_requests.send(session.cluster, FetchMirrorSettings(volume), timeout)
     else:
         stored = await _fetch_at_level_5(session, volume, timeout)
     values = {name: MirroredSetting(name) for name in MIRRORED_SETTINGS}
@@ -150,7 +149,7 @@ async def _store(
     cluster, volume = local.cluster, local.volume or (await local.fetch_view(timeout)).volume
     expected = digest_setting(ours.values[setting.name]) if setting else b""
     message = ChangeMirrorSettings(volume, ours.revision, base, cluster.next_request(), setting, expected)
-    await site_control.send(cluster, message, timeout)
+    await site_requests.send(cluster, message, timeout)
 
 
 async def _fetch_at_level_5(session: VolumeSession, volume: VolumeId, timeout: TimeLimit) -> MirrorSettings:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
-from blockstore.client import mirror_control, site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -16,7 +15,7 @@ from blockstore.control.mirror_records import MIRRORS_MAX
 from blockstore.control.site_records import FAILURES_MAX
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
-from blockstore.mirroring import pair_driver, partner_driver, site
+from blockstore.mirroring import control_requests, pair_driver, partner_driver, site, site_requests
 from blockstore.mirroring.site import SiteListing, SiteStep
 
 
@@ -36,14 +35,14 @@ class SitePairer:
 
     async def fetch_listing(self) -> SiteListing:
         """Fetch the volumes and records of both sites. Fetching records first makes each node catch up."""
-        peer_mirrors = await mirror_control.fetch_mirrors(self._there, self._timeout)
+        peer_mirrors = await control_requests.fetch_mirrors(self._there, self._timeout)
         peer_volumes = await self._fetch_volumes(self._there)
         while True:
-            state = await site_control.fetch_site(self._here, self._peer, self._timeout)
-            mirrors = await mirror_control.fetch_mirrors(self._here, self._timeout)
+            state = await site_requests.fetch_site(self._here, self._peer, self._timeout)
+            mirrors = await control_requests.fetch_mirrors(self._here, self._timeout)
             volumes = await self._fetch_volumes(self._here)
             # A volume that another copier has created meanwhile would look unrelated.
-            if state == await site_control.fetch_site(self._here, self._peer, self._timeout):
+            if state == await site_requests.fetch_site(self._here, self._peer, self._timeout):
                 break
         return SiteListing(
             self._peer,
@@ -99,7 +98,7 @@ class SitePairer:
     async def _record(self, volume: VolumeId, remote: str) -> None:
         """Add a mirror record with the rule's options."""
         message = ChangeSite(self._peer, "pair", self._here.next_request(), remote, volume=volume)
-        await site_control.send(self._here, message, self._timeout)
+        await site_requests.send(self._here, message, self._timeout)
 
     async def _pair(self, listing: SiteListing, remote: VolumeView, step: SiteStep) -> None:
         name, timeout = remote.name, self._timeout
@@ -111,7 +110,7 @@ class SitePairer:
         source = _open(self._there, remote)
         await partner_driver.check_only_mirror(source, self._here, name, timeout)
         await self._change("create", name, remote.kind)
-        state = await site_control.fetch_site(self._here, self._peer, timeout)
+        state = await site_requests.fetch_site(self._here, self._peer, timeout)
         if pending := dict(state.pairings).get(name):  # Otherwise, another copier has paired it.
             await pair_driver.form_pair(
                 source, VolumeSession(self._here, name, remote.kind, pending), timeout
@@ -120,7 +119,7 @@ class SitePairer:
 
     async def _change(self, action: str, remote: str, kind: str = "") -> None:
         message = ChangeSite(self._peer, action, self._here.next_request(), remote, kind)
-        await site_control.send(self._here, message, self._timeout)
+        await site_requests.send(self._here, message, self._timeout)
 
     async def _fetch_volumes(self, cluster: ClusterSession) -> dict[str, VolumeView]:
         listing = await cluster.control(ListVolumes(), cluster.caller.now() + seconds(self._timeout))
@@ -132,7 +131,7 @@ async def report_failures(
 ) -> None:
     """Store why volumes cannot be mirrored. The empty name stands for all new volumes."""
     failures = tuple((name, str(failed[name])) for name in sorted(failed)[:FAILURES_MAX])
-    await site_control.send(
+    await site_requests.send(
         cluster, ChangeSite(peer, "report", cluster.next_request(), failures=failures), timeout
     )
 

@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from blockstore import aio
-from blockstore.api.volumes import mirrors
-from blockstore.client import mirror_control
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotHold
 from blockstore.daemon.one_shot import one_shot_command
+from blockstore.mirroring import control_requests, operations
 from tests.support.waiting import LIMIT_SECONDS
 
 
@@ -36,7 +35,7 @@ class Site:
                 yield
 
     async def add_mirror(self, **options):
-        await mirror_control.add_peer(
+        await control_requests.add_peer(
             self.store.cluster_session(), self.peer, "tcp://127.0.0.1:1", b"", LIMIT_SECONDS
         )
         status = await self.store.add_mirror("data", peer=self.peer, **options)
@@ -73,7 +72,7 @@ def create_sites(path: Path, monkeypatch: pytest.MonkeyPatch) -> tuple[Site, Sit
     async def connect_peer(name, *_):
         yield (berlin if name == "berlin" else munich).store.cluster_session()
 
-    monkeypatch.setattr(mirrors, "connect_peer", connect_peer)
+    monkeypatch.setattr(operations, "connect_peer", connect_peer)
     return berlin, munich
 
 

@@ -8,7 +8,6 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from blockstore.api.store_methods.base import StoreBase
-from blockstore.api.volumes.mirror_status import MirrorStatus, MirrorSync, Peer, fetch_renamed, fetch_status
 from blockstore.client.location import PathLike, parse_seeds
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -17,12 +16,13 @@ from blockstore.codec.messages import SetSiteRule, SiteRule
 from blockstore.config import MIRROR_INTERVAL_SECONDS, OPERATION_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import parse_size
+from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer, fetch_renamed, fetch_status
 from blockstore.models.bucket import check_volume_name
 
 if TYPE_CHECKING:
-    from blockstore.api.volumes.mirrors import FirstCopy
     from blockstore.mirroring.cycle import CycleProgress, OnProgress
-    from blockstore.models.site_results import MirrorCheck, MirroredSite, SiteResult
+    from blockstore.mirroring.operations import FirstCopy
+    from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, SiteResult
 
 CopyProgress = Callable[[int, int], None]
 """A callback that receives the numbers of keys and bytes copied so far. It may run in another thread."""
@@ -56,29 +56,28 @@ class MirrorMethods(StoreBase):
             InvalidRequest: The address belongs to this store, or a node of either side is too old.
             PermissionDenied: The peer rejected the credential, or the caller is not an administrator.
         """
-        from blockstore.api.volumes import mirrors
-        from blockstore.client import mirror_control
         from blockstore.codec.credential import read_bundle
+        from blockstore.mirroring import control_requests, operations
 
         cluster, bytes_per_second = self._cluster, _to_bytes_per_second(rate)
         await cluster.require_level(LEVEL_WITH_MIRRORS, "mirroring", timeout)
-        await mirror_control.fetch_peers(cluster, timeout)  # Report a local failure as such.
+        await control_requests.fetch_peers(cluster, timeout)  # Report a local failure as such.
         parse_seeds(address)
         credential = b""
         if credentials is not None:
             bundle = await self._ready.offload(lambda: read_bundle(os.path.expanduser(credentials)))
             credential = replace(bundle, ca_key="").to_pem().encode()
-        role = await mirrors.check_peer(cluster, name, address, credential, timeout)
-        await mirror_control.add_peer(
+        role = await operations.check_peer(cluster, name, address, credential, timeout)
+        await control_requests.add_peer(
             cluster, name, address, credential, timeout, bytes_per_second=bytes_per_second
         )
         return Peer(name, address, bytes_per_second or None, bool(credential), role)
 
     async def peers(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[Peer]:
         """List all peers, sorted by name. Their credentials are never returned."""
-        from blockstore.client import mirror_control
+        from blockstore.mirroring import control_requests
 
-        views = await mirror_control.fetch_peers(self._cluster, timeout)
+        views = await control_requests.fetch_peers(self._cluster, timeout)
         return [
             Peer(view.name, view.address, view.bytes_per_second or None, view.has_credential)
             for view in sorted(views, key=lambda view: view.name)
@@ -91,9 +90,9 @@ class MirrorMethods(StoreBase):
             NotFound: The peer does not exist.
             InvalidRequest: A mirror still uses the peer.
         """
-        from blockstore.client import mirror_control
+        from blockstore.mirroring import control_requests
 
-        await mirror_control.remove_peer(self._cluster, name, timeout)
+        await control_requests.remove_peer(self._cluster, name, timeout)
 
     async def add_mirror(
         self,
@@ -142,8 +141,7 @@ class MirrorMethods(StoreBase):
         first_copy: FirstCopy | None = None,
         delete_snapshots_after: float | None = None,
     ) -> MirrorStatus:
-        from blockstore.api.volumes import mirrors
-        from blockstore.client import mirror_control
+        from blockstore.mirroring import control_requests, operations
 
         check_volume_name("volume", name)
         check_volume_name("volume", remote or name)
@@ -151,9 +149,9 @@ class MirrorMethods(StoreBase):
             raise InvalidRequest(
                 f"The interval of a mirror must be between 1 second and 7 days, not {every!r}."
             )
-        await mirror_control.check_deletion_delay(self._cluster, delete_snapshots_after, timeout)
-        access = await mirror_control.fetch_peer_access(self._cluster, peer, timeout)
-        await mirrors.add_mirror(
+        await control_requests.check_deletion_delay(self._cluster, delete_snapshots_after, timeout)
+        access = await control_requests.fetch_peer_access(self._cluster, peer, timeout)
+        await operations.add_mirror(
             self._cluster,
             name,
             access,
@@ -164,16 +162,16 @@ class MirrorMethods(StoreBase):
             first_copy,
             delete_snapshots_after,
         )
-        record = await mirror_control.fetch_mirror(await self._find_session(name, timeout), timeout)
+        record = await control_requests.fetch_mirror(await self._find_session(name, timeout), timeout)
         if record is None:
-            raise mirrors.no_mirror(name)
+            raise operations.no_mirror(name)
         return await fetch_status(self._cluster, record, timeout)
 
     async def mirrors(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[MirrorStatus]:
         """List the status of all mirrors, sorted by name. The peers are not contacted."""
-        from blockstore.client import mirror_control
+        from blockstore.mirroring import control_requests
 
-        records = await mirror_control.fetch_mirrors(self._cluster, timeout)
+        records = await control_requests.fetch_mirrors(self._cluster, timeout)
         return [
             await fetch_status(self._cluster, record, timeout)
             for record in sorted(records, key=lambda record: record.name)
@@ -188,13 +186,12 @@ class MirrorMethods(StoreBase):
         Raises:
             NotFound: The volume does not exist or has no mirror.
         """
-        from blockstore.api.volumes import mirrors
-        from blockstore.client import mirror_control
+        from blockstore.mirroring import control_requests, operations
 
         session = await self._find_session(name, timeout)
-        if await mirror_control.fetch_mirror(session, timeout) is None:
-            raise mirrors.no_mirror(name)
-        await mirror_control.remove_mirror(session, timeout)
+        if await control_requests.fetch_mirror(session, timeout) is None:
+            raise operations.no_mirror(name)
+        await control_requests.remove_mirror(session, timeout)
 
     async def sync_mirror(
         self,
@@ -219,11 +216,11 @@ class MirrorMethods(StoreBase):
             NotFound: The volume has no mirror, or the peer's volume was deleted. Nothing was changed.
             PreconditionFailed: The peer's volume is not a copy of this one. Nothing was changed.
         """
-        from blockstore.api.volumes import mirrors
-        from blockstore.client.site_control import fetch_differing
+        from blockstore.mirroring import operations
+        from blockstore.mirroring.site_requests import fetch_differing
 
         session = await self._find_session(name, timeout)
-        result = await mirrors.sync_mirror(session, _adapt(progress), timeout, resets=reset_settings)
+        result = await operations.sync_mirror(session, _adapt(progress), timeout, resets=reset_settings)
         cycle = result.cycle
         return MirrorSync(
             name,
@@ -246,9 +243,9 @@ class MirrorMethods(StoreBase):
 
     async def demote(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Stop writes to the named volume, as the volume's own `demote` method does."""
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.demote(await self._find_session(name, timeout), timeout)
+        await operations.demote(await self._find_session(name, timeout), timeout)
 
     async def promote(
         self,
@@ -265,9 +262,9 @@ class MirrorMethods(StoreBase):
             force: Promote without the peer. Writes that have not been copied are missing here.
             progress: As for `sync_mirror`.
         """
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.promote(await self._find_session(name, timeout), force, _adapt(progress), timeout)
+        await operations.promote(await self._find_session(name, timeout), force, _adapt(progress), timeout)
 
     async def cancel_demotion(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Make a demoted volume the primary again. The call is idempotent, and never deposes the peer.
@@ -275,9 +272,9 @@ class MirrorMethods(StoreBase):
         Raises:
             PreconditionFailed: The volume is a mirror, or the peer has begun to take over.
         """
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.cancel_demotion(await self._find_session(name, timeout), timeout)
+        await operations.cancel_demotion(await self._find_session(name, timeout), timeout)
 
     async def detach(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Remove the volume's mirror record, and make it an ordinary, writable volume with the data it shows.
@@ -288,9 +285,9 @@ class MirrorMethods(StoreBase):
         Raises:
             PreconditionFailed: The first copy is incomplete, or the volume is being archived.
         """
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.detach(await self._find_session(name, timeout), timeout)
+        await operations.detach(await self._find_session(name, timeout), timeout)
 
     async def add_all_mirrors(
         self,
@@ -310,15 +307,15 @@ class MirrorMethods(StoreBase):
         Returns:
             The outcome for each volume. Check `failed`, because a failing volume raises no error.
         """
-        from blockstore.api.volumes import sites
+        from blockstore.mirroring import site_operations as sites
 
         rule = SiteRule(every, policy or "", delete_snapshots_after)
         return await sites.add_all(self._cluster, peer, rule, timeout)
 
     async def mirrored_sites(self, *, timeout: TimeLimit = OPERATION_SECONDS) -> list[MirroredSite]:
         """List the peers whose new volumes are mirrored, with the volumes that cannot be."""
-        from blockstore.client.site_control import fetch_site
-        from blockstore.models.site_results import MirroredSite
+        from blockstore.mirroring.site_requests import fetch_site
+        from blockstore.mirroring.site_results import MirroredSite
 
         sites = []
         for peer in await self.peers(timeout=timeout):
@@ -330,7 +327,7 @@ class MirrorMethods(StoreBase):
 
     async def stop_adding_mirrors(self, *, peer: str, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Stop mirroring the new volumes of a peer. The existing mirrors continue."""
-        from blockstore.client.site_control import send
+        from blockstore.mirroring.site_requests import send
 
         await send(self._cluster, SetSiteRule(peer, None, self._cluster.next_request()), timeout)
 
@@ -345,7 +342,7 @@ class MirrorMethods(StoreBase):
         Raises:
             NotFound: There is no such mirror record.
         """
-        from blockstore.api.volumes import sites
+        from blockstore.mirroring import site_operations as sites
 
         return await sites.demote_all(self._cluster, peer, timeout)
 
@@ -353,7 +350,7 @@ class MirrorMethods(StoreBase):
         self, *, peer: str | None = None, force: bool = False, timeout: TimeLimit = OPERATION_SECONDS
     ) -> SiteResult:
         """Call `promote` for every volume that has a mirror record. Otherwise, this is like `demote_all`."""
-        from blockstore.api.volumes import sites
+        from blockstore.mirroring import site_operations as sites
 
         return await sites.promote_all(self._cluster, peer, force, timeout)
 
@@ -368,7 +365,7 @@ class MirrorMethods(StoreBase):
             peer: Check only this peer.
             ignore: The names of volumes and access keys whose problems count only as notes.
         """
-        from blockstore.api.volumes import sites
+        from blockstore.mirroring import site_operations as sites
 
         ignored = {ignore} if isinstance(ignore, str) else set(ignore)
         return await sites.check(self._cluster, peer, ignored, timeout)

@@ -183,9 +183,9 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
         Raises:
             PreconditionFailed: The volume is a mirror, or is not mirrored.
         """
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.demote(self._session, timeout)
+        await operations.demote(self._session, timeout)
 
     async def promote(self, *, force: bool = False, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Copy the last writes of the demoted peer, and make this volume the writable primary.
@@ -201,6 +201,6 @@ class VolumeBase(HidesNames, Generic[SnapshotT]):
         Raises:
             PreconditionFailed: The peer is not demoted, or `force` is set and the first copy is incomplete.
         """
-        from blockstore.api.volumes import mirrors
+        from blockstore.mirroring import operations
 
-        await mirrors.promote(self._session, force, None, timeout)
+        await operations.promote(self._session, force, None, timeout)

@@ -63,7 +63,7 @@ def lost_writes(context: click.Context, target: str) -> None:
     Run this at the site that has the snapshot diverged-N or unverified-N. It lists the changes from the last
     state that both sites had to that snapshot, in the format of `snapshot diff`, `fs diff` or `block diff`.
     """
-    from blockstore.api.volumes.mirrors import fetch_kept_state
+    from blockstore.mirroring.operations import fetch_kept_state
     from blockstore_cli.trees import history
     from blockstore_cli.volumes import block, snapshot
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.api.volumes.peers import run_under_trio
 from blockstore.client.session import VolumeSession
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.mirroring.pair_driver import force_promote, form_pair, promote, sync_pair
+from blockstore.mirroring.peers import run_under_trio
 from blockstore.mirroring.window import Window
 from tests.support.command_line import command
 from tests.support.embedded_store import directory, select_store, store

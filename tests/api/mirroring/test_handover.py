@@ -8,12 +8,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from blockstore import aio
-from blockstore.api.volumes import mirrors
-from blockstore.client import mirror_control, volume_roles
+from blockstore.client import volume_roles
 from blockstore.codec.messages import MirrorReport
 from blockstore.daemon.one_shot import one_shot_command
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
-from blockstore.mirroring import pair_driver
+from blockstore.mirroring import control_requests as mirror_control
+from blockstore.mirroring import operations, pair_driver
 
 SECONDS = 60.0
 
@@ -27,9 +27,9 @@ def stores(monkeypatch) -> dict[str, aio.Store]:
     async def connect_peer(name, *_):
         yield opened[name].cluster_session()
 
-    monkeypatch.setattr(mirrors, "connect_peer", connect_peer)
-    monkeypatch.setattr("blockstore.api.volumes.sites.connect_peer", connect_peer)
-    monkeypatch.setattr(mirrors, "PROBE_SECONDS", SECONDS)
+    monkeypatch.setattr(operations, "connect_peer", connect_peer)
+    monkeypatch.setattr("blockstore.mirroring.site_operations.connect_peer", connect_peer)
+    monkeypatch.setattr(operations, "PROBE_SECONDS", SECONDS)
     return opened
 
 
@@ -176,9 +176,9 @@ async def test_switchover_reports_what_it_leaves_behind(sites) -> None:
     await put(berlin, b"uncopied")
     result = await berlin.demote_all()
     assert (result.succeeded, list(result.skipped)) == (("data",), ["unrelated"])
-    assert await mirrors.find_live_sources(munich.cluster_session(), ["data"]) == {"data": "demoted"}
+    assert await operations.find_live_sources(munich.cluster_session(), ["data"]) == {"data": "demoted"}
     await munich.sync_mirror("data")
-    assert await mirrors.find_live_sources(munich.cluster_session(), ["data"]) == {}
+    assert await operations.find_live_sources(munich.cluster_session(), ["data"]) == {}
 
 
 async def test_snapshot_of_the_mirror_keeps_its_name(sites) -> None:

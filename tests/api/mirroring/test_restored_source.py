@@ -10,12 +10,12 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blockstore import aio
-from blockstore.api.volumes.mirrors import fetch_kept_state
 from blockstore.client import volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotDelete
 from blockstore.errors import PreconditionFailed
 from blockstore.mirroring import copier_driver
+from blockstore.mirroring.operations import fetch_kept_state
 from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.pair_driver import demote, force_promote, form_pair, promote, sync_pair
 from blockstore.mirroring.window import Window

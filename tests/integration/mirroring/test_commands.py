@@ -11,13 +11,12 @@ from collections.abc import Iterator
 import pytest
 
 import blockstore
-from blockstore.api.volumes import mirrors
-from blockstore.client import mirror_control
 from blockstore.codec.credential import parse_bundle, read_bundle
 from blockstore.codec.messages import MirrorReport
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.daemon.one_shot import one_shot_command
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, ReadOnlyVolume
+from blockstore.mirroring import control_requests, operations
 from blockstore_cli import main
 from tests.support.store.variants import StoreVariant
 
@@ -127,7 +126,7 @@ def test_peer_add_stores_no_ca_key_and_warns_of_other_roles(sites, tmp_path, cap
 
     with blockstore.open(location) as store:
         access = store.bridge.run(
-            lambda opened: mirror_control.fetch_peer_access(opened.cluster_session(), "berlin", 60)
+            lambda opened: control_requests.fetch_peer_access(opened.cluster_session(), "berlin", 60)
         )
     stored = parse_bundle(access.credential, "of the peer")
     assert (stored.key, stored.ca_key) == (issued.key, "")
@@ -148,7 +147,7 @@ def run_local(sites, tmp_path, capsys):
 
 def test_forced_promotion_warns_of_a_live_primary(sites, capsys, monkeypatch) -> None:
     berlin, munich = sites
-    monkeypatch.setattr(mirrors, "PROBE_SECONDS", 60.0)
+    monkeypatch.setattr(operations, "PROBE_SECONDS", 60.0)
     options = ["--store", berlin.location, "--credentials", str(berlin.credentials)]
 
     def warns(flags: str, code: int) -> bool:
@@ -172,7 +171,7 @@ def test_forced_promotion_warns_of_a_live_primary(sites, capsys, monkeypatch) ->
 
 
 def test_forced_promotion_does_not_need_the_peer(tmp_path, capsys, monkeypatch) -> None:
-    monkeypatch.setattr(mirrors, "PROBE_SECONDS", 0.2)
+    monkeypatch.setattr(operations, "PROBE_SECONDS", 0.2)
     with LocalCluster.create(tmp_path / "lost", 1, security="tls") as lost, connect(lost) as there:
         there.create_bucket("photos")
         with blockstore.open(tmp_path / "store") as store:
@@ -202,11 +201,11 @@ def test_sync_reports_a_reused_snapshot_name(sites, run_local) -> None:
 def test_sync_clears_one_way_once_the_peer_has_the_mirror(sites, run_local, tmp_path) -> None:
     async def report_one_way(opened) -> None:
         report = MirrorReport(1.0, "mirror", is_one_way=True)
-        await mirror_control.record_report(await opened._find_session("both", 60), report, 60)
+        await control_requests.record_report(await opened._find_session("both", 60), report, 60)
 
     async def add_record(opened) -> None:
-        await mirror_control.add_peer(opened.cluster_session(), "back", sites[1].location, b"", 60)
-        await mirror_control.add_mirror(await opened._find_session("both", 60), "back", "both", 60)
+        await control_requests.add_peer(opened.cluster_session(), "back", sites[1].location, b"", 60)
+        await control_requests.add_mirror(await opened._find_session("both", 60), "back", "both", 60)
 
     def is_one_way_after_sync() -> bool:
         run_local("mirror sync both")

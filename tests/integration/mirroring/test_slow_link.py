@@ -8,12 +8,12 @@ from pathlib import Path
 import trio
 
 import blockstore
-from blockstore.api.volumes.peers import connect_peer
 from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys, SnapshotCreate
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.mirroring.fetcher_driver import ValueFetcher
+from blockstore.mirroring.peers import connect_peer
 from blockstore.mirroring.window import Window
 from tests.support.link_proxy import LinkProxy
 

@@ -15,8 +15,8 @@ import pytest
 
 import blockstore
 from blockstore.admin.encryption_check import check_encryption
-from blockstore.client import mirror_control
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.mirroring import control_requests
 from blockstore.runtime.machine.encryption import read_encryption
 from blockstore.runtime.machine.file_system_id import read_file_system_id
 from tests.support.command_line import CommandOutput, CommandRunner, command, mentions
@@ -145,8 +145,8 @@ def scrape_as_table(nodes: list[dict]) -> set[str]:
 async def add_failing_mirror(store, name: str) -> None:
     """Pair a bucket with a missing volume of its own cluster."""
     cluster = store.cluster_session()
-    await mirror_control.add_peer(cluster, "self", (await store.status()).nodes[0].address, b"", 30)
-    await mirror_control.add_mirror(store.session(name, "bucket"), "self", "missing", 30)
+    await control_requests.add_peer(cluster, "self", (await store.status()).nodes[0].address, b"", 30)
+    await control_requests.add_mirror(store.session(name, "bucket"), "self", "missing", 30)
 
 
 def test_scraped_metrics_match_documentation(command: CommandRunner) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 import trio
 
-from blockstore.client import mirror_control, volume_roles
+from blockstore.client import volume_roles
 from blockstore.client.session import VolumeSession
 from blockstore.errors import Unavailable
-from blockstore.mirroring import job_driver
+from blockstore.mirroring import control_requests, peer_cycles
 from blockstore.mirroring.window import Window
 from tests.support.node_harness import NodeHarness, running
 from tests.support.waiting import async_wait_until
@@ -25,7 +25,7 @@ async def add_pair(source: NodeHarness, copy: NodeHarness, name: str) -> None:
     role = await volume_roles.enable_mirroring(source.store.session(name, "bucket"), 30)
     local = copy.store.session(name, "bucket")
     await volume_roles.follow(local, role, 30)
-    await mirror_control.add_mirror(local, "berlin", name, 30)
+    await control_requests.add_mirror(local, "berlin", name, 30)
 
 
 async def wait_for_report(item: NodeHarness, name: str, holds: Callable):
@@ -38,7 +38,7 @@ async def wait_for_report(item: NodeHarness, name: str, holds: Callable):
 async def test_failing_and_hanging_volumes_do_not_stop_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sync_pair, is_reachable, hanging = job_driver.sync_pair, False, []
+    sync_pair, is_reachable, hanging = peer_cycles.sync_pair, False, []
 
     async def sync_with_faults(peer: VolumeSession, local: VolumeSession, **options):
         if local.name == "bug":
@@ -56,19 +56,19 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
             raise Unavailable("The link is down.")
         return peer
 
-    monkeypatch.setattr(job_driver, "sync_pair", sync_with_faults)
+    monkeypatch.setattr(peer_cycles, "sync_pair", sync_with_faults)
     for name in ("LIST_SECONDS", "RETRY_SECONDS_MIN", "RETRY_SECONDS_MAX"):
-        monkeypatch.setattr(job_driver, name, 0.1)
+        monkeypatch.setattr(peer_cycles, name, 0.1)
     async with (
         running(tmp_path / "a") as source,
         running(tmp_path / "b") as copy,
         trio.open_nursery() as tasks,
     ):
         cluster, peer = copy.store.cluster_session(), copier_cluster(source)
-        await mirror_control.add_peer(cluster, "berlin", "tcp://127.0.0.1", b"", 30)
+        await control_requests.add_peer(cluster, "berlin", "tcp://127.0.0.1", b"", 30)
         for name in ("bug", "hangs", "good"):
             await add_pair(source, copy, name)
-        tasks.start_soon(job_driver.PeerJob(cluster, "berlin", fetch_peer, Window(), time.time).run)
+        tasks.start_soon(peer_cycles.PeerJob(cluster, "berlin", fetch_peer, Window(), time.time).run)
         report = await wait_for_report(copy, "good", lambda report: report.error)
         assert (report.role, report.error, report.equal_at) == ("mirror", "The link is down.", 0)
 
@@ -79,6 +79,6 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
         await wait_for_report(copy, "bug", lambda report: "ZeroDivisionError" in report.error)
 
         await async_wait_until(lambda: bool(hanging))
-        await mirror_control.remove_mirror(copy.store.session("hangs", "bucket"), 30)
+        await control_requests.remove_mirror(copy.store.session("hangs", "bucket"), 30)
         await async_wait_until(lambda: not hanging)
         tasks.cancel_scope.cancel()

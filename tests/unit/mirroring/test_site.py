@@ -8,14 +8,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from blockstore import Expiry
-from blockstore.api.volumes import mirrors, sites
-from blockstore.client import mirror_control
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.messages import SETTING_NAMES
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
 from blockstore.expiry import control_requests
-from blockstore.mirroring import pair_driver, settings_driver
+from blockstore.mirroring import control_requests as mirror_control
+from blockstore.mirroring import operations, pair_driver, settings_driver, site_operations
 from blockstore.mirroring.site_driver import SitePairer
 from tests.support.node_harness import running
 from tests.support.waiting import LIMIT_SECONDS
@@ -33,7 +32,7 @@ async def stores(tmp_path, monkeypatch):
         yield copier_cluster(berlin if name == "berlin" else munich)
 
     monkeypatch.setattr(MirrorScheduler, "run", AsyncMock())
-    for module in (mirrors, sites):
+    for module in (operations, site_operations):
         monkeypatch.setattr(module, "connect_peer", connect)
     async with running(tmp_path / "a") as berlin, running(tmp_path / "b") as munich:
         await berlin.store.create_bucket("photos")
@@ -191,7 +190,9 @@ async def test_check_passes_only_what_it_has_verified(stores, monkeypatch):
     assert await list_problems("new", "other") == set()
     monkeypatch.setattr(settings_driver, "fetch_setting", AsyncMock(side_effect=Unavailable("no owner")))
     assert await list_problems("new", "other") == {"unchecked"}
-    monkeypatch.setattr(sites.SitePairer, "fetch_listing", AsyncMock(side_effect=Unavailable("no link")))
+    monkeypatch.setattr(
+        site_operations.SitePairer, "fetch_listing", AsyncMock(side_effect=Unavailable("no link"))
+    )
     assert await list_problems("berlin") == {"unreachable"}
     assert [note.code for note in (await munich.check_mirrors()).notes] == ["promotable"]
 

@@ -18,13 +18,11 @@ from functools import partial
 
 import trio
 
-from blockstore.api.volumes import mirrors
-from blockstore.client import mirror_control
 from blockstore.client.history import fetch_snapshots, take_snapshot
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import ListKeys, RoleState, SnapshotDelete
 from blockstore.errors import BlockStoreError
-from blockstore.mirroring import pair, pair_driver, snapshots
+from blockstore.mirroring import control_requests, operations, pair, pair_driver, snapshots
 from blockstore.mirroring.window import Window
 from tests.support.simulation import settings
 from tests.support.simulation.mirroring.faults import Fault
@@ -40,16 +38,16 @@ N_STEPS = 30
 
 async def add(peer, local) -> None:
     await pair_driver.form_pair(peer, local, SECONDS)
-    await mirror_control.add_mirror(local, "peer", VOLUME, SECONDS, delete_snapshots_after=0)
+    await control_requests.add_mirror(local, "peer", VOLUME, SECONDS, delete_snapshots_after=0)
 
 
 async def remove(peer, local) -> None:
-    await mirror_control.remove_mirror(local, SECONDS)
+    await control_requests.remove_mirror(local, SECONDS)
 
 
 async def _fetch_record(local):
-    if (record := await mirror_control.fetch_mirror(local, SECONDS)) is None:
-        raise mirrors.no_mirror(VOLUME)
+    if (record := await control_requests.fetch_mirror(local, SECONDS)) is None:
+        raise operations.no_mirror(VOLUME)
     return record
 
 
@@ -62,11 +60,11 @@ async def promote(peer, local) -> None:
 
 
 async def demote(peer, local) -> None:
-    await mirrors.demote(local, SECONDS)
+    await operations.demote(local, SECONDS)
 
 
 async def force(peer, local) -> None:
-    await mirrors.promote(local, True, None, SECONDS)
+    await operations.promote(local, True, None, SECONDS)
 
 
 async def cancel(peer, local) -> None:
@@ -74,7 +72,7 @@ async def cancel(peer, local) -> None:
 
 
 async def detach(peer, local) -> None:
-    await mirrors.detach(local, SECONDS)
+    await operations.detach(local, SECONDS)
 
 
 async def snapshot(peer, local) -> None:
@@ -163,7 +161,7 @@ class Operator:
 
     async def _create(self, store) -> None:
         await store.create_bucket(VOLUME, policy="replicated(1)")
-        await mirror_control.add_peer(store.cluster_session(), "peer", "tcp://peer:1", b"", SECONDS)
+        await control_requests.add_peer(store.cluster_session(), "peer", "tcp://peer:1", b"", SECONDS)
 
     async def _write(self, state: SiteState, store) -> None:
         bucket = await store.bucket(VOLUME)
@@ -192,7 +190,7 @@ class Operator:
                 return {entry.key: entry.meta for entry in page.entries}
 
             state.role = await fetch_role(session, SECONDS)
-            state.has_record = await mirror_control.fetch_mirror(session, SECONDS) is not None
+            state.has_record = await control_requests.fetch_mirror(session, SECONDS) is not None
             state.content = await read_at(0) if pair.is_complete(state.role) else {}
             state.values = set(state.content.values())
             for record in await fetch_snapshots(session, SECONDS):

@@ -12,7 +12,6 @@ from contextlib import suppress
 import trio
 
 from blockstore.backoff import Backoff
-from blockstore.client import mirror_control, site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -21,6 +20,7 @@ from blockstore.codec.messages import MirrorView
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
+from blockstore.mirroring import control_requests, site_requests
 from blockstore.mirroring.pair_driver import sync_pair
 from blockstore.mirroring.settings_driver import sync_settings
 from blockstore.mirroring.site_driver import SitePairer, report_failures
@@ -72,7 +72,7 @@ class PeerJob:
                             view.since,
                             view.delete_snapshots_after,
                         ): view
-                        for view in await mirror_control.fetch_mirrors(self._cluster, OPERATION_SECONDS)
+                        for view in await control_requests.fetch_mirrors(self._cluster, OPERATION_SECONDS)
                         if view.peer == self._peer
                     }
                     for key in [key for key in running if key not in listed]:
@@ -92,7 +92,7 @@ class PeerJob:
         while True:
             pause = PAIRING_SECONDS_MAX
             with suppress(BlockStoreError):
-                state = await site_control.fetch_site(cluster, peer, OPERATION_SECONDS)
+                state = await site_requests.fetch_site(cluster, peer, OPERATION_SECONDS)
                 if state.rule is not None:
                     pause = min(pause, max(state.rule.interval_seconds, LIST_SECONDS))
                     failed: Mapping[str, object]
@@ -165,7 +165,7 @@ class PeerJob:
         if result.diverged or (result.cycle and not result.cycle.is_idle):
             monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
         await self._observe(remote, local, monitor)
-        monitor.on_peer_mirror(await mirror_control.fetch_mirror(remote, OPERATION_SECONDS))
+        monitor.on_peer_mirror(await control_requests.fetch_mirror(remote, OPERATION_SECONDS))
 
     async def _observe(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:
         asked_at = self._wall()
@@ -176,7 +176,7 @@ class PeerJob:
         """Store a report if one is due. If that fails, it stays due."""
         if (report := monitor.find_due_report(self._wall())) is not None:
             with suppress(BlockStoreError):
-                await mirror_control.record_report(local, report, OPERATION_SECONDS)
+                await control_requests.record_report(local, report, OPERATION_SECONDS)
                 monitor.on_stored(report)
 
 

@@ -6,9 +6,6 @@ import time
 from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
-from blockstore.api.volumes import mirrors
-from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
-from blockstore.client import mirror_control, site_control
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
@@ -17,18 +14,19 @@ from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import ListVolumes, MirrorView, SetSiteRule, SiteRule
 from blockstore.codec.role_messages import MIRROR
 from blockstore.errors import BlockStoreError, NotFound
-from blockstore.mirroring import readiness
+from blockstore.mirroring import control_requests, operations, readiness, site_requests
+from blockstore.mirroring.peers import connect_peer, run_inside, run_under_trio
 from blockstore.mirroring.readiness_driver import ReadinessProbe
 from blockstore.mirroring.site_driver import SitePairer, report_failures
-from blockstore.models.site_results import MirrorCheck, MirrorFinding, SiteResult
+from blockstore.mirroring.site_results import MirrorCheck, MirrorFinding, SiteResult
 
 
 async def add_all(cluster: ClusterSession, peer: str, rule: SiteRule, timeout: TimeLimit) -> SiteResult:
     """Store the peer's rule, apply it to the existing mirrors, and pair the other volumes."""
-    access = await mirror_control.fetch_peer_access(cluster, peer, timeout)
+    access = await control_requests.fetch_peer_access(cluster, peer, timeout)
 
     async def add(here: ClusterSession, there: ClusterSession) -> SiteResult:
-        await site_control.send(here, SetSiteRule(peer, rule, here.next_request()), timeout)
+        await site_requests.send(here, SetSiteRule(peer, rule, here.next_request()), timeout)
         pairer = SitePairer(here, there, peer, timeout)
         existing = await _fetch_records(here, peer, timeout)
         result = await pairer.pair_all(await pairer.fetch_listing())
@@ -38,7 +36,7 @@ async def add_all(cluster: ClusterSession, peer: str, rule: SiteRule, timeout: T
         await report_failures(here, peer, failed, timeout)
         for record in existing:
             try:
-                await mirror_control.add_mirror(
+                await control_requests.add_mirror(
                     VolumeSession(here, record.name, record.kind, record.volume),
                     peer,
                     record.remote,
@@ -67,7 +65,7 @@ async def demote_all(cluster: ClusterSession, peer: str | None, timeout: TimeLim
     async def demote(session: VolumeSession) -> str | None:
         if (await fetch_role(session, timeout)).role == MIRROR:
             return "It is a mirror here."
-        await mirrors.demote(session, timeout)
+        await operations.demote(session, timeout)
         return None
 
     result = await _run_for_each(cluster, peer, demote, timeout)
@@ -88,7 +86,7 @@ async def promote_all(
 ) -> SiteResult:
     """Promote every paired volume."""
     return await _run_for_each(
-        cluster, peer, lambda session: mirrors.promote(session, force, None, timeout), timeout
+        cluster, peer, lambda session: operations.promote(session, force, None, timeout), timeout
     )
 
 
@@ -97,7 +95,9 @@ async def check(
 ) -> MirrorCheck:
     """Check whether this site could take over from one peer or from all."""
     names = (
-        [view.name for view in await mirror_control.fetch_peers(cluster, timeout)] if peer is None else [peer]
+        [view.name for view in await control_requests.fetch_peers(cluster, timeout)]
+        if peer is None
+        else [peer]
     )
     if not names:
         advice = "Run `blockstore peer add`, and then `blockstore mirror add --all`."
@@ -107,7 +107,7 @@ async def check(
         probe = ReadinessProbe(here, time.time, timeout)
         await probe.check_health()
         for name in names:
-            access = await mirror_control.fetch_peer_access(here, name, timeout)
+            access = await control_requests.fetch_peer_access(here, name, timeout)
             try:
                 opening = connect_peer(name, access.peer.address, access.credential, timeout)
                 await run_inside(opening, partial(probe.compare, name))
@@ -128,7 +128,7 @@ async def select_records(cluster: ClusterSession, peer: str | None, timeout: Tim
 
 
 async def _fetch_records(cluster: ClusterSession, peer: str | None, timeout: TimeLimit) -> list[MirrorView]:
-    records = await mirror_control.fetch_mirrors(cluster, timeout)
+    records = await control_requests.fetch_mirrors(cluster, timeout)
     return sorted(
         (record for record in records if peer in (None, record.peer)), key=lambda record: record.name
     )

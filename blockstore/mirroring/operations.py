@@ -13,8 +13,7 @@ from typing import TypeVar
 import trio
 from msgspec.structs import replace
 
-from blockstore.api.volumes.peers import connect_peer, run_inside, run_under_trio
-from blockstore.client import mirror_control, volume_roles
+from blockstore.client import volume_roles
 from blockstore.client.cluster import ClusterSession, require_volume
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.session import VolumeSession
@@ -34,11 +33,12 @@ from blockstore.errors import (
     PreconditionFailed,
     kind_words,
 )
-from blockstore.mirroring import pair, pair_driver, partner_driver
+from blockstore.mirroring import control_requests, pair, pair_driver, partner_driver
 from blockstore.mirroring.continuity import base_name
 from blockstore.mirroring.cycle import CycleResult, OnProgress
 from blockstore.mirroring.fetcher_driver import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
+from blockstore.mirroring.peers import connect_peer, run_inside, run_under_trio
 from blockstore.mirroring.settings_driver import sync_settings
 from blockstore.mirroring.window import Window
 
@@ -100,7 +100,7 @@ async def _fetch_credential_role(peer: ClusterSession, bundle: Bundle, timeout: 
     try:
         return (await peer.control(FetchAdmission(bundle.fingerprint, name), deadline)).role
     except PermissionDenied:  # Only the roles `mirror` and `join` may not ask.
-        await mirror_control.fetch_peers(peer, timeout)  # This refuses `join`, which cannot copy.
+        await control_requests.fetch_peers(peer, timeout)  # This refuses `join`, which cannot copy.
         return "mirror"
 
 
@@ -135,7 +135,7 @@ async def add_mirror(
             message = CreateVolume(name, view.kind, policy, True, here.next_request(), prefer_zones=True)
             await here.control(message, here.caller.now() + seconds(timeout))  # Refuses another policy.
         local = VolumeSession(here, name, view.kind, view.volume)
-        record = await mirror_control.fetch_mirror(local, timeout)
+        record = await control_requests.fetch_mirror(local, timeout)
         if record is not None and (record.peer, record.remote) != (access.peer.name, remote):
             error = AlreadyExists(f"mirror of {name!r} with peer {record.peer!r}", "mirror", name)
             error.next_step = f"A volume has one mirror. Run `blockstore mirror remove {name}` first."
@@ -147,7 +147,7 @@ async def add_mirror(
                 source, local, window=window, values=values, progress=progress, timeout=timeout
             )
             first_copy.result = synced.cycle
-        await mirror_control.add_mirror(
+        await control_requests.add_mirror(
             local,
             access.peer.name,
             remote,
@@ -163,7 +163,7 @@ async def sync_mirror(
     session: VolumeSession, progress: OnProgress | None, timeout: TimeLimit, *, resets: bool = False
 ) -> PairResult:
     """Run one cycle of the volume's pair."""
-    record = await mirror_control.fetch_mirror(session, timeout)
+    record = await control_requests.fetch_mirror(session, timeout)
     if record is None:
         raise no_mirror(session.name)
 
@@ -181,10 +181,10 @@ async def sync_mirror(
 
 async def _clear_one_way(peer: VolumeSession, local: VolumeSession, timeout: TimeLimit) -> None:
     """Correct a report that is older than the peer's mirror record."""
-    record = await mirror_control.fetch_mirror(local, timeout)
+    record = await control_requests.fetch_mirror(local, timeout)
     report = record.report if record else None
-    if report and report.is_one_way and await mirror_control.fetch_mirror(peer, timeout):
-        await mirror_control.record_report(local, replace(report, is_one_way=False), timeout)
+    if report and report.is_one_way and await control_requests.fetch_mirror(peer, timeout):
+        await control_requests.record_report(local, replace(report, is_one_way=False), timeout)
 
 
 async def find_live_sources(cluster: ClusterSession, names: Sequence[str]) -> dict[str, str]:
@@ -209,13 +209,13 @@ async def find_live_sources(cluster: ClusterSession, names: Sequence[str]) -> di
                         live[record.name] = peer.role
 
         with trio.move_on_after(PROBE_SECONDS), suppress(BlockStoreError):
-            access = await mirror_control.fetch_peer_access(here, peer_name, PROBE_SECONDS)
+            access = await control_requests.fetch_peer_access(here, peer_name, PROBE_SECONDS)
             opening = connect_peer(peer_name, access.peer.address, access.credential, PROBE_SECONDS)
             await run_inside(opening, compare)
 
     async def probe_all(here: ClusterSession) -> None:
         records = [
-            view for view in await mirror_control.fetch_mirrors(here, PROBE_SECONDS) if view.name in names
+            view for view in await control_requests.fetch_mirrors(here, PROBE_SECONDS) if view.name in names
         ]
         for peer_name in {record.peer for record in records}:
             await probe(here, peer_name, [record for record in records if record.peer == peer_name])
@@ -233,7 +233,7 @@ async def promote(
     if pair.is_promoted(session.name, role):
         await pair_driver.remove_copied_locks(session, role, timeout)
         return
-    record = await mirror_control.fetch_mirror(session, timeout)
+    record = await control_requests.fetch_mirror(session, timeout)
     if force:
         is_unpaired = record is None  # Then the volume must not start a generation that deposes its peer.
         may_resume = is_unpaired and pair.may_resume(role)
@@ -279,7 +279,7 @@ async def detach(session: VolumeSession, timeout: TimeLimit) -> None:
     role = await fetch_role(session, timeout)
     if role.role != NO_ROLE and not pair.is_promoted(session.name, role):
         pair.check_forcible(session.name, role)
-    await mirror_control.remove_mirror(session, timeout)
+    await control_requests.remove_mirror(session, timeout)
     if role.role != NO_ROLE and (await pair_driver.force_promote(session, timeout, detach=True)).lineage:
         await volume_roles.disable_mirroring(session, timeout)
 
@@ -362,7 +362,7 @@ async def _run_with_pair(
     timeout: TimeLimit,
 ) -> T:
     """Run `work` under trio with sessions of the peer's volume and of the local one."""
-    access = await mirror_control.fetch_peer_access(session.cluster, record.peer, timeout)
+    access = await control_requests.fetch_peer_access(session.cluster, record.peer, timeout)
 
     async def run(here: ClusterSession, there: ClusterSession) -> T:
         peer = await _open_remote(there, access, record.remote, timeout, record.kind)

@@ -133,9 +133,9 @@ async def fetch_renamed(session: VolumeSession, timeout: TimeLimit) -> tuple[tup
 
 async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: TimeLimit) -> MirrorStatus:
     """Combine the copier's last report with the volume's current role and snapshots."""
-    from blockstore.client.site_control import fetch_differing
     from blockstore.client.volume_roles import fetch_role  # Most clients never need these imports.
     from blockstore.mirroring import pair, snapshots
+    from blockstore.mirroring.site_requests import fetch_differing
 
     report = record.report or MirrorReport(0.0)
     role, diverged, error = report.role, report.diverged, report.error
