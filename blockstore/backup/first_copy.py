@@ -11,7 +11,7 @@ from functools import partial
 from typing import NamedTuple
 
 from blockstore.api.bridge import Bridge
-from blockstore.backup.mirror_values_driver import open_backup_values
+from blockstore.backup.mirror_values import open_backup_values
 from blockstore.backup.repository import Repository
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS

@@ -49,7 +49,7 @@ from blockstore.control.handlers import (
     expiry,
     mirrors,
     nodes,
-    replacement_driver,
+    replacement,
     rotation,
     schedules,
     settings,
@@ -68,7 +68,7 @@ from blockstore.control.leader_query import ONLY_LEADER, LeaderQuery, LeaderRequ
 from blockstore.control.leader_query import View as LeaderView
 from blockstore.control.liveness import FIRST_HEARING_SECONDS
 from blockstore.control.replica import Replica
-from blockstore.control.startup_diagnosis_driver import StartupDiagnosis
+from blockstore.control.startup_diagnosis import StartupDiagnosis
 from blockstore.control.state.archive_names import is_staging_name
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import volume_views
@@ -445,7 +445,7 @@ _TABLE = (
     _in_task(messages.SetSchedule, WRITERS, schedules.set_schedule),
     _in_task(messages.JoinNode, ADMINS | JOINERS, nodes.join_node),
     # `replacement.check_request` limits a join credential to its nodes.
-    _in_task(messages.ReplaceNodes, ADMINS | JOINERS, replacement_driver.replace_nodes),
+    _in_task(messages.ReplaceNodes, ADMINS | JOINERS, replacement.replace_nodes),
     _in_task(messages.ChangeNode, ADMINS, nodes.change_node),
     _in_task(messages.ChangeZone, ADMINS, nodes.change_zone),
     _in_task(messages.ChangeMachine, ADMINS, nodes.change_machine),

@@ -19,10 +19,10 @@ from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.daemon.archive_scheduler import ArchiveScheduler
 from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import follow_daemon_budget, read_daemon_budget
-from blockstore.daemon.disk_removal_driver import RemoveDiskService
+from blockstore.daemon.disk_removal import RemoveDiskService
 from blockstore.daemon.disk_replacement import replace_empty_disks
 from blockstore.daemon.disk_set import is_gone, may_start_without_disks
-from blockstore.daemon.disk_watch_driver import DISK_PROBE_SECONDS, DiskWatcher, watch_control_directory
+from blockstore.daemon.disk_watch import DISK_PROBE_SECONDS, DiskWatcher, watch_control_directory
 from blockstore.daemon.expiry_scheduler import ExpiryScheduler
 from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.network_backend import DaemonBackend

@@ -58,7 +58,7 @@ from blockstore.daemon.reports import build_node_report, build_vitals, find_depe
 from blockstore.daemon.setup.log_check import check_log
 from blockstore.daemon.setup.metadata_copies import maintain_metadata_copies, restore_metadata_if_lost
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
-from blockstore.daemon.write_check_driver import WriteCheck
+from blockstore.daemon.write_check import WriteCheck
 from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
 from blockstore.ids import DiskId, NodeId, VolumeId
@@ -76,7 +76,7 @@ from blockstore.version import RELEASE
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
-from blockstore.volume.serving.balancing_driver import balance_owners
+from blockstore.volume.serving.balancing import balance_owners
 from blockstore.volume.serving.hosting_driver import VolumeHost
 
 log = logging.getLogger("blockstore.daemon")

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 import trio
 
 from blockstore.api.store import Store
-from blockstore.gateway.certificate_driver import CertificateFile
+from blockstore.gateway.certificate import CertificateFile
 from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.objects.upload_buffer import UploadBudget
-from blockstore.gateway.s3.health_driver import HealthChecks
+from blockstore.gateway.s3.health import HealthChecks
 from blockstore.gateway.s3.service import S3Service
 from blockstore.gateway.s3.upload_cleanup import run_upload_cleanup
 from blockstore.gateway.web.presigning import S3Location

@@ -17,7 +17,7 @@ from blockstore.codec.messages import RoleState, SnapshotHold, SnapshotRecord, V
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.mirroring import continuity, snapshots
 from blockstore.mirroring.plan import DiffCursor
-from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, fetch_diff_page
+from blockstore.mirroring.transfer import REQUEST_SECONDS, Source, fetch_diff_page
 
 
 async def protect_published(

@@ -36,7 +36,7 @@ from blockstore.errors import (
 from blockstore.mirroring import control_requests, pair, pair_driver, partner_driver
 from blockstore.mirroring.continuity import base_name
 from blockstore.mirroring.cycle import CycleResult, OnProgress
-from blockstore.mirroring.fetcher_driver import LocalValues
+from blockstore.mirroring.fetcher import LocalValues
 from blockstore.mirroring.pair_driver import PairResult
 from blockstore.mirroring.peers import connect_peer, run_inside, run_under_trio
 from blockstore.mirroring.settings_driver import sync_settings

@@ -21,13 +21,13 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.mirroring import control_requests, pair, partner_driver
 from blockstore.mirroring.continuity_driver import keep_state
-from blockstore.mirroring.copier_driver import run_cycle
+from blockstore.mirroring.copier import run_cycle
 from blockstore.mirroring.cycle import CycleResult, OnProgress
-from blockstore.mirroring.fetcher_driver import LocalValues
+from blockstore.mirroring.fetcher import LocalValues
 from blockstore.mirroring.pair import PairStep
 from blockstore.mirroring.retention_driver import record_handover
 from blockstore.mirroring.settings_driver import sync_settings
-from blockstore.mirroring.undo_log_driver import revert_undo_log
+from blockstore.mirroring.undo_log import revert_undo_log
 from blockstore.mirroring.window import Window
 from blockstore.models import block, tree
 

@@ -2,7 +2,7 @@
 
 Every byte is read from the device, bypassing all caches, and compared with its checksum. Damage is reported
 as for a client read: the chunk's owner learns of it with the next heartbeat and starts a repair
-(`volume/maintenance/repair_driver.py`). `scrub.py` chooses the order and the rate, and `throttle.py` gives
+(`volume/maintenance/repair.py`). `scrub.py` chooses the order and the rate, and `throttle.py` gives
 clients priority. The same loop looks for deleted files (`scrub_driver.py`).
 """
 

@@ -20,7 +20,7 @@ from blockstore.gateway.csi.messages import (
     ResponseT,
     VolumeCapability,
 )
-from blockstore.gateway.csi.server_driver import serve_grpc
+from blockstore.gateway.csi.server import serve_grpc
 from blockstore.gateway.csi.wire import decode_message, encode_message
 
 

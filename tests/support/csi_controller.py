@@ -12,7 +12,7 @@ import pytest
 import blockstore
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.controller import CsiController
-from blockstore.gateway.csi.controller_store_driver import RECORDS_BUCKET, ControllerStore
+from blockstore.gateway.csi.controller_store import RECORDS_BUCKET, ControllerStore
 from blockstore.gateway.csi.errors import CsiError, StatusCode
 from blockstore.gateway.csi.messages import AccessMode, CsiSnapshot, CsiVolume
 from blockstore.ids import MiB

@@ -7,7 +7,7 @@ import trio
 from blockstore import aio
 from blockstore.client import volume_roles
 from blockstore.client.session import VolumeSession
-from blockstore.mirroring.copier_driver import run_cycle
+from blockstore.mirroring.copier import run_cycle
 from blockstore.mirroring.window import Window
 
 TIMEOUT = 120

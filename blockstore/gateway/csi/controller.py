@@ -16,7 +16,7 @@ from blockstore.errors import Archived, NotFound
 from blockstore.gateway.csi import controller_rules as rules
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.controller_lifecycle import READ_ONLY_SNAPSHOT, CsiLifecycle, new_stored_name
-from blockstore.gateway.csi.controller_store_driver import ControllerStore, concurrent_change
+from blockstore.gateway.csi.controller_store import ControllerStore, concurrent_change
 from blockstore.gateway.csi.errors import CsiError, StatusCode, require
 from blockstore.gateway.csi.identity import identity_routes
 from blockstore.gateway.csi.messages import ControllerRpc, CsiRoute, SnapshotEntry, VolumeEntry
@@ -27,7 +27,7 @@ from blockstore.gateway.csi.names import (
     find_unsupported,
     parse_handle,
 )
-from blockstore.gateway.csi.server_driver import VolumeLocks, serve_grpc
+from blockstore.gateway.csi.server import VolumeLocks, serve_grpc
 from blockstore.gateway.csi.wire import Message
 from blockstore.placement.policy import DEFAULT_CLASS
 from blockstore.runtime.machine.service import configure_logging, raise_descriptor_limit

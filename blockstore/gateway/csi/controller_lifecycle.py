@@ -24,7 +24,7 @@ from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.control.commands import BASES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.csi import controller_rules as rules
-from blockstore.gateway.csi.controller_store_driver import ControllerStore, StoredRecord, concurrent_change
+from blockstore.gateway.csi.controller_store import ControllerStore, StoredRecord, concurrent_change
 from blockstore.gateway.csi.errors import CsiError, StatusCode, status_of
 from blockstore.gateway.csi.messages import CapacityRange
 from blockstore.gateway.csi.names import VolumeHandle, parse_handle

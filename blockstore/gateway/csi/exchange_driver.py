@@ -32,7 +32,7 @@ from blockstore.gateway.csi.exchange import (
     decode_exchange_message,
     encode_exchange_message,
 )
-from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
+from blockstore.gateway.fuse.takeover.kernel import has_ended
 
 SOCKET_NAME: Final = "mounter.sock"
 _SEND_TIMEOUT: Final = struct.pack("ll", 5, 0)

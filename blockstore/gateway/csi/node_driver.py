@@ -34,14 +34,14 @@ from blockstore.gateway.csi.node import (
     find_top,
     plan_use,
 )
-from blockstore.gateway.csi.node_kernel_driver import (
+from blockstore.gateway.csi.node_kernel import (
     RootDirectories,
     clone_mount,
     create_mount,
     read_mount_table,
 )
-from blockstore.gateway.csi.node_link_driver import MounterLink
-from blockstore.gateway.csi.server_driver import VolumeLocks
+from blockstore.gateway.csi.node_link import MounterLink
+from blockstore.gateway.csi.server import VolumeLocks
 from blockstore.gateway.csi.wire import Message
 from blockstore.gateway.fuse.mounting import unmount
 

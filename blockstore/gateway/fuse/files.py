@@ -18,7 +18,7 @@ from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
 from blockstore.gateway.fuse.locks import LockHandlers
-from blockstore.gateway.fuse.mpi_ranks_driver import is_parallel_writer
+from blockstore.gateway.fuse.mpi_ranks import is_parallel_writer
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, may_buffer, note_write

@@ -7,7 +7,7 @@ it unlocks or closes the file.
 
 Files in snapshots cannot change, so their locks always succeed and are not stored.
 
-The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases_driver.py`).
+The index lock of an SQLite database in WAL mode excludes other mounts (`wal_databases.py`).
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from blockstore.errors import BlockStoreError, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
-from blockstore.gateway.fuse.mount_lock_driver import MountLock
+from blockstore.gateway.fuse.mount_lock import MountLock
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import HandlerTable, MountState
-from blockstore.gateway.fuse.wal_databases_driver import REMEMBERED_MAX, WalDatabases, select_index_locks
+from blockstore.gateway.fuse.wal_databases import REMEMBERED_MAX, WalDatabases, select_index_locks
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.context import allocate_number
 from blockstore.trees.locks import (

@@ -1,7 +1,7 @@
 """FUSE handlers that create, link, remove and rename directory entries.
 
 Each operation is one atomic change, which is durable before the reply is sent. With `--stored-by-fsync`,
-creating and unlinking may instead queue the change (`cache/batch_driver.py`).
+creating and unlinking may instead queue the change (`cache/batching.py`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing_driver import check_directory_complete, check_file_complete
+from blockstore.gateway.fuse.publishing import check_directory_complete, check_file_complete
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (

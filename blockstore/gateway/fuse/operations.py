@@ -20,11 +20,11 @@ from blockstore.gateway.fuse.listing import ListingHandlers
 from blockstore.gateway.fuse.locks import LockHandlers
 from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing_driver import report_missing_files
+from blockstore.gateway.fuse.publishing import report_missing_files
 from blockstore.gateway.fuse.seek_and_copy import SeekAndCopyHandlers
 from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
-from blockstore.gateway.fuse.wal_guard_driver import WalGuard
+from blockstore.gateway.fuse.wal_guard import WalGuard
 from blockstore.models.tree import (
     NAME_BYTES_MAX,
 )

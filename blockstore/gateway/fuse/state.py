@@ -22,7 +22,7 @@ from blockstore.gateway.fuse.cache.read_ahead import FileReadAhead, SequentialRe
 from blockstore.gateway.fuse.cache.small_files import SmallFileReadAhead
 from blockstore.gateway.fuse.cache.tree_access import UNREACHABLE_ERRORS, ResolvedEntry, TreeAccess
 from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFiles, LossMark
-from blockstore.gateway.fuse.lost_writes_driver import LostWrites, find_errno
+from blockstore.gateway.fuse.lost_writes import LostWrites, find_errno
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.wal_indexes import WalIndexes

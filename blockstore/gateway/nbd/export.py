@@ -31,9 +31,9 @@ from blockstore.devices.reading import (
 )
 from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import BlockStoreError, NoSpace, PermissionDenied, ReadOnlyVolume, TakenOver
-from blockstore.gateway.nbd.claim_driver import ClaimDriver
-from blockstore.gateway.nbd.claim_rules import ClientTracker, NbdClient
-from blockstore.gateway.nbd.merge_driver import BackgroundMerger, StartTask
+from blockstore.gateway.nbd.claims import ClientTracker, NbdClient
+from blockstore.gateway.nbd.claims_driver import ClaimDriver
+from blockstore.gateway.nbd.merging import BackgroundMerger, StartTask
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.write_ordering import NbdWriteQueue
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore

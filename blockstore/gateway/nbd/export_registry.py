@@ -13,9 +13,9 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.devices.reading import resolve_snapshot
 from blockstore.errors import InvalidRequest, TakenOver
 from blockstore.gateway.nbd.export import NbdExport
-from blockstore.gateway.nbd.merge_driver import StartTask
+from blockstore.gateway.nbd.merging import StartTask
 from blockstore.gateway.nbd.options import ALLOCATION, CHANGED_SINCE
-from blockstore.gateway.nbd.presence_driver import ClientPresence
+from blockstore.gateway.nbd.presence import ClientPresence
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 

@@ -13,7 +13,7 @@ from blockstore.gateway.nbd import options, protocol
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.gateway.nbd.export_registry import ExportRegistry
 from blockstore.gateway.nbd.protocol import NbdOption, NbdOptionReply
-from blockstore.gateway.nbd.rollback_driver import SafetySnapshots, fetch_export_role, fetch_safety_snapshots
+from blockstore.gateway.nbd.rollback import SafetySnapshots, fetch_export_role, fetch_safety_snapshots
 from blockstore.gateway.nbd.stream import NbdDisconnected, NbdStream
 from blockstore.runtime.net.sockets import tls_handshake
 

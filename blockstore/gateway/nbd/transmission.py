@@ -34,7 +34,7 @@ from blockstore.gateway.nbd.protocol import (
     TRIM,
     WRITE,
 )
-from blockstore.gateway.nbd.rollback_driver import RollbackGuard
+from blockstore.gateway.nbd.rollback import RollbackGuard
 from blockstore.gateway.nbd.stream import RECEIVE_BYTES, NbdDisconnected, NbdStream
 from blockstore.gateway.nbd.write_ordering import NbdWrite
 from blockstore.ids import KiB, MiB

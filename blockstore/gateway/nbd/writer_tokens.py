@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 from blockstore.codec.checksum import crc32c
 from blockstore.errors import Corrupt, InvalidRequest, StoreLocked, UnknownFormat, of_path
-from blockstore.gateway.nbd.claim_rules import SavedState
+from blockstore.gateway.nbd.claims import SavedState
 from blockstore.models.block import check_device_name
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.secret_file import write_secret_file

@@ -13,7 +13,7 @@ follows an invalid one, its `synced` field distinguishes the two cases (Alagappa
 
 Truncated records are zeroed before the next append, because a stale record must never follow a new one.
 
-After a clean close, the header holds the durable length (`clean_close_driver.py`). A fragment that verifies
+After a clean close, the header holds the durable length (`clean_close.py`). A fragment that verifies
 to less than that has a *lost tail*, which cannot be a torn write. Its file is left unchanged.
 """
 

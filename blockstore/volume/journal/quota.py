@@ -2,7 +2,7 @@
 
 A record is checked when it is applied, so the journal orders racing writers and replay repeats each decision.
 Replay therefore needs the usage, and a quota is accepted only once a checkpoint holds the counter
-(`volume/maintenance/usage_driver.py`).
+(`volume/maintenance/usage.py`).
 """
 
 from __future__ import annotations

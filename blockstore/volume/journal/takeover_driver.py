@@ -29,7 +29,7 @@ from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import fetch_blocks
 from blockstore.volume.journal.control_record import ControlRecordWriter
-from blockstore.volume.journal.fencing_driver import TakeoverWait, fence_data_chunks, fence_journal
+from blockstore.volume.journal.fencing import TakeoverWait, fence_data_chunks, fence_journal
 from blockstore.volume.journal.fragment_search import locate_chunks
 from blockstore.volume.journal.lost_chunks import check_not_lost
 from blockstore.volume.journal.state import VolumeState

@@ -33,7 +33,7 @@ from blockstore.volume.journal.writer_driver import JournalDriver
 from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing import ROUND_BYTES_MAX, ChunkSelection, choose_chunks, pins_garbage
 from blockstore.volume.maintenance.packing_driver import ValuePacker
-from blockstore.volume.maintenance.segments_driver import SegmentCollector
+from blockstore.volume.maintenance.segments import SegmentCollector
 
 log = logging.getLogger("blockstore.volume")
 T = TypeVar("T")

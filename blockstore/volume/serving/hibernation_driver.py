@@ -20,8 +20,8 @@ from blockstore.placement.balance import is_uneven
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.volume.chunks.fault_tolerance import ChunkHealth, FaultToleranceCache, ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
-from blockstore.volume.maintenance.repair_driver import BALANCE_SECONDS, find_disk_loads
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.maintenance.repair import BALANCE_SECONDS, find_disk_loads
+from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.hibernation import NEVER, Alarms, HibernationSummary, VolumeReport
 from blockstore.volume.serving.pacing import PacedQueue
 from blockstore.volume.serving.service import VolumeService

@@ -43,7 +43,7 @@ from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.lost_chunks import is_loss
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.hibernation_driver import HibernationManager
 from blockstore.volume.serving.hosting import HostedVolumes
 from blockstore.volume.serving.owner_lifecycle import VolumeOwner

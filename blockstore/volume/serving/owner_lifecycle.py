@@ -25,9 +25,9 @@ from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.roles import check_role
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
-from blockstore.volume.journal.fencing_driver import TakeoverWait
+from blockstore.volume.journal.fencing import TakeoverWait
 from blockstore.volume.journal.takeover_driver import take_over
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.authorization import OPERATORS
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.read_leases import ReadLeases

@@ -94,18 +94,18 @@ from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.maintenance.flatten import CloneFlattener
 from blockstore.volume.maintenance.packing_driver import ValuePacker
 from blockstore.volume.maintenance.parity_check import ParityCheckTask
-from blockstore.volume.maintenance.repair_driver import RepairDriver
+from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.scheduled_snapshots import SnapshotScheduler
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
-from blockstore.volume.maintenance.usage_driver import UsageService
-from blockstore.volume.serving.activity_driver import Phase, VolumeActivity
+from blockstore.volume.maintenance.usage import UsageService
+from blockstore.volume.serving.activity import Phase, VolumeActivity
 from blockstore.volume.serving.audit import AUDITABLE_OPS, with_stamp
 from blockstore.volume.serving.audit_driver import VolumeAuditor
 from blockstore.volume.serving.authorization import VolumeAuthorizer
 from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys
 from blockstore.volume.serving.lookups import LookupHandler
-from blockstore.volume.serving.memory_driver import OwnerMemory
+from blockstore.volume.serving.memory import OwnerMemory
 from blockstore.volume.serving.owner_lease import OwnerLease
 from blockstore.volume.serving.promises import PromiseTimer
 from blockstore.volume.serving.published import at_published, reads_first_copy

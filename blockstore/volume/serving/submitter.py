@@ -24,7 +24,7 @@ from blockstore.volume.journal.owner_context import OwnerContext
 from blockstore.volume.journal.writer_driver import JournalDriver, avoidable_slow_disks, is_full
 from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
-from blockstore.volume.maintenance.repair_driver import find_disk_loads
+from blockstore.volume.maintenance.repair import find_disk_loads
 
 
 class RecordSubmitter:

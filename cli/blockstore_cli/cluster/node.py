@@ -15,7 +15,7 @@ from blockstore.admin.usable_space import find_disk_class
 from blockstore.daemon import local_cluster
 from blockstore.daemon import main as daemon
 from blockstore.daemon.setup import generation_files
-from blockstore.daemon.setup.damaged_writes_driver import LostTail, discard_damaged_writes
+from blockstore.daemon.setup.damaged_writes import LostTail, discard_damaged_writes
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.errors import NotFound
 from blockstore.formatting import format_count, format_nodes, format_size

@@ -90,7 +90,7 @@ def node(name: str, socket: Path, registration_socket: Path | None, state: Path)
     require_grpcio()
     if not name:
         raise InvalidRequest("The name of the node must not be empty.")
-    from blockstore.gateway.csi.node_process_driver import run_node_plugin
+    from blockstore.gateway.csi.node_process import run_node_plugin
 
     run_node_plugin(name, socket, registration_socket, state)
 
@@ -103,7 +103,7 @@ def mounter(state: Path) -> None:
     This process needs no privileges, and a credential with the role edit. On SIGTERM, it stores all buffered
     writes and exits as soon as a node plugin holds the mounts. Their users wait for the next mounter.
     """
-    from blockstore.gateway.csi.node_process_driver import run_mounter
+    from blockstore.gateway.csi.node_process import run_mounter
 
     config = settings()
     location = config.location()  # A malformed address is reported now, and not for each volume.

@@ -19,8 +19,8 @@ from blockstore.client.session import VolumeSession
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices import claims
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
-from blockstore.gateway.nbd.claim_driver import ClaimDriver
-from blockstore.gateway.nbd.presence_driver import forget_when_idle
+from blockstore.gateway.nbd.claims_driver import ClaimDriver
+from blockstore.gateway.nbd.presence import forget_when_idle
 from blockstore.gateway.nbd.retry import NbdRetry
 from blockstore.gateway.nbd.server import NbdListener, serve_nbd, unix_socket
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore, state_directory

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 
 import blockstore
-from blockstore.gateway.certificate_driver import CertificateFile
+from blockstore.gateway.certificate import CertificateFile
 from blockstore.gateway.s3_server import S3GatewayConfig, serve_s3
 from blockstore.gateway.supervisor import address_of, listen, run_gateway
 from blockstore.gateway.web.presigning import normalize_origin

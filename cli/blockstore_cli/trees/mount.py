@@ -20,7 +20,7 @@ from blockstore.api.internal import context_of
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
-from blockstore.gateway.fuse.mount_sync_driver import sync_mount
+from blockstore.gateway.fuse.mount_sync import sync_mount
 from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
 from blockstore.gateway.fuse.server import changes_lost, serve
 from blockstore_cli.files.transfers import open_async_store
@@ -184,7 +184,7 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
 
 def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> int:
     """Mount a file tree, keep a server process running until it is unmounted, and return the exit code."""
-    from blockstore.gateway.fuse.takeover.keeper_driver import keep_mount
+    from blockstore.gateway.fuse.takeover.keeper import keep_mount
 
     def on_ready(line: str) -> None:
         print_line(line)
@@ -215,13 +215,13 @@ async def _serve_descriptor(
 
     The exit code of NotFound makes the keeper give up, so it must not result from a wrong store location.
     """
-    from blockstore.gateway.fuse.takeover.kernel_driver import check_descriptor, read_token
-    from blockstore.gateway.fuse.takeover.server_driver import (
+    from blockstore.gateway.fuse.takeover.kernel import check_descriptor, read_token
+    from blockstore.gateway.fuse.takeover.server import (
         check_same_store,
         serve_descriptor,
         terminate_when_closed,
     )
-    from blockstore.gateway.fuse.takeover.state_dir_driver import claim_state_dir
+    from blockstore.gateway.fuse.takeover.state_dir import claim_state_dir
 
     def on_ready() -> None:
         _announce(config, options)

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from blockstore.gateway.shares.directory import ShareConfiguration, SharedDirectory
-from blockstore.gateway.shares.inspection_driver import inspect_directory
+from blockstore.gateway.shares.inspection import inspect_directory
 from blockstore.gateway.shares.nfs import configure_nfs
 from blockstore.gateway.shares.smb import configure_smb
 from blockstore_cli.output import print_notice, print_result

@@ -11,7 +11,7 @@ from blockstore.backup import key_slots
 from blockstore.backup.locations import parse_repository_location
 from blockstore.backup.repository import create
 from blockstore.client.volume_roles import enable_mirroring
-from blockstore.gateway.csi.controller_store_driver import RECORDS_BUCKET
+from blockstore.gateway.csi.controller_store import RECORDS_BUCKET
 from blockstore.gateway.csi.errors import StatusCode
 from blockstore.ids import MiB
 from tests.support.csi_controller import (

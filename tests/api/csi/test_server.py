@@ -13,7 +13,7 @@ from blockstore import errors
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.errors import StatusCode
 from blockstore.gateway.csi.identity import identity_routes
-from blockstore.gateway.csi.server_driver import serve_grpc
+from blockstore.gateway.csi.server import serve_grpc
 from blockstore.gateway.csi.wire import Message
 from blockstore.version import RELEASE
 from blockstore_cli import main

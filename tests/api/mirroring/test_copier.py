@@ -20,9 +20,9 @@ from blockstore.codec.messages import ListKeys, Restore, SnapshotCreate, Snapsho
 from blockstore.codec.segments import STAGED, is_segmented
 from blockstore.errors import Corrupt, FirstCopyIncomplete, PreconditionFailed, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
-from blockstore.mirroring import copier_driver, plan, transfer_driver
-from blockstore.mirroring.copier_driver import CycleProgress, CycleResult, run_cycle
-from blockstore.mirroring.fetcher_driver import EntryRange
+from blockstore.mirroring import copier, plan, transfer
+from blockstore.mirroring.copier import CycleProgress, CycleResult, run_cycle
+from blockstore.mirroring.fetcher import EntryRange
 from blockstore.mirroring.pair_driver import force_promote
 from blockstore.mirroring.window import Window
 from tests.support.processes.rot import flip_stored_byte
@@ -114,7 +114,7 @@ async def pair(stores: tuple[aio.Store, aio.Store], bucket: aio.Bucket) -> Pair:
 @pytest.fixture
 def one_key_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(plan, "BATCH_BYTES", 1)
-    monkeypatch.setattr(transfer_driver, "VALUES_BYTES_MAX", 1)
+    monkeypatch.setattr(transfer, "VALUES_BYTES_MAX", 1)
 
 
 async def test_a_bucket_is_copied_incrementally(pair: Pair, bucket: aio.Bucket) -> None:
@@ -213,7 +213,7 @@ async def test_a_snapshot_taken_during_a_cycle_is_not_passed_over(
             await session.request(SnapshotCreate("late"), timeout)
         return records
 
-    monkeypatch.setattr(copier_driver, "fetch_snapshots", list_then_take)
+    monkeypatch.setattr(copier, "fetch_snapshots", list_then_take)
     await pair.sync()
     assert "late" in await names(pair.mirror)
 
@@ -315,7 +315,7 @@ async def test_a_value_with_too_many_extents_is_stored_in_segments(
     pair: Pair, bucket: aio.Bucket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await bucket.put("huge", noise(MiB))
-    monkeypatch.setattr(transfer_driver, "PIECE_BYTES", 100 * KiB)
+    monkeypatch.setattr(transfer, "PIECE_BYTES", 100 * KiB)
     monkeypatch.setattr(config, "VALUE_EXTENTS_MAX", 4)
     monkeypatch.setattr(segment_writer, "SEGMENT_EXTENTS", 3)
     await pair.sync()
@@ -336,7 +336,7 @@ async def test_a_large_value_is_rewritten_after_a_takeover(
         await volume_roles.write_mirrored(*args)
 
     await bucket.put("large", noise(200 * KiB))
-    monkeypatch.setattr(transfer_driver, "write_mirrored", reject_once)
+    monkeypatch.setattr(transfer, "write_mirrored", reject_once)
     reports: list[CycleProgress] = []
     assert (await pair.sync(progress=reports.append)).fetched_bytes == 400 * KiB
     assert (reports[-1].copied_bytes, reports[-1].pending_bytes) == (200 * KiB, 0)
@@ -359,7 +359,7 @@ async def test_values_in_flight_stay_within_their_budget(
     for number in range(20):
         await bucket.put(f"key{number}", b"value")
     monkeypatch.setattr(plan, "BATCH_BYTES", 1)
-    monkeypatch.setattr(transfer_driver, "VALUES_BYTES_MAX", 2 * transfer_driver.WRITE_BYTES_MIN)
+    monkeypatch.setattr(transfer, "VALUES_BYTES_MAX", 2 * transfer.WRITE_BYTES_MIN)
     result = await pair.sync(values=Supply())
     assert (result.fetched_bytes, result.local_bytes) == (0, 100)
     assert 1 <= most <= 2
@@ -372,14 +372,14 @@ async def test_the_mirror_is_not_flooded_with_batches(
 
     async def count(*args: Any) -> None:
         waiting.append(args)
-        assert len(waiting) <= transfer_driver.COMMITS_MAX
+        assert len(waiting) <= transfer.COMMITS_MAX
         await volume_roles.write_mirrored(*args)
         waiting.pop()
 
     for number in range(10):
         await bucket.put(f"key{number}", b"")
     monkeypatch.setattr(plan, "BATCH_BYTES", 1)
-    monkeypatch.setattr(transfer_driver, "write_mirrored", count)
+    monkeypatch.setattr(transfer, "write_mirrored", count)
     assert (await pair.sync()).n_keys == 10
 
 

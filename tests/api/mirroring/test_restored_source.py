@@ -14,7 +14,7 @@ from blockstore.client import volume_roles
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import SnapshotDelete
 from blockstore.errors import PreconditionFailed
-from blockstore.mirroring import copier_driver
+from blockstore.mirroring import copier
 from blockstore.mirroring.operations import fetch_kept_state
 from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.pair_driver import demote, force_promote, form_pair, promote, sync_pair
@@ -137,11 +137,11 @@ async def test_a_source_that_is_restored_during_a_cycle_is_refused(pair: Pair, m
     await write(pair, "a", "b", "c", "d", "e")
 
     async def list_before_restore(session, timeout):
-        monkeypatch.setattr(copier_driver, "fetch_snapshots", fetch_snapshots)
+        monkeypatch.setattr(copier, "fetch_snapshots", fetch_snapshots)
         return await fetch_snapshots(pair.mirror, timeout)
 
-    monkeypatch.setattr(copier_driver, "fetch_snapshots", list_before_restore)
-    monkeypatch.setattr(copier_driver._Cycle, "_is_current", AsyncMock(return_value=False))
+    monkeypatch.setattr(copier, "fetch_snapshots", list_before_restore)
+    monkeypatch.setattr(copier._Cycle, "_is_current", AsyncMock(return_value=False))
     with pytest.raises(PreconditionFailed, match="older copy"):
         await pair.cycle()
     assert b"precious" in await dump(pair.mirror)

@@ -13,7 +13,7 @@ from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.expiry.undo_log import UNDO_LOG
-from blockstore.mirroring import copier_driver
+from blockstore.mirroring import copier
 from tests.support.calendar_days import DAY_SECONDS, days
 from tests.support.snapshot_sites import create_sites, pair_sites, sites, switch_over
 from tests.support.waiting import LIMIT_SECONDS
@@ -57,7 +57,7 @@ async def test_a_forced_promotion_has_the_published_undo_log(sites, days, monkey
     await expire(berlin, days, "a")
     await munich.sync()
     await berlin.bucket.undo_expiry()
-    monkeypatch.setattr(copier_driver, "publish", fail)
+    monkeypatch.setattr(copier, "publish", fail)
     with pytest.raises(Unavailable):
         await munich.sync()
     await munich.store.promote("data", force=True)

@@ -10,7 +10,7 @@ import trio
 from blockstore import aio, errors
 from blockstore.devices import claims
 from blockstore.devices.writing import DeviceWriter
-from blockstore.gateway.nbd.presence_driver import forget_when_idle
+from blockstore.gateway.nbd.presence import forget_when_idle
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from tests.support.nbd.harness import FLUSH, TRIM, WRITE, NbdRejected, nbd_gateway
 

@@ -14,7 +14,7 @@ from blockstore.devices import claims, reading
 from blockstore.devices.claims import fetch_use
 from blockstore.devices.merging import MergeOutcome, SpanMerger
 from blockstore.devices.reading import fetch_span
-from blockstore.gateway.nbd.merge_driver import BackgroundMerger
+from blockstore.gateway.nbd.merging import BackgroundMerger
 from blockstore.ids import KiB, MiB
 from blockstore.models import block, span_merge
 from tests.support.nbd.harness import nbd_gateway

@@ -10,7 +10,7 @@ from functools import partial
 import pytest
 import trio
 
-from blockstore.gateway.certificate_driver import CertificateFile
+from blockstore.gateway.certificate import CertificateFile
 from blockstore.runtime.http.server import serve_http
 from tests.support.s3.certificate import write_certificate
 

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from blockstore.errors import NotFound, Unavailable
-from blockstore.gateway.s3.health_driver import LIVENESS_PATHS, READINESS_PATHS, RESULT_SECONDS, HealthChecks
+from blockstore.gateway.s3.health import LIVENESS_PATHS, READINESS_PATHS, RESULT_SECONDS, HealthChecks
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 from tests.support.s3.harness import DOMAIN, send
 

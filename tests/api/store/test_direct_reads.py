@@ -19,7 +19,7 @@ import blockstore
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.runtime.loop.inline_loop import InlineLoop
 from blockstore.volume.serving import hibernation_driver
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.activity import Phase
 from tests.support.waiting import wait_until
 
 OLD, NEW = b"o" * 4096, b"n" * 4096

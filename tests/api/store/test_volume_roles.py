@@ -16,7 +16,7 @@ from blockstore.codec.messages import ANY, Delete, KeyMutation, KeyWrite, RoleSt
 from blockstore.codec.segments import staged_prefix
 from blockstore.errors import NotFound, PreconditionFailed
 from blockstore.volume.serving import hibernation_driver
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.read_leases import ReadLeases
 from tests.support.waiting import wait_until
 

@@ -13,7 +13,7 @@ import pytest
 
 import blockstore
 from blockstore.errors import Unavailable
-from blockstore.gateway.shares import inspection_driver
+from blockstore.gateway.shares import inspection
 from tests.support.mounts.fixtures import MountProcess
 
 NFS = ("nfs", "--client", "127.0.0.1")
@@ -28,7 +28,7 @@ def share(*arguments: str | Path) -> dict[str, Any]:
 
 
 def read_identity(mounted: MountProcess) -> str:
-    return inspection_driver.inspect_directory(mounted.directory).mount.identity
+    return inspection.inspect_directory(mounted.directory).mount.identity
 
 
 @pytest.fixture(scope="module")
@@ -97,10 +97,10 @@ def test_a_frozen_or_dead_mount_is_refused(
 ) -> None:
     mounted = mount(store_path, "home", "--allow-other", "--read-only")
     mounted.process.send_signal(signal.SIGSTOP)
-    monkeypatch.setattr(inspection_driver, "INSPECTION_SECONDS", 0.5)
+    monkeypatch.setattr(inspection, "INSPECTION_SECONDS", 0.5)
     try:
         with pytest.raises(Unavailable):
-            inspection_driver.inspect_directory(mounted.directory)
+            inspection.inspect_directory(mounted.directory)
     finally:
         mounted.end(signal.SIGKILL)
     assert "has exited" in share("smb", mounted.directory)["message"]

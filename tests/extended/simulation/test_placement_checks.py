@@ -94,7 +94,7 @@ def test_disabled_repair_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run(_: object) -> None:
         return
 
-    monkeypatch.setattr("blockstore.volume.maintenance.repair_driver.RepairDriver.run", run)
+    monkeypatch.setattr("blockstore.volume.maintenance.repair.RepairDriver.run", run)
     monkeypatch.setattr(seed, "WHOLE_SECONDS", 5.0)
     outcomes = (run_seed(number, n_faults=8, n_operations=60) for number in range(1, 20))
     assert any("after everything answered" in violation for one in outcomes for violation in one.violations)

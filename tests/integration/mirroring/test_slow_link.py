@@ -12,7 +12,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.codec.messages import ListKeys, SnapshotCreate
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.daemon.local_cluster import LocalCluster
-from blockstore.mirroring.fetcher_driver import ValueFetcher
+from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.mirroring.peers import connect_peer
 from blockstore.mirroring.window import Window
 from tests.support.link_proxy import LinkProxy

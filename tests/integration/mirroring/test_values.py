@@ -9,13 +9,13 @@ import pytest
 import trio
 
 import blockstore.aio
-from blockstore.backup.mirror_values_driver import open_backup_values
+from blockstore.backup.mirror_values import open_backup_values
 from blockstore.client.session import VolumeSession
 from blockstore.client.value_source import BytesSource
 from blockstore.codec.messages import ListKeys
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.ids import MiB
-from blockstore.mirroring.fetcher_driver import ValueFetcher
+from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.mirroring.window import Window
 from tests.support.backup.fixtures import BackupHarness, damage, guesses_are_cheap, harness
 from tests.support.equal_checksums import checksummed

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from blockstore.codec.messages import SET
-from blockstore.gateway.fuse.mount_sync_driver import sync_mount
+from blockstore.gateway.fuse.mount_sync import sync_mount
 from blockstore.ids import KiB, MiB
 from blockstore.models.tree import WRITES, inode_key
 from blockstore.models.tree_rules import TreeTransaction

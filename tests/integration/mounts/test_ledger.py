@@ -14,13 +14,13 @@ from pathlib import Path
 
 import pytest
 
-from blockstore.gateway.fuse.export.ledger_driver import LEDGER_NAME, Ledger
+from blockstore.gateway.fuse.export.ledger import LEDGER_NAME, Ledger
 from blockstore.ids import MiB
 
 PROLOGUE = """
 import os, re, signal, sys
 from pathlib import Path
-from blockstore.gateway.fuse.export.ledger_driver import Ledger
+from blockstore.gateway.fuse.export.ledger import Ledger
 ledger = Ledger(Path(sys.argv[1]), b"tree")
 """
 

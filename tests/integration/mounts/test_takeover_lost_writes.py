@@ -13,7 +13,7 @@ import pytest
 from blockstore.codec.files.takeover_file import DirtyRecord
 from blockstore.errors import Unavailable
 from blockstore.gateway.fuse.mounting import unmount
-from blockstore.gateway.fuse.takeover.state_dir_driver import read_records
+from blockstore.gateway.fuse.takeover.state_dir import read_records
 from tests.support.mounts.exported import errno_of
 from tests.support.mounts.takeover import (
     NEW,

@@ -9,7 +9,7 @@ import signal
 import pytest
 
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
-from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME
+from blockstore.gateway.fuse.takeover.state_dir import LOG_NAME
 from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.takeover import (
     begin,

@@ -17,7 +17,7 @@ from blockstore.errors import NoSpace, NotFound
 from blockstore.ids import MiB
 from blockstore.runtime.disk.real_disk import RealDisk
 from blockstore.volume.chunks.table import ChunkTable
-from blockstore.volume.maintenance import repair_driver, tasks
+from blockstore.volume.maintenance import repair, tasks
 from tests.support.waiting import wait_until
 
 VALUE = os.urandom(1 * MiB // 10)
@@ -158,7 +158,7 @@ def test_put_that_fails_with_no_space_leaks_no_space(tmp_path: Path, monkeypatch
 
 def test_briefly_opened_store_deletes_strays(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A fragment becomes a stray if its owner stops between dropping the chunk and deleting it."""
-    monkeypatch.setattr(repair_driver, "SCAN_SECONDS", 3600.0)  # No owner lives until a periodic pass.
+    monkeypatch.setattr(repair, "SCAN_SECONDS", 3600.0)  # No owner lives until a periodic pass.
     monkeypatch.setattr(tasks, "CLEANUP_SECONDS", 3600.0)
     with monkeypatch.context() as patch:
         patch.setattr(tasks.VolumeMaintenance, "_send_deletions", lambda _: None)

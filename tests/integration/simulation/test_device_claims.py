@@ -22,7 +22,7 @@ from blockstore.codec.messages import ABSENT, ANY, WriteResponse
 from blockstore.devices import claims, fencing
 from blockstore.devices.writing import DeviceWriter
 from blockstore.errors import PreconditionFailed, TakenOver, Unavailable, no_object
-from blockstore.gateway.nbd import claim_driver, writer_tokens
+from blockstore.gateway.nbd import claims_driver, writer_tokens
 from blockstore.gateway.nbd.export import NbdExport
 from blockstore.models import block
 from blockstore.models.device_claim import CLAIM_KEY, ClaimState, decode_claim
@@ -281,7 +281,7 @@ def test_two_writers_never_both_succeed(first_seed, tmp_path, monkeypatch):
     async def call_inline(function, *args):
         return function(*args)
 
-    monkeypatch.setattr(claim_driver, "_in_thread", call_inline)
+    monkeypatch.setattr(claims_driver, "_in_thread", call_inline)
     monkeypatch.setattr(
         writer_tokens, "write_secret_file", lambda path, data, _: Path(path).write_bytes(data)
     )

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from blockstore.api.internal import context_of
-from blockstore.gateway.fuse.mount_lock_driver import MountLock
+from blockstore.gateway.fuse.mount_lock import MountLock
 from blockstore.gateway.fuse.state import MountState
 from blockstore.ids import MiB
 from blockstore.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS

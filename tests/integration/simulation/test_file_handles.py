@@ -15,8 +15,8 @@ import trio
 from blockstore import aio
 from blockstore.api.internal import context_of
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.export import locator_driver
-from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
+from blockstore.gateway.fuse.export import locator
+from blockstore.gateway.fuse.export.dispatcher import ExportDispatcher
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.state import MountState
@@ -65,7 +65,7 @@ Work = Callable[[ExportedMount, aio.FileTree, dict[str, int]], Awaitable[None]]
 
 @pytest.fixture(autouse=True)
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(locator_driver, "PAGE_NAMES", 4)
+    monkeypatch.setattr(locator, "PAGE_NAMES", 4)
 
 
 def with_export(directory: Path, work: Work, *, stored_by_fsync: bool = False) -> None:

@@ -13,7 +13,7 @@ from blockstore.control.assignment import OwnerChange
 from blockstore.errors import Unavailable
 from blockstore.ids import DiskId, NodeId
 from blockstore.volume.maintenance.disk_inventory import DiskExaminer
-from blockstore.volume.maintenance.repair_driver import RepairDriver
+from blockstore.volume.maintenance.repair import RepairDriver
 from blockstore.volume.maintenance.tasks import VolumeMaintenance
 from tests.integration.simulation.test_hibernation import (
     all_hibernate,

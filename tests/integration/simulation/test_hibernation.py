@@ -17,7 +17,7 @@ from blockstore.node.disk.slots_driver import file_name
 from blockstore.volume.maintenance import parity_check
 from blockstore.volume.maintenance.scheduled_snapshots import slot_name
 from blockstore.volume.serving import hosting_driver, owner_lifecycle
-from blockstore.volume.serving.activity_driver import Phase
+from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.service import VolumeService
 from tests.support.simulation import idle_phases, scenario
 from tests.support.simulation.cluster import SimNode

@@ -17,7 +17,7 @@ from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
-from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog, read_records
+from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog, read_records
 from blockstore.ids import MiB
 from blockstore.trees.locks import EXPIRE_SECONDS, RENEW_SECONDS
 from tests.support.simulation.mounts import SimKernel

@@ -9,7 +9,7 @@ from blockstore.codec.files.control_record import JournalChunk
 from blockstore.daemon.setup.node_directory import CONTROL
 from blockstore.ids import KiB, NodeId
 from blockstore.volume.chunks.allocator import AVOID_SECONDS
-from blockstore.volume.maintenance.repair_driver import RepairDriver
+from blockstore.volume.maintenance.repair import RepairDriver
 from tests.support.simulation.control_loss import empty_disk
 from tests.support.simulation.scenario import QUICK, SETTLED_SECONDS, SimScenario, run
 from tests.support.waiting import async_wait_for

@@ -12,7 +12,7 @@ import trio
 from blockstore.errors import NotFound, Unavailable
 from blockstore.ids import KiB
 from blockstore.objects.streaming import put_pieces
-from blockstore.volume.maintenance.segments_driver import SegmentCollector
+from blockstore.volume.maintenance.segments import SegmentCollector
 from tests.integration.simulation.test_large_objects import (
     BUSY_MAINTENANCE,
     LARGE,

@@ -10,7 +10,7 @@ import trio
 
 from blockstore.errors import NoSpace
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.cache import batch_driver, tree_access
+from blockstore.gateway.fuse.cache import batching, tree_access
 from blockstore.gateway.fuse.locks import UNLOCK, WRITE
 from blockstore.gateway.fuse.protocol import FuseOp
 from tests.support.simulation.mounts import SimKernel, with_mount
@@ -20,7 +20,7 @@ with_batching_mount = partial(with_mount, stored_by_fsync=True)
 
 @pytest.fixture(autouse=True)
 def _no_timer(monkeypatch) -> None:
-    monkeypatch.setattr(batch_driver, "BATCH_DELAY_SECONDS", 1e6)
+    monkeypatch.setattr(batching, "BATCH_DELAY_SECONDS", 1e6)
 
 
 async def begin(kernel: SimKernel) -> int:
@@ -112,7 +112,7 @@ def test_unbatched_change_follows_pending_changes() -> None:
 
 
 def test_timer_stores_without_fsync(monkeypatch) -> None:
-    monkeypatch.setattr(batch_driver, "BATCH_DELAY_SECONDS", 0.02)
+    monkeypatch.setattr(batching, "BATCH_DELAY_SECONDS", 0.02)
 
     async def work(kernel, tree, *_) -> None:
         await write(kernel, await begin(kernel), "f")

@@ -24,11 +24,12 @@ from typing import Any
 import trio
 
 from blockstore.gateway.fuse import background
-from blockstore.gateway.fuse.cache import batch_driver, inodes, tree_access
+from blockstore.gateway.fuse.cache import batching, inodes, tree_access
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.protocol import FuseOp
-from blockstore.gateway.fuse.takeover import kernel_driver, server_driver
-from blockstore.gateway.fuse.takeover.server_driver import RecordedConnection
+from blockstore.gateway.fuse.takeover import kernel
+from blockstore.gateway.fuse.takeover import server as server_driver
+from blockstore.gateway.fuse.takeover.server import RecordedConnection
 from blockstore.trees import range_locks
 from blockstore_cli import main
 from blockstore_cli.trees import mount  # noqa: F401 - imported once for all servers
@@ -71,7 +72,7 @@ def inject(fault: str) -> None:
     elif kind.startswith("nfsd="):
         statistics = os.memfd_create("nfsd")
         os.write(statistics, f"rc 0 0 0\nth {kind[5:]} 0 0.000\n".encode())
-        kernel_driver.NFSD_STATISTICS = Path(f"/proc/self/fd/{statistics}")
+        kernel.NFSD_STATISTICS = Path(f"/proc/self/fd/{statistics}")
     elif kind == "unwatched":
         vars(inodes)["TRUST_SECONDS"] = 1e6
         background.MountBackgroundTasks.refresh = stall  # type: ignore[method-assign]
@@ -98,7 +99,7 @@ def start(file: str, fault: str, arguments: list[str]) -> tuple[int, bool]:
 
 
 if __name__ == "__main__":
-    background.WRITE_BACK_SECONDS = batch_driver.BATCH_DELAY_SECONDS = tree_access.CONFIRMED_SECONDS = 1e6
+    background.WRITE_BACK_SECONDS = batching.BATCH_DELAY_SECONDS = tree_access.CONFIRMED_SECONDS = 1e6
     server = 0
     for line in sys.stdin:
         command, *words = line.rstrip("\n").split("\t")

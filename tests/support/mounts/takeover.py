@@ -16,9 +16,9 @@ import pytest
 import blockstore
 import blockstore.aio
 from blockstore.codec.files.takeover_file import RequestRecord
-from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.protocol import RENAME_EXCHANGE
-from blockstore.gateway.fuse.takeover.state_dir_driver import read_records
+from blockstore.gateway.fuse.takeover.state_dir import read_records
 from tests.support.mounts.exported import HeldMount, errno_of
 from tests.support.mounts.fixtures import NUMBERS
 

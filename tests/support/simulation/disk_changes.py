@@ -12,9 +12,9 @@ from typing import TypeVar
 import trio
 
 from blockstore import Status, aio
-from blockstore.daemon.disk_removal_driver import RemoveDiskService
+from blockstore.daemon.disk_removal import RemoveDiskService
 from blockstore.daemon.disk_set import may_start_without_disks
-from blockstore.daemon.disk_watch_driver import DiskWatcher
+from blockstore.daemon.disk_watch import DiskWatcher
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile
 from blockstore.errors import NotFound

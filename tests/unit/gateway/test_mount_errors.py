@@ -11,7 +11,7 @@ import pytest
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.fuse import mounting
 from blockstore.gateway.fuse.takeover.restarts import HOPELESS_ATTEMPTS, RestartPolicy
-from blockstore.gateway.fuse.takeover.state_dir_driver import unusable_state_dir
+from blockstore.gateway.fuse.takeover.state_dir import unusable_state_dir
 
 
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO, errno.ENFILE])

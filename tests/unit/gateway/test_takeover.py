@@ -18,13 +18,13 @@ from blockstore.codec.files.takeover_file import (
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PermissionDenied, Unavailable, UnknownFormat
 from blockstore.gateway.fuse.takeover.restarts import GIVE_UP_SECONDS, HOPELESS_ATTEMPTS, RestartPolicy
 from blockstore.gateway.fuse.takeover.rules import choose_locks
-from blockstore.gateway.fuse.takeover.state_dir_driver import (
+from blockstore.gateway.fuse.takeover.state_dir import (
     GARBAGE_BYTES_MAX,
     LOG_NAME,
     TakeoverLog,
     read_records,
 )
-from blockstore.gateway.fuse.takeover.supervisor_driver import find_installed_python
+from blockstore.gateway.fuse.takeover.supervisor import find_installed_python
 from blockstore.ids import MiB
 
 FIRST, SECOND = LossRecord((1,)), LossRecord((2,))

@@ -19,8 +19,8 @@ from blockstore.placement.policy import Policy
 from blockstore.placement.topology import Topology, TopologyDisk
 from blockstore.volume.chunks import rebalance
 from blockstore.volume.chunks.table import DATA, ChunkEntry, ChunkTable
-from blockstore.volume.maintenance import repair_driver
-from blockstore.volume.maintenance.repair_driver import RepairDriver
+from blockstore.volume.maintenance import repair
+from blockstore.volume.maintenance.repair import RepairDriver
 from tests.unit.volume.test_repair import VOLUME, chunk, disk_states, faulty_fragments
 
 
@@ -91,9 +91,9 @@ async def test_failed_inventory_is_retried_soon(autojump_clock) -> None:
 
 async def test_rebalancing_stops_at_equal_utilization(autojump_clock, nursery, monkeypatch) -> None:
     owner = Owner(20)
-    monkeypatch.setattr(repair_driver, "topology_of", lambda _: Topology(owner.disks))
+    monkeypatch.setattr(repair, "topology_of", lambda _: Topology(owner.disks))
     loads = {disk.disk: DiskLoad(disk, owner.used[disk.disk]) for disk in owner.disks}
-    monkeypatch.setattr(repair_driver, "find_disk_loads", lambda _: loads)
+    monkeypatch.setattr(repair, "find_disk_loads", lambda _: loads)
     monkeypatch.setattr(config, "DISK_RESERVE_BYTES_MIN", 0)
     for _ in range(20):
         await owner.driver._balance(nursery, disk_states(1, 2, 3, 4))
@@ -106,8 +106,8 @@ async def test_two_fragments_of_a_chunk_never_move_to_one_node(autojump_clock, n
     owner = Owner(1)
     owner.disks[3:] = [TopologyDisk(DiskId(disk), NodeId(4), (), 1_000 * MiB) for disk in (4, 5, 6)]
     loads = {disk.disk: DiskLoad(disk, 900 * MiB if disk.disk < 4 else 0) for disk in owner.disks}
-    monkeypatch.setattr(repair_driver, "topology_of", lambda _: Topology(owner.disks))
-    monkeypatch.setattr(repair_driver, "find_disk_loads", lambda _: loads)
+    monkeypatch.setattr(repair, "topology_of", lambda _: Topology(owner.disks))
+    monkeypatch.setattr(repair, "find_disk_loads", lambda _: loads)
     monkeypatch.setattr(rebalance, "_take_share", lambda moves, *_: moves)
     for _ in range(5):
         await owner.driver._balance(nursery, disk_states(1, 2, 3, 4, 5, 6))

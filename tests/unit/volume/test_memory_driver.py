@@ -17,7 +17,8 @@ from blockstore.ids import KiB, MiB, RequestId, SessionId
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.memory.budget import MemoryBudget
 from blockstore.volume.memory.shares import split_budget
-from blockstore.volume.serving import hibernation_driver, memory_driver
+from blockstore.volume.serving import hibernation_driver
+from blockstore.volume.serving import memory as memory_driver
 from tests.support.node_harness import NodeHarness, running
 from tests.support.waiting import async_wait_until
 

@@ -17,7 +17,7 @@ from blockstore.placement.balance import DiskLoad
 from blockstore.volume.chunks import rebalance
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.chunks.table import DATA, ChunkTable
-from blockstore.volume.maintenance import repair_driver, tasks
+from blockstore.volume.maintenance import repair, tasks
 from tests.support.node_harness import VOLUME, NodeHarness, running
 from tests.support.waiting import LIMIT_SECONDS, async_wait_until
 
@@ -29,8 +29,8 @@ THIRD = DiskId(3)
 def short_times(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tasks, "CLEANUP_SECONDS", 0.02)
     monkeypatch.setattr(tasks, "CHECKPOINT_POLL_SECONDS", 0.02)
-    monkeypatch.setattr(repair_driver, "SCAN_SECONDS", 0.02)
-    monkeypatch.setattr(repair_driver, "PAUSE_SECONDS", 0.02)
+    monkeypatch.setattr(repair, "SCAN_SECONDS", 0.02)
+    monkeypatch.setattr(repair, "PAUSE_SECONDS", 0.02)
 
 
 def files_of(directory: Path) -> list[Path]:
@@ -137,8 +137,8 @@ async def test_fragments_move_to_emptier_disk_without_leftovers(
         }
 
     monkeypatch.setattr(rebalance, "_take_share", lambda moves, *_: moves)
-    monkeypatch.setattr(repair_driver, "find_disk_loads", find_disk_loads)
-    monkeypatch.setattr(repair_driver, "BALANCE_SECONDS", 0.02)
+    monkeypatch.setattr(repair, "find_disk_loads", find_disk_loads)
+    monkeypatch.setattr(repair, "BALANCE_SECONDS", 0.02)
     async with running(tmp_path / "disk") as harness:
         bucket = await harness.store.bucket("x")
         await async_wait_until(lambda: any(entry.purpose == DATA for _, entry in table(harness).sealed()))

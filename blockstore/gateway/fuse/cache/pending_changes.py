@@ -1,6 +1,6 @@
 """Changes that a mount has acknowledged but not stored yet, and their merging into batches.
 
-This module performs no I/O; `batch_driver.py` sends the batches. The invariants are:
+This module performs no I/O; `batching.py` sends the batches. The invariants are:
 
 - A batch is a prefix of the pending changes. It has the same effect as those changes in order, and it keeps
   every condition that they place on stored state, so it never overwrites another client's change.

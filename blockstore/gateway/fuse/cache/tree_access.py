@@ -26,11 +26,11 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent, SharedDirectories
-from blockstore.gateway.fuse.cache.batch_driver import BatchDriver
+from blockstore.gateway.fuse.cache.batching import BatchDriver
 from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
 from blockstore.gateway.fuse.cache.pending_changes import is_batchable, is_directory_key
-from blockstore.gateway.fuse.cache.quota_driver import QuotaEstimate
+from blockstore.gateway.fuse.cache.quota import QuotaEstimate
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import (
     PARENT,

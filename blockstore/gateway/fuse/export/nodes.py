@@ -16,8 +16,8 @@ from pathlib import Path
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
 from blockstore.gateway.fuse.cache.nodes import FIRST_VIRTUAL_ID, FuseNode, FuseNodeTable, SnapshotRoot
 from blockstore.gateway.fuse.cache.tree_access import InodeHandle, TreeAccess
-from blockstore.gateway.fuse.export.ledger_driver import Ledger, VirtualEntry
-from blockstore.gateway.fuse.export.locator_driver import FileLocator
+from blockstore.gateway.fuse.export.ledger import Ledger, VirtualEntry
+from blockstore.gateway.fuse.export.locator import FileLocator
 from blockstore.gateway.fuse.export.node_ids import (
     TreeIdentity,
     VirtualIdentity,

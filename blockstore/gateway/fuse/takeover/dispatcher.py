@@ -18,15 +18,15 @@ from contextlib import suppress
 
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.export.dispatcher_driver import ExportDispatcher
+from blockstore.gateway.fuse.export.dispatcher import ExportDispatcher
 from blockstore.gateway.fuse.locks import UNLOCK
 from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR, NODE_LOCK_XATTR_PREFIX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply
-from blockstore.gateway.fuse.takeover.recorded_files_driver import CRASH_ERROR, RecordedFiles
+from blockstore.gateway.fuse.takeover.recorded_files import CRASH_ERROR, RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks
 from blockstore.gateway.fuse.takeover.rules import leaves_hole
-from blockstore.gateway.fuse.wal_guard_driver import READING_OPS
+from blockstore.gateway.fuse.wal_guard import READING_OPS
 from blockstore.models.tree_rules import refuse
 
 _LOCK_CHANGES = (FuseOp.SETLK, FuseOp.SETLKW)

@@ -23,12 +23,12 @@ from blockstore.errors import ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.locks import FuseLockHolder, LockHandlers
-from blockstore.gateway.fuse.mount_lock_driver import MountLock
+from blockstore.gateway.fuse.mount_lock import MountLock
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.state import MountState
-from blockstore.gateway.fuse.takeover.node_lock_driver import NodeLock
+from blockstore.gateway.fuse.takeover.node_lock import NodeLock
 from blockstore.gateway.fuse.takeover.rules import choose_locks
-from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
+from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog
 from blockstore.models.tree import MOUNTS
 from blockstore.models.tree_rules import TreeTransaction, refuse
 from blockstore.trees.locks import END_OF_FILE, LOCK, OWNER, HeldLock, lock_prefix

@@ -16,7 +16,7 @@ from blockstore.ids import ChunkId, VolumeId
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.volume.journal.block_fetcher import fetch_blocks
 from blockstore.volume.journal.control_record import Deposed
-from blockstore.volume.journal.fencing_driver import VERIFY_WINDOW_BYTES
+from blockstore.volume.journal.fencing import VERIFY_WINDOW_BYTES
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.tail import JournalTails, VerifyTail
 from blockstore.volume.journal.takeover import (

@@ -21,7 +21,7 @@ from blockstore.codec.messages import ChangePage, KeyMutation, ListChanges, List
 from blockstore.errors import BlockStoreError, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring.cycle import CycleProgress, OnProgress
-from blockstore.mirroring.fetcher_driver import ValueFetcher
+from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs
 from blockstore.mirroring.window import Window
 from blockstore.runtime.loop.owned_nursery import OwnedNursery

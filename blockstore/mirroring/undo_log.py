@@ -26,7 +26,7 @@ from blockstore.codec.messages import (
 from blockstore.expiry import control_requests
 from blockstore.expiry.undo_log import is_undo_snapshot
 from blockstore.mirroring.plan import DiffCursor, batch_steps, listing_as_diff, merge_diffs
-from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source
+from blockstore.mirroring.transfer import REQUEST_SECONDS, Source
 
 
 async def copy_undo_log(

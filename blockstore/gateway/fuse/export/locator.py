@@ -29,7 +29,7 @@ from blockstore.gateway.fuse.cache.tree_access import (
     TIMEOUT_SECONDS,
     TreeAccess,
 )
-from blockstore.gateway.fuse.export.ledger_driver import Ledger
+from blockstore.gateway.fuse.export.ledger import Ledger
 from blockstore.models.tree import decode_inode, inode_key, orphan_key
 from blockstore.trees.storage import is_stored_at
 

@@ -20,7 +20,7 @@ from blockstore.codec.files.takeover_file import ConnectionRecord
 from blockstore.errors import BlockStoreError, ReadOnlyVolume
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.state import MountState
-from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
+from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog
 from blockstore.models.tree import WRITING_NODE
 from blockstore.trees.context import allocate_number
 from blockstore.trees.locks import (

@@ -1,4 +1,4 @@
-"""The steps by which an NBD gateway claims and releases one device. `claim_rules.py` has the decisions.
+"""The steps by which an NBD gateway claims and releases one device. `claims.py` has the decisions.
 
 The state directory is written before a claim and cleared after a release, so a gateway that crashes at any
 step remembers every guest that may return.
@@ -19,7 +19,7 @@ from blockstore.devices import claims
 from blockstore.devices.claims import DeviceClaim, DeviceUse
 from blockstore.devices.fencing import DeviceWriterState
 from blockstore.errors import PermissionDenied, TakenOver
-from blockstore.gateway.nbd.claim_rules import SavedState, may_drop_tokens, may_serve, owns_token
+from blockstore.gateway.nbd.claims import SavedState, may_drop_tokens, may_serve, owns_token
 from blockstore.gateway.nbd.writer_tokens import WriterTokenStore
 from blockstore.models.block import TOKEN_BYTES
 

@@ -18,13 +18,13 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.takeover_file import DirtyRecord, HandleRecord, LossRecord, StatusRecord
 from blockstore.errors import BlockStoreError, NotFound, Unavailable
-from blockstore.gateway.fuse.cache.batch_driver import BatchFailure
+from blockstore.gateway.fuse.cache.batching import BatchFailure
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.incomplete_files import LossMark
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState
 from blockstore.gateway.fuse.takeover.rules import must_fail
-from blockstore.gateway.fuse.takeover.state_dir_driver import TakeoverLog
+from blockstore.gateway.fuse.takeover.state_dir import TakeoverLog
 from blockstore.models.tree import orphan_key
 
 log = logging.getLogger("blockstore.fuse")

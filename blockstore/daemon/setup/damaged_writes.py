@@ -7,7 +7,7 @@ from contextlib import AsyncExitStack
 from functools import partial
 
 from blockstore.daemon.setup.node_directory import NodeDirectory
-from blockstore.node.disk.clean_close_driver import LostTail, discard_lost_tail, read_lost_tails
+from blockstore.node.disk.clean_close import LostTail, discard_lost_tail, read_lost_tails
 from blockstore.node.disk.formatting import check_disk
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.real_disk import open_real_disk

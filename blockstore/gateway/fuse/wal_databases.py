@@ -21,7 +21,7 @@ from blockstore.bounded_cache import BoundedDict
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
-from blockstore.gateway.fuse.lost_writes_driver import find_errno, format_node_path
+from blockstore.gateway.fuse.lost_writes import find_errno, format_node_path
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.wal_indexes import INDEX_SUFFIX, LOG_SUFFIX, is_index_key
 from blockstore.trees.range_locks import RangeLock

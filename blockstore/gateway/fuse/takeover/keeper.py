@@ -15,15 +15,15 @@ from blockstore.codec.files.takeover_file import ConnectionRecord
 from blockstore.errors import InvalidRequest, StoreLocked, Unavailable, in_use
 from blockstore.gateway.fuse.mount_options import READ_ONLY
 from blockstore.gateway.fuse.mounting import OwnMount, remount
-from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
+from blockstore.gateway.fuse.takeover.kernel import has_ended
 from blockstore.gateway.fuse.takeover.restarts import HANDOVER_SECONDS
-from blockstore.gateway.fuse.takeover.state_dir_driver import (
+from blockstore.gateway.fuse.takeover.state_dir import (
     create_state_dir,
     read_records,
     state_dir_in_use,
     unusable_state_dir,
 )
-from blockstore.gateway.fuse.takeover.supervisor_driver import (
+from blockstore.gateway.fuse.takeover.supervisor import (
     ServerSupervisor,
     SupervisionEnd,
     SupervisionResult,

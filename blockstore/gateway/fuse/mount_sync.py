@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
 
 SYNC_SECONDS = 10.0
 _PROGRAM = """

@@ -13,9 +13,9 @@ from enum import Enum
 from pathlib import Path
 from typing import NamedTuple
 
-from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
+from blockstore.gateway.fuse.takeover.kernel import has_ended
 from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, GIVE_UP_SECONDS, RestartPolicy
-from blockstore.gateway.fuse.takeover.state_dir_driver import LOG_NAME
+from blockstore.gateway.fuse.takeover.state_dir import LOG_NAME
 
 log = logging.getLogger("blockstore.fuse")
 

@@ -38,8 +38,8 @@ from blockstore.gateway.csi.exchange import (
     Synced,
 )
 from blockstore.gateway.csi.exchange_driver import SOCKET_NAME, DescriptorExchange, HeldMount
-from blockstore.gateway.fuse.takeover.kernel_driver import has_ended
-from blockstore.gateway.fuse.takeover.supervisor_driver import ServerSupervisor, SupervisionEnd
+from blockstore.gateway.fuse.takeover.kernel import has_ended
+from blockstore.gateway.fuse.takeover.supervisor import ServerSupervisor, SupervisionEnd
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.net.sockets import short_path
 

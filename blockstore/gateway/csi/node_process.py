@@ -17,9 +17,9 @@ from blockstore.errors import InvalidRequest, of_path
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.identity import identity_routes
 from blockstore.gateway.csi.messages import CsiRoute, PluginInfo, RegistrationStatus
-from blockstore.gateway.csi.mounter_driver import Mounter
+from blockstore.gateway.csi.mounter import Mounter
 from blockstore.gateway.csi.names import DRIVER_NAME
-from blockstore.gateway.csi.node_link_driver import MounterLink
+from blockstore.gateway.csi.node_link import MounterLink
 from blockstore.gateway.csi.wire import Message
 from blockstore.runtime.machine.service import configure_logging, raise_descriptor_limit
 
@@ -50,7 +50,7 @@ def run_node_plugin(
     """
     # The mounter needs neither grpcio nor its memory.
     from blockstore.gateway.csi.node_driver import NodeService
-    from blockstore.gateway.csi.server_driver import serve_grpc
+    from blockstore.gateway.csi.server import serve_grpc
 
     configure_logging()
     raise_descriptor_limit()

@@ -1,7 +1,7 @@
 """One cycle of the copier, which brings a mirror up to date with its source.
 
 A cycle copies the source's new named snapshots in order, and then a snapshot of its own. Each is one transfer
-(`transfer_driver.py`) that the mirror publishes atomically. The copier keeps no state, so a cycle may be
+(`transfer.py`) that the mirror publishes atomically. The copier keeps no state, so a cycle may be
 interrupted anywhere, and several may run concurrently (docs/design/copier.md).
 """
 
@@ -19,11 +19,11 @@ from blockstore.errors import AlreadyExists, Corrupt, NotFound, PreconditionFail
 from blockstore.mirroring import continuity, snapshots
 from blockstore.mirroring.continuity_driver import check_target, protect_published
 from blockstore.mirroring.cycle import CycleProgress, CycleResult, OnProgress, check_pair
-from blockstore.mirroring.fetcher_driver import LocalValues, ValueFetcher
+from blockstore.mirroring.fetcher import LocalValues, ValueFetcher
 from blockstore.mirroring.retention import SourceListing, has_unconfirmed_hold
 from blockstore.mirroring.retention_driver import follow_snapshots
-from blockstore.mirroring.transfer_driver import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
-from blockstore.mirroring.undo_log_driver import copy_undo_log
+from blockstore.mirroring.transfer import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
+from blockstore.mirroring.undo_log import copy_undo_log
 from blockstore.mirroring.window import Window
 
 __all__ = ["CycleProgress", "CycleResult", "run_cycle"]

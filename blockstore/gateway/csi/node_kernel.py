@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Final
 
 from blockstore.gateway.csi.node import ALL_ATTRIBUTES, NodeMount, parse_mount_table
-from blockstore.gateway.fuse.lost_writes_driver import LOST_WRITES_XATTR
+from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR, NODE_LOCK_XATTR_PREFIX
 from blockstore.gateway.fuse.mounting import set_read_ahead
 

@@ -43,7 +43,7 @@ from blockstore.gateway.fuse.interrupts import PendingFuseRequest
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import IN_HEADER, FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing_driver import fetch_directory_names
+from blockstore.gateway.fuse.publishing import fetch_directory_names
 from blockstore.gateway.fuse.server import (
     CLEANUP_SECONDS,
     changes_lost,
@@ -54,18 +54,18 @@ from blockstore.gateway.fuse.server import (
 )
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.dispatcher import RecordingDispatcher
-from blockstore.gateway.fuse.takeover.kernel_driver import (
+from blockstore.gateway.fuse.takeover.kernel import (
     NotifierProcess,
     is_nfs_server_running,
     is_unanswered,
     read_token,
     set_token,
 )
-from blockstore.gateway.fuse.takeover.recorded_files_driver import RecordedFiles
+from blockstore.gateway.fuse.takeover.recorded_files import RecordedFiles
 from blockstore.gateway.fuse.takeover.recorded_locks import RecordedLocks, delete_recorded_locks
 from blockstore.gateway.fuse.takeover.restarts import FINISH_SIGNAL, HANDOVER_SECONDS
 from blockstore.gateway.fuse.takeover.rules import find_replay_error
-from blockstore.gateway.fuse.takeover.state_dir_driver import (
+from blockstore.gateway.fuse.takeover.state_dir import (
     TakeoverLog,
     map_request_buffer,
     read_records,
