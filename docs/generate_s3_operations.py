@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
-from blockstore.gateway.s3.operations import S3Operation
+from blockstore.gateway.s3.routing import S3Operation
 
 PAGE: Final = Path(__file__).parent / "reference" / "s3.md"
 

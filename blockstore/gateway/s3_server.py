@@ -17,8 +17,8 @@ from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.s3.health import HealthChecks
+from blockstore.gateway.s3.multipart.cleanup import run_upload_cleanup
 from blockstore.gateway.s3.service import S3Service
-from blockstore.gateway.s3.upload_cleanup import run_upload_cleanup
 from blockstore.gateway.web.presigning import S3Location
 from blockstore.gateway.web.routes import WebUi
 from blockstore.runtime.http.messages import HttpHandler

@@ -14,10 +14,10 @@ from collections.abc import Mapping
 from typing import Final
 
 from blockstore.gateway.s3.body import CHECKSUMS
-from blockstore.gateway.s3.conditions import IF_SIZE, IF_TIME
-from blockstore.gateway.s3.copying import COPY_SOURCE
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
-from blockstore.gateway.s3.object_headers import USER_METADATA_PREFIX
+from blockstore.gateway.s3.objects.conditions import IF_SIZE, IF_TIME
+from blockstore.gateway.s3.objects.copying import COPY_SOURCE
+from blockstore.gateway.s3.objects.headers import USER_METADATA_PREFIX
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import OWNER_ID
 from blockstore.models.s3_metadata import STORED_HEADERS

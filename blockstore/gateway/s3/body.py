@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from blockstore.codec.checksum import crc32c
+from blockstore.gateway.s3.auth.signature import CONTENT_SHA256, UNSIGNED
 from blockstore.gateway.s3.chunked import TRAILER_SIGNATURE, AwsChunkedDecoder
 from blockstore.gateway.s3.crc64 import crc64nvme
 from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
-from blockstore.gateway.s3.signature import CONTENT_SHA256, UNSIGNED
 from blockstore.ids import GiB, MiB
 
 PUT_BYTES_MAX: Final = 5 * GiB

@@ -14,8 +14,8 @@ import hashlib
 import re
 from typing import Final
 
+from blockstore.gateway.s3.auth.signature import SignatureChain
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.signature import SignatureChain
 
 LINE_BYTES_MAX: Final = 1_024
 TRAILERS_MAX: Final = 8

@@ -9,8 +9,8 @@ from urllib.parse import quote, unquote_to_bytes
 
 from blockstore.client.access_keys import AccessKey
 from blockstore.gateway.objects.permissions import find_refusal
+from blockstore.gateway.s3.auth.signature import SignatureChain
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.signature import SignatureChain
 from blockstore.ids import VolumeId
 from blockstore.models.bucket import OBJECT_NAME_BYTES_MAX
 from blockstore.runtime.http.messages import HttpRequest

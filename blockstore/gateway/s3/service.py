@@ -17,36 +17,27 @@ from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess
 from blockstore.gateway.objects.upload_buffer import UploadBudget
-from blockstore.gateway.s3 import (
-    acls,
-    bucket_listing,
-    bucket_tags,
-    copying,
-    lifecycle,
-    listing,
-    multipart,
-    object_parts,
-    object_tags,
-    objects,
-    policies,
-    upload_listing,
-)
-from blockstore.gateway.s3 import buckets as of_buckets
 from blockstore.gateway.s3.allow_list import is_presigned_header
-from blockstore.gateway.s3.authorization import UPLOADS_WITH_ACL, check_allowed
+from blockstore.gateway.s3.auth import acls, policies
+from blockstore.gateway.s3.auth.authorization import UPLOADS_WITH_ACL, check_allowed
+from blockstore.gateway.s3.auth.signature import FormSignature, SignatureV2, SignatureV4, parse_signature
 from blockstore.gateway.s3.body import EMPTY_BODY_CHECKSUMS
-from blockstore.gateway.s3.cors import WITHOUT_ORIGIN, BucketCors
+from blockstore.gateway.s3.buckets import lifecycle, list_buckets, list_objects, tagging
+from blockstore.gateway.s3.buckets import management as of_buckets
+from blockstore.gateway.s3.buckets.cors import WITHOUT_ORIGIN, BucketCors
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
 from blockstore.gateway.s3.local_endpoints import (
     LocalEndpoints,
     add_domain_hint,
     with_local_domains,
 )
-from blockstore.gateway.s3.object_headers import as_bytes
-from blockstore.gateway.s3.operations import S3Operation, find_selector, operation_of
-from blockstore.gateway.s3.post_object import is_form_upload, post_object
+from blockstore.gateway.s3.multipart import list_uploads, uploads
+from blockstore.gateway.s3.objects import copying, get_put_delete, parts
+from blockstore.gateway.s3.objects import tagging as object_tags
+from blockstore.gateway.s3.objects.headers import as_bytes
+from blockstore.gateway.s3.objects.post_object import is_form_upload, post_object
 from blockstore.gateway.s3.request import S3Request, parse_s3_request
-from blockstore.gateway.s3.signature import FormSignature, SignatureV2, SignatureV4, parse_signature
+from blockstore.gateway.s3.routing import S3Operation, find_selector, operation_of
 from blockstore.gateway.s3.xml_documents import error_document
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
@@ -94,7 +85,7 @@ class S3Service:
 
         delete_absent_setting = partial(of_buckets.delete_absent_setting, buckets=buckets)
         self._store_handlers: dict[S3Operation, Callable[[S3Request], Awaitable[HttpResponse]]] = {
-            S3Operation.LIST_BUCKETS: partial(bucket_listing.list_buckets, store=store),
+            S3Operation.LIST_BUCKETS: partial(list_buckets.list_buckets, store=store),
             S3Operation.CREATE_BUCKET: partial(
                 acls.create_bucket_with_acl, store=store, buckets=buckets, access=access
             ),
@@ -125,34 +116,34 @@ class S3Service:
             S3Operation.PUT_BUCKET_ACL: partial(acls.put_bucket_acl, access=access),
             S3Operation.PUT_BUCKET_POLICY: partial(policies.put_policy, access=access),
             S3Operation.PUT_OBJECT_ACL: partial(acls.put_object_acl, access=access),
-            S3Operation.GET_BUCKET_TAGGING: partial(bucket_tags.get_tags, settings=settings),
-            S3Operation.PUT_BUCKET_TAGGING: partial(bucket_tags.put_tags, settings=settings),
-            S3Operation.DELETE_BUCKET_TAGGING: partial(bucket_tags.delete_tags, settings=settings),
-            S3Operation.LIST_OBJECTS: listing.list_objects,
-            S3Operation.LIST_OBJECTS_2: listing.list_objects_2,
-            S3Operation.LIST_VERSIONS: listing.list_versions,
-            S3Operation.GET_OBJECT: objects.get_object,
+            S3Operation.GET_BUCKET_TAGGING: partial(tagging.get_tags, settings=settings),
+            S3Operation.PUT_BUCKET_TAGGING: partial(tagging.put_tags, settings=settings),
+            S3Operation.DELETE_BUCKET_TAGGING: partial(tagging.delete_tags, settings=settings),
+            S3Operation.LIST_OBJECTS: list_objects.list_objects,
+            S3Operation.LIST_OBJECTS_2: list_objects.list_objects_2,
+            S3Operation.LIST_VERSIONS: list_objects.list_versions,
+            S3Operation.GET_OBJECT: get_put_delete.get_object,
             S3Operation.GET_OBJECT_TAGGING: object_tags.get_object_tagging,
             S3Operation.PUT_OBJECT_TAGGING: object_tags.put_object_tagging,
             S3Operation.DELETE_OBJECT_TAGGING: object_tags.delete_object_tagging,
-            S3Operation.GET_OBJECT_ATTRIBUTES: object_parts.get_object_attributes,
-            S3Operation.PUT_OBJECT: partial(objects.put_object, intake=intake),
+            S3Operation.GET_OBJECT_ATTRIBUTES: parts.get_object_attributes,
+            S3Operation.PUT_OBJECT: partial(get_put_delete.put_object, intake=intake),
             S3Operation.COPY_OBJECT: partial(copying.copy_object, buckets=buckets, intake=intake),
-            S3Operation.DELETE_OBJECT: objects.delete_object,
-            S3Operation.DELETE_OBJECTS: objects.delete_objects,
-            S3Operation.BEGIN_UPLOAD: multipart.begin_upload,
-            S3Operation.PUT_PART: partial(multipart.put_part, intake=intake),
-            S3Operation.COPY_PART: partial(multipart.copy_part, buckets=buckets, intake=intake),
-            S3Operation.COMPLETE_UPLOAD: partial(multipart.complete_upload, intake=intake),
-            S3Operation.ABORT_UPLOAD: multipart.abort_upload,
+            S3Operation.DELETE_OBJECT: get_put_delete.delete_object,
+            S3Operation.DELETE_OBJECTS: get_put_delete.delete_objects,
+            S3Operation.BEGIN_UPLOAD: uploads.begin_upload,
+            S3Operation.PUT_PART: partial(uploads.put_part, intake=intake),
+            S3Operation.COPY_PART: partial(uploads.copy_part, buckets=buckets, intake=intake),
+            S3Operation.COMPLETE_UPLOAD: partial(uploads.complete_upload, intake=intake),
+            S3Operation.ABORT_UPLOAD: uploads.abort_upload,
             S3Operation.GET_BUCKET_CORS: self._cors.get,
             S3Operation.PUT_BUCKET_CORS: self._cors.put,
             S3Operation.DELETE_BUCKET_CORS: self._cors.delete,
             S3Operation.GET_BUCKET_LIFECYCLE: lifecycle.get_lifecycle,
             S3Operation.PUT_BUCKET_LIFECYCLE: lifecycle.put_lifecycle,
             S3Operation.DELETE_BUCKET_LIFECYCLE: lifecycle.delete_lifecycle,
-            S3Operation.LIST_PARTS: multipart.list_parts,
-            S3Operation.LIST_UPLOADS: upload_listing.list_uploads,
+            S3Operation.LIST_PARTS: uploads.list_parts,
+            S3Operation.LIST_UPLOADS: list_uploads.list_uploads,
         }
         assert {*self._store_handlers, *self._bucket_handlers} == set(S3Operation)
 

@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 from blockstore.client.access_keys import AccessKey
 from blockstore.errors import InvalidRequest
-from blockstore.gateway.s3.signature import presign_get
+from blockstore.gateway.s3.auth.signature import presign_get
 from blockstore.gateway.s3.snapshot_folder import FOLDER
 from blockstore.gateway.web.urls import WebPath
 

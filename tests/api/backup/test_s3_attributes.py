@@ -15,7 +15,7 @@ def test_restored_object_has_its_latest_tags_checksum_and_parts(
     command, directory, store, tmp_path, monkeypatch
 ):
     monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
-    monkeypatch.setattr("blockstore.gateway.s3.multipart.PART_BYTES_MIN", 1)
+    monkeypatch.setattr("blockstore.gateway.s3.multipart.uploads.PART_BYTES_MIN", 1)
     store.create_bucket("photos")
     key, repository = store.create_access_key("tests", "write"), tmp_path / "repository"
     target, tags = {"Bucket": "photos", "Key": "x"}, [{"Key": "a", "Value": "2"}]

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from blockstore.gateway.s3.operations import S3Operation
+from blockstore.gateway.s3.routing import S3Operation
 from tests.support.s3 import harness
 from tests.support.s3.forms import post_form, presign
 from tests.support.s3.harness import PUBLIC, send, signed

@@ -10,7 +10,7 @@ import zlib
 import pytest
 
 from blockstore.codec.checksum import crc32c
-from blockstore.gateway.s3 import multipart
+from blockstore.gateway.s3.multipart import uploads
 from tests.support.s3.harness import raises_s3_error
 
 
@@ -73,7 +73,7 @@ class RawMultipartUpload:
 
 @pytest.fixture
 def upload(send_signed, s3, bucket, monkeypatch):
-    monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
+    monkeypatch.setattr(uploads, "PART_BYTES_MIN", 1)
     return RawMultipartUpload(send_signed, s3, bucket)
 
 

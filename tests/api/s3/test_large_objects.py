@@ -11,7 +11,7 @@ import pytest
 from blockstore import config
 from blockstore.client import segment_writer
 from blockstore.gateway.objects import upload_buffer
-from blockstore.gateway.s3 import multipart
+from blockstore.gateway.s3.multipart import uploads
 from blockstore.ids import KiB
 from tests.api.s3.test_multipart import BotoMultipartUpload
 from tests.support.s3.harness import raises_s3_error
@@ -25,7 +25,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr(segment_writer, "SEGMENT_EXTENTS", 2)
     monkeypatch.setattr(upload_buffer, "PIECE_BYTES_MIN", 200 * KiB)
     monkeypatch.setattr(upload_buffer, "PIECE_BYTES_MAX", 200 * KiB)
-    monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
+    monkeypatch.setattr(uploads, "PART_BYTES_MIN", 1)
 
 
 def test_segmented_parts_and_copies(s3, store, bucket, store_path):

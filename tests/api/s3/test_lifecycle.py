@@ -12,7 +12,7 @@ import blockstore
 from blockstore import Expiry, aio
 from blockstore.expiry import control_requests
 from blockstore.gateway.objects.buckets import BucketCache
-from blockstore.gateway.s3.upload_cleanup import delete_abandoned_uploads
+from blockstore.gateway.s3.multipart.cleanup import delete_abandoned_uploads
 from tests.support.calendar_days import Days
 from tests.support.s3 import harness
 from tests.support.s3.harness import PUBLIC, raises_s3_error, send

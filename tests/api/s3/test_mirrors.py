@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from blockstore.gateway.objects.buckets import BucketCache
-from blockstore.gateway.s3.upload_cleanup import delete_abandoned_uploads
+from blockstore.gateway.s3.multipart.cleanup import delete_abandoned_uploads
 from blockstore.ids import MiB
 from tests.support import volume_pair
 

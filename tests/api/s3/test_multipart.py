@@ -13,8 +13,8 @@ import trio
 
 from blockstore import aio
 from blockstore.gateway.objects.buckets import BucketCache
-from blockstore.gateway.s3 import multipart
-from blockstore.gateway.s3.upload_cleanup import delete_abandoned_uploads
+from blockstore.gateway.s3.multipart import uploads as multipart
+from blockstore.gateway.s3.multipart.cleanup import delete_abandoned_uploads
 from blockstore.ids import MiB
 from tests.support.s3.harness import client, gateway, raises_s3_error
 

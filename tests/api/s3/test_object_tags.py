@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.gateway.objects import expected_version
-from blockstore.gateway.s3 import object_tags
+from blockstore.gateway.s3.objects import tagging
 from blockstore.ids import MiB
 from tests.support.s3 import harness
 from tests.support.s3.harness import raises_s3_error
@@ -62,12 +62,12 @@ def test_changing_tags_keeps_the_etag_time_and_checksum(s3, bucket, is_native):
 def test_tagging_does_not_restore_a_replaced_object(s3, bucket, monkeypatch, is_deleted):
     bucket.put("x", b"old", metadata={"version": "old"})
     if is_deleted:
-        run_after(monkeypatch, object_tags, "stat_object", lambda: bucket.delete("x"))
+        run_after(monkeypatch, tagging, "stat_object", lambda: bucket.delete("x"))
         with raises_s3_error("NoSuchKey"):
             put_tags(s3, bucket, a="1")
         assert not bucket.exists("x")
         return
-    run_after(monkeypatch, object_tags, "stat_object", lambda: bucket.put("x", b"new", metadata={"v": "new"}))
+    run_after(monkeypatch, tagging, "stat_object", lambda: bucket.put("x", b"new", metadata={"v": "new"}))
     put_tags(s3, bucket, a="1")
     response = s3.get_object(Bucket=bucket.name, Key="x")
     assert (response["Body"].read(), response["Metadata"], response["TagCount"]) == (b"new", {"v": "new"}, 1)
@@ -81,7 +81,10 @@ def test_tagging_does_not_fail_a_conditional_write(s3, bucket, monkeypatch, writ
     upload = {**target, "UploadId": s3.create_multipart_upload(**target)["UploadId"]}
     parts = [{"PartNumber": 1, "ETag": s3.upload_part(**upload, PartNumber=1, Body=b"new")["ETag"]}]
     run_after(
-        monkeypatch, "blockstore.gateway.s3.conditions", "stat_object", lambda: put_tags(s3, bucket, a="1")
+        monkeypatch,
+        "blockstore.gateway.s3.objects.conditions",
+        "stat_object",
+        lambda: put_tags(s3, bucket, a="1"),
     )
     if write == "delete":
         s3.delete_object(**target, **condition)
@@ -101,7 +104,7 @@ def test_conditional_put_fails_after_a_put_of_the_same_bytes(s3, bucket, monkeyp
     etag = s3.put_object(**target, Body=b"old")["ETag"]
     run_after(
         monkeypatch,
-        "blockstore.gateway.s3.conditions",
+        "blockstore.gateway.s3.objects.conditions",
         "stat_object",
         lambda: s3.put_object(**target, Body=b"old"),
     )

@@ -5,8 +5,8 @@ from __future__ import annotations
 import botocore.session
 import pytest
 
-from blockstore.gateway.s3.operations import operation_of
 from blockstore.gateway.s3.request import parse_s3_request
+from blockstore.gateway.s3.routing import operation_of
 from blockstore.runtime.http.messages import HttpRequest
 from docs.generate_s3_operations import ALIASES, implemented_roles
 from tests.support.s3.harness import send

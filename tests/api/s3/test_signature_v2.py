@@ -13,7 +13,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
 from blockstore.gateway.s3 import service
-from blockstore.gateway.s3.signature import parse_signature
+from blockstore.gateway.s3.auth.signature import parse_signature
 from blockstore.runtime.http.messages import HttpRequest
 from tests.support.s3.harness import DOMAIN, client, raises_s3_error, send
 

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 
 from blockstore.gateway.s3 import service
+from blockstore.gateway.s3.auth.signature import parse_signature
 from blockstore.gateway.s3.chunked import AwsChunkedDecoder
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.signature import parse_signature
 from blockstore.ids import MiB
 from blockstore.runtime.http.messages import HttpRequest
 from tests.support.s3.harness import DOMAIN, PUBLIC, client, raises_s3_error, send, signed

@@ -6,7 +6,8 @@ import base64
 
 import pytest
 
-from blockstore.gateway.s3 import multipart, object_parts
+from blockstore.gateway.s3.multipart import uploads
+from blockstore.gateway.s3.objects import parts as object_parts
 from tests.api.s3.test_checksums import VERIFIED, checksum
 from tests.api.s3.test_objects import with_own_crc
 from tests.support.s3.harness import raises_s3_error
@@ -19,7 +20,7 @@ ENABLED = {"x-amz-checksum-mode": "ENABLED"}
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch):
-    monkeypatch.setattr(multipart, "PART_BYTES_MIN", 1)
+    monkeypatch.setattr(uploads, "PART_BYTES_MIN", 1)
 
 
 @pytest.fixture

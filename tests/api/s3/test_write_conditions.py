@@ -6,7 +6,7 @@ from datetime import timedelta
 
 import pytest
 
-from blockstore.gateway.s3 import conditions
+from blockstore.gateway.s3.objects import conditions
 from tests.support.s3.harness import raises_s3_error
 
 SECOND = timedelta(seconds=1)

@@ -9,15 +9,15 @@ from blockstore.client.access_keys import AccessKey
 from blockstore.codec.quota import decode_quota, encode_quota
 from blockstore.gateway.objects.bucket_policy import GET_OBJECT, LIST_BUCKET, PublicRead, parse_policy
 from blockstore.gateway.objects.reading import parse_range
-from blockstore.gateway.s3.acls import is_public_document
-from blockstore.gateway.s3.authorization import check_allowed
+from blockstore.gateway.s3.auth.acls import is_public_document
+from blockstore.gateway.s3.auth.authorization import check_allowed
+from blockstore.gateway.s3.auth.signature import parse_signature
 from blockstore.gateway.s3.body import S3RequestBody
 from blockstore.gateway.s3.chunked import AwsChunkedDecoder
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.object_headers import metadata_from
-from blockstore.gateway.s3.operations import operation_of
+from blockstore.gateway.s3.objects.headers import metadata_from
 from blockstore.gateway.s3.request import parse_s3_request
-from blockstore.gateway.s3.signature import parse_signature
+from blockstore.gateway.s3.routing import operation_of
 from blockstore.gateway.s3.xml_documents import error_document, parse
 from blockstore.gateway.web.urls import parse_query, parse_web_path
 from blockstore.models.multipart import decode_upload, encode_upload, parse_id

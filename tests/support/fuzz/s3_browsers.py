@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import base64
 
-from blockstore.gateway.s3.cors_rules import (
+from blockstore.gateway.s3.auth.post_policy import parse_post_policy
+from blockstore.gateway.s3.auth.signature import parse_form_signature
+from blockstore.gateway.s3.buckets.cors_rules import (
     decode_cors_rules,
     encode_cors_rules,
     find_cors_headers,
     parse_cors_document,
     rule_element,
 )
-from blockstore.gateway.s3.post_object import PostBody, put_headers_of
-from blockstore.gateway.s3.post_policy import parse_post_policy
-from blockstore.gateway.s3.signature import parse_form_signature
+from blockstore.gateway.s3.objects.post_object import PostBody, put_headers_of
 from blockstore.gateway.s3.xml_documents import tag
 from blockstore.runtime.http.messages import HttpRequest
 

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from blockstore.gateway.s3.lifecycle_rules import ROOT, lifecycle_rule_element, parse_lifecycle_document
+from blockstore.gateway.s3.buckets.lifecycle_rules import (
+    ROOT,
+    lifecycle_rule_element,
+    parse_lifecycle_document,
+)
 from blockstore.gateway.s3.xml_documents import tag
 
 DOCUMENT = (

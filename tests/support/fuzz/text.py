@@ -20,7 +20,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.expiry import rules as expiry_rules
 from blockstore.expiry import undo_log
 from blockstore.formatting import parse_size
-from blockstore.gateway.s3.conditions import _parse_date
+from blockstore.gateway.s3.objects.conditions import _parse_date
 from blockstore.gateway.web.security import parse_basic_auth
 from blockstore.models import bucket, tree
 from blockstore.models.tree_acls import effective_xattrs

@@ -7,7 +7,7 @@ import logging
 
 import pytest
 
-from blockstore.gateway.s3 import upload_cleanup
+from blockstore.gateway.s3.multipart import cleanup
 from blockstore.gateway.web import overview_data
 from tests.support.web.harness import serve
 
@@ -18,7 +18,7 @@ NUMBERS = itertools.count(1)
 def served(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         # On a slow machine, the cleanup would otherwise send requests in the middle of a test.
-        patch.setattr(upload_cleanup, "INITIAL_DELAY_SECONDS", (86_400.0, 86_400.0))
+        patch.setattr(cleanup, "INITIAL_DELAY_SECONDS", (86_400.0, 86_400.0))
         with serve(tmp_path_factory.mktemp("pages") / "store") as running:
             yield running
 

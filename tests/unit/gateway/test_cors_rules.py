@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.gateway.s3.cors_rules import (
+from blockstore.gateway.s3.buckets.cors_rules import (
     CorsRule,
     decode_cors_rules,
     encode_cors_rules,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from blockstore.gateway.s3.buckets.lifecycle_rules import parse_lifecycle_document
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.lifecycle_rules import parse_lifecycle_document
 
 STATUS = "<Status>Enabled</Status>"
 DAYS = "<Expiration><Days>1</Days></Expiration>"

@@ -6,8 +6,8 @@ import base64
 
 import pytest
 
+from blockstore.gateway.s3.auth.post_policy import parse_post_policy
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.post_policy import parse_post_policy
 
 EXPIRATION = '"expiration": "1970-01-01T00:01:40.000Z"'
 

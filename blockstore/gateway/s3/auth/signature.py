@@ -23,7 +23,7 @@ from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.object_headers import as_bytes
+from blockstore.gateway.s3.objects.headers import as_bytes
 from blockstore.gateway.s3.xml_documents import iso_date
 from blockstore.runtime.http.messages import HttpRequest
 

@@ -12,11 +12,11 @@ from math import inf
 
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.s3.buckets.list_objects import PAGE_NAMES_MAX, NameEncoder, choose_name_encoder
 from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.listing import PAGE_NAMES_MAX, NameEncoder, choose_name_encoder
-from blockstore.gateway.s3.multipart import uploads_of
-from blockstore.gateway.s3.multipart_checksums import find_upload_checksum
+from blockstore.gateway.s3.multipart.checksums import find_upload_checksum
+from blockstore.gateway.s3.multipart.uploads import uploads_of
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document, iso_date, leaf, owner, tag
 from blockstore.models.multipart import sequence_of

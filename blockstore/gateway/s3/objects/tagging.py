@@ -15,9 +15,9 @@ from blockstore.errors import PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.permissions import find_refusal, strip_snapshot
 from blockstore.gateway.objects.reading import stat_object
+from blockstore.gateway.s3.auth.private_settings import check_may_see
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.private_settings import check_may_see
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tagging_document, tags_of_document

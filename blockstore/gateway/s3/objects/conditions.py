@@ -12,7 +12,7 @@ from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.expected_version import ExpectedVersion
 from blockstore.gateway.objects.reading import ObjectDownload, stat_object
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.object_headers import header_value
+from blockstore.gateway.s3.objects.headers import header_value
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
 from blockstore.models.bucket import is_missing_object
 from blockstore.runtime.http.headers import http_date

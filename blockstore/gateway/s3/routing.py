@@ -6,8 +6,8 @@ from enum import Enum
 from typing import Final
 
 from blockstore.gateway.objects.permissions import ROLES
-from blockstore.gateway.s3.copying import COPY_SOURCE
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
+from blockstore.gateway.s3.objects.copying import COPY_SOURCE
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import FOLDER
 

@@ -33,11 +33,11 @@ from blockstore.gateway.s3.checksums import (
     requested_type,
     stored_checksum_of,
 )
-from blockstore.gateway.s3.conditions import check_read, check_write_conditions
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
-from blockstore.gateway.s3.object_headers import metadata_from
-from blockstore.gateway.s3.object_tags import check_metadata_fits, may_see_tags
-from blockstore.gateway.s3.objects import check_version
+from blockstore.gateway.s3.objects.conditions import check_read, check_write_conditions
+from blockstore.gateway.s3.objects.get_put_delete import check_version
+from blockstore.gateway.s3.objects.headers import metadata_from
+from blockstore.gateway.s3.objects.tagging import check_metadata_fits, may_see_tags
 from blockstore.gateway.s3.request import S3Request, check_name, percent_decode
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.gateway.s3.tags import tags_of_header

@@ -21,11 +21,11 @@ from blockstore.gateway.objects.public_access import (
     has_public_acl,
 )
 from blockstore.gateway.objects.reading import stat_object
+from blockstore.gateway.s3.auth.policies import check_allows_policies, delete_setting
+from blockstore.gateway.s3.auth.private_settings import fetch_settings
 from blockstore.gateway.s3.body import read_document
-from blockstore.gateway.s3.buckets import create_bucket
+from blockstore.gateway.s3.buckets.management import create_bucket
 from blockstore.gateway.s3.errors import S3Error, not_implemented
-from blockstore.gateway.s3.policies import check_allows_policies, delete_setting
-from blockstore.gateway.s3.private_settings import fetch_settings
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.gateway.s3.xml_documents import OWNER_ID, document, leaf, owner, parse, tag

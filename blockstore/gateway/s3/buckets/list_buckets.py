@@ -8,9 +8,9 @@ from __future__ import annotations
 from typing import Final
 
 from blockstore.api.store import Store
-from blockstore.gateway.s3.buckets import REGION
+from blockstore.gateway.s3.buckets.list_objects import name_in_token, token_of
+from blockstore.gateway.s3.buckets.management import REGION
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
-from blockstore.gateway.s3.listing import name_in_token, token_of
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document, iso_date, leaf, owner, tag
 from blockstore.runtime.http.messages import HttpResponse

@@ -9,9 +9,9 @@ from blockstore.api.store import Store
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.s3.body import CHECKSUMS, read_document
-from blockstore.gateway.s3.bucket_tags import create_tagged_bucket
+from blockstore.gateway.s3.buckets.tagging import create_tagged_bucket
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
-from blockstore.gateway.s3.object_headers import USER_METADATA_PREFIX
+from blockstore.gateway.s3.objects.headers import USER_METADATA_PREFIX
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.tags import BUCKET_TAGS_MAX, tags_of_element
 from blockstore.gateway.s3.xml_documents import document, parse

@@ -14,12 +14,12 @@ from blockstore.gateway.objects import bucket_policy
 from blockstore.gateway.objects.bucket_policy import PublicRead
 from blockstore.gateway.objects.permissions import find_refusal, strip_snapshot
 from blockstore.gateway.s3.allow_list import check_allow_list
-from blockstore.gateway.s3.copying import source_of
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.object_headers import reject_unsupported_features
-from blockstore.gateway.s3.objects import check_version
-from blockstore.gateway.s3.operations import S3Operation
+from blockstore.gateway.s3.objects.copying import source_of
+from blockstore.gateway.s3.objects.get_put_delete import check_version
+from blockstore.gateway.s3.objects.headers import reject_unsupported_features
 from blockstore.gateway.s3.request import S3Request
+from blockstore.gateway.s3.routing import S3Operation
 from blockstore.gateway.s3.snapshot_folder import FOLDER, check_may_change
 
 UPLOADS_WITH_ACL: Final = (S3Operation.PUT_OBJECT, S3Operation.COPY_OBJECT, S3Operation.BEGIN_UPLOAD)

@@ -8,10 +8,10 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.gateway.objects.bucket_policy import parse_policy
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.public_access import POLICY_SETTING, PublicAccess
-from blockstore.gateway.s3.authorization import PolicyQuestion
+from blockstore.gateway.s3.auth.authorization import PolicyQuestion
+from blockstore.gateway.s3.auth.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document, leaf
 from blockstore.runtime.http.messages import HttpResponse

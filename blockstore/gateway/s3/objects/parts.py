@@ -18,8 +18,8 @@ from blockstore.gateway.s3.checksums import (
     native_checksum,
     stored_checksum_of,
 )
-from blockstore.gateway.s3.conditions import check_read
 from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.objects.conditions import check_read
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.gateway.s3.xml_documents import document, leaf, tag

@@ -25,7 +25,8 @@ from blockstore.gateway.s3.checksums import (
     native_checksum,
     stored_checksum_of,
 )
-from blockstore.gateway.s3.conditions import (
+from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.objects.conditions import (
     IF_SIZE,
     IF_TIME,
     check_read,
@@ -33,10 +34,9 @@ from blockstore.gateway.s3.conditions import (
     fetch_expected_version,
     matches_if_range,
 )
-from blockstore.gateway.s3.errors import S3Error, not_implemented
-from blockstore.gateway.s3.object_headers import header_value, headers_of, metadata_from
-from blockstore.gateway.s3.object_parts import open_part, part_headers
-from blockstore.gateway.s3.object_tags import may_see_tags
+from blockstore.gateway.s3.objects.headers import header_value, headers_of, metadata_from
+from blockstore.gateway.s3.objects.parts import open_part, part_headers
+from blockstore.gateway.s3.objects.tagging import may_see_tags
 from blockstore.gateway.s3.request import S3Request, check_name
 from blockstore.gateway.s3.snapshot_folder import check_may_change, locate
 from blockstore.gateway.s3.xml_documents import document, leaf, parse, tag

@@ -13,8 +13,9 @@ from typing import Final
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.gateway.objects.bucket_settings import BucketSetting, BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
+from blockstore.gateway.s3.auth.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.body import read_document
-from blockstore.gateway.s3.cors_rules import (
+from blockstore.gateway.s3.buckets.cors_rules import (
     CorsRule,
     decode_cors_rules,
     encode_cors_rules,
@@ -23,7 +24,6 @@ from blockstore.gateway.s3.cors_rules import (
     rule_element,
 )
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.request import S3Request, parse_s3_request
 from blockstore.gateway.s3.xml_documents import document
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse

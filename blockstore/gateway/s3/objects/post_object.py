@@ -17,12 +17,12 @@ from urllib.parse import quote, urlencode
 
 from blockstore.gateway.objects.form import BrokenForm, FormPart, FormReader
 from blockstore.gateway.objects.media_types import guess_type, is_active_type
-from blockstore.gateway.s3.copying import COPY_SOURCE
+from blockstore.gateway.s3.auth.post_policy import parse_post_policy
+from blockstore.gateway.s3.auth.signature import CONTENT_SHA256, FormSignature, parse_form_signature
 from blockstore.gateway.s3.errors import S3Error, not_implemented
-from blockstore.gateway.s3.object_headers import as_bytes
-from blockstore.gateway.s3.post_policy import parse_post_policy
+from blockstore.gateway.s3.objects.copying import COPY_SOURCE
+from blockstore.gateway.s3.objects.headers import as_bytes
 from blockstore.gateway.s3.request import S3Request, check_name
-from blockstore.gateway.s3.signature import CONTENT_SHA256, FormSignature, parse_form_signature
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tags_of_document
 from blockstore.gateway.s3.xml_documents import document, leaf
 from blockstore.ids import KiB

@@ -14,7 +14,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, NotFound, PermissionDenied
 from blockstore.expiry.rules_driver import fetch_rules
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
-from blockstore.gateway.s3.multipart import uploads_of
+from blockstore.gateway.s3.multipart.uploads import uploads_of
 from blockstore.objects.file_uploads import ABANDONED_AFTER_SECONDS, FileUploads
 
 UPLOAD_SECONDS_MAX: Final = 7 * 86_400.0

@@ -18,6 +18,7 @@ from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.reading import FULL_RANGE, ObjectDownload, parse_range, stat_object
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.s3.body import CHECKSUMS, PUT_BYTES_MAX, S3RequestBody, read_document
+from blockstore.gateway.s3.buckets.list_objects import PAGE_NAMES_MAX
 from blockstore.gateway.s3.checksums import (
     ALGORITHM_HEADER,
     TYPE_HEADER,
@@ -27,20 +28,19 @@ from blockstore.gateway.s3.checksums import (
     header_of,
     stored_checksum_of,
 )
-from blockstore.gateway.s3.conditions import check_write_conditions
-from blockstore.gateway.s3.copying import COPY_SOURCE, open_source
 from blockstore.gateway.s3.crc64 import load_native
 from blockstore.gateway.s3.errors import S3Error, not_implemented
-from blockstore.gateway.s3.listing import PAGE_NAMES_MAX
-from blockstore.gateway.s3.multipart_checksums import (
+from blockstore.gateway.s3.multipart.checksums import (
     derive_object_checksum,
     find_upload_checksum,
     part_checksum,
     part_digests,
     upload_checksum_entries,
 )
-from blockstore.gateway.s3.object_headers import metadata_from
-from blockstore.gateway.s3.object_parts import part_number_of
+from blockstore.gateway.s3.objects.conditions import check_write_conditions
+from blockstore.gateway.s3.objects.copying import COPY_SOURCE, open_source
+from blockstore.gateway.s3.objects.headers import metadata_from
+from blockstore.gateway.s3.objects.parts import part_number_of
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
 from blockstore.gateway.s3.xml_documents import document, etag_leaf, iso_date, leaf, owner, parse, tag
 from blockstore.ids import MiB

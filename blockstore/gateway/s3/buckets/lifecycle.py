@@ -10,10 +10,14 @@ from blockstore.expiry.control_requests import fetch_expiry_state
 from blockstore.expiry.rules import decode_rules
 from blockstore.expiry.rules_driver import is_confirmed, store_rules
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.s3.auth.private_settings import check_may_see
 from blockstore.gateway.s3.body import read_document
+from blockstore.gateway.s3.buckets.lifecycle_rules import (
+    ROOT,
+    lifecycle_rule_element,
+    parse_lifecycle_document,
+)
 from blockstore.gateway.s3.errors import S3Error
-from blockstore.gateway.s3.lifecycle_rules import ROOT, lifecycle_rule_element, parse_lifecycle_document
-from blockstore.gateway.s3.private_settings import check_may_see
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.xml_documents import document
 from blockstore.runtime.http.messages import HttpResponse

@@ -16,9 +16,9 @@ from blockstore.codec.messages import SETTING_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.s3.auth.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
-from blockstore.gateway.s3.private_settings import check_may_see, fetch_settings
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.tags import BUCKET_TAGS_MAX, tagging_document, tags_of_document
 from blockstore.runtime.http.messages import HttpResponse
