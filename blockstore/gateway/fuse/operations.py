@@ -12,17 +12,17 @@ from collections.abc import Awaitable, Callable
 
 from blockstore.errors import BlockStoreError, NoSpace, NotFound, PermissionDenied, ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
-from blockstore.gateway.fuse.attributes import AttributeHandlers
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
-from blockstore.gateway.fuse.directories import DirectoryHandlers
-from blockstore.gateway.fuse.files import FileHandlers
-from blockstore.gateway.fuse.listing import ListingHandlers
-from blockstore.gateway.fuse.locks import LockHandlers
-from blockstore.gateway.fuse.namespace import NamespaceHandlers
+from blockstore.gateway.fuse.handlers.attributes import AttributeHandlers
+from blockstore.gateway.fuse.handlers.files import FileHandlers
+from blockstore.gateway.fuse.handlers.listing import ListingHandlers
+from blockstore.gateway.fuse.handlers.locks import LockHandlers
+from blockstore.gateway.fuse.handlers.lookups import DirectoryHandlers
+from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
+from blockstore.gateway.fuse.handlers.publishing import report_missing_files
+from blockstore.gateway.fuse.handlers.seek_and_copy import SeekAndCopyHandlers
+from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing import report_missing_files
-from blockstore.gateway.fuse.seek_and_copy import SeekAndCopyHandlers
-from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import HandlerTable, MountState, Reply
 from blockstore.gateway.fuse.wal_guard import WalGuard
 from blockstore.models.tree import (

@@ -19,7 +19,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
-from blockstore.gateway.fuse.locks import LockHandlers
+from blockstore.gateway.fuse.handlers.locks import LockHandlers
 from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
 from blockstore.gateway.fuse.mounting import OwnMount
 from blockstore.gateway.fuse.operations import FuseDispatcher

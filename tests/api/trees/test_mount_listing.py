@@ -16,8 +16,8 @@ import blockstore.aio
 from blockstore.api.internal import context_of
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
-from blockstore.gateway.fuse.listing import ListingHandlers
-from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
+from blockstore.gateway.fuse.handlers.listing import ListingHandlers
+from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import MountState
 from blockstore.models.tree import ROOT
 from blockstore.volume.journal.state import VIEWS_MAX

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from blockstore.gateway.fuse.files import FileHandlers
-from blockstore.gateway.fuse.namespace import NamespaceHandlers
+from blockstore.gateway.fuse.handlers.files import FileHandlers
+from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore_cli import main
 

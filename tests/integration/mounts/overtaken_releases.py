@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import trio
 
-from blockstore.gateway.fuse.files import FileHandlers
+from blockstore.gateway.fuse.handlers.files import FileHandlers
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import HANDLE_IN, FuseOp, FuseRequest
 from blockstore_cli import main

@@ -7,7 +7,7 @@ import trio
 
 from blockstore.gateway.fuse import protocol
 from blockstore.gateway.fuse.cache.tree_access import TreeAccess
-from blockstore.gateway.fuse.locks import UNLOCK, WRITE
+from blockstore.gateway.fuse.handlers.locks import UNLOCK, WRITE
 from blockstore.gateway.fuse.protocol import FuseOp
 from tests.support.seeds import seeds
 from tests.support.simulation.mounts import fill, try_dead_mount, try_seed, with_mount

@@ -11,7 +11,7 @@ import trio
 from blockstore.errors import NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache import batching, tree_access
-from blockstore.gateway.fuse.locks import UNLOCK, WRITE
+from blockstore.gateway.fuse.handlers.locks import UNLOCK, WRITE
 from blockstore.gateway.fuse.protocol import FuseOp
 from tests.support.simulation.mounts import SimKernel, with_mount
 

@@ -12,7 +12,7 @@ from blockstore.codec.files.takeover_file import (
     decode_takeover_log,
     encode_takeover_log,
 )
-from blockstore.gateway.fuse.files import _is_surely_permitted
+from blockstore.gateway.fuse.handlers.files import _is_surely_permitted
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.models.tree import Inode
 from blockstore.models.tree_acls import effective_xattrs, inherit_acls, with_acl

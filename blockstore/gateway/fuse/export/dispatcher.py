@@ -23,7 +23,7 @@ from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, ResolvedEntry
 from blockstore.gateway.fuse.export.node_ids import ENTRY_OPS, stamp_generation
 from blockstore.gateway.fuse.export.nodes import ExportedNodeTable
-from blockstore.gateway.fuse.locks import LockHandlers
+from blockstore.gateway.fuse.handlers.locks import LockHandlers
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import MountState, Reply, snapshot_list_inode

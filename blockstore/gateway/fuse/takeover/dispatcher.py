@@ -19,7 +19,7 @@ from contextlib import suppress
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.export.dispatcher import ExportDispatcher
-from blockstore.gateway.fuse.locks import UNLOCK
+from blockstore.gateway.fuse.handlers.locks import UNLOCK
 from blockstore.gateway.fuse.mount_description import EXISTENCE_XATTR, NODE_LOCK_XATTR_PREFIX
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, MountState, Reply

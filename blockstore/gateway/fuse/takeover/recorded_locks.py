@@ -22,7 +22,7 @@ from blockstore.codec.messages import ABSENT, KeyMutation
 from blockstore.errors import ReadOnlyVolume
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
-from blockstore.gateway.fuse.locks import FuseLockHolder, LockHandlers
+from blockstore.gateway.fuse.handlers.locks import FuseLockHolder, LockHandlers
 from blockstore.gateway.fuse.mount_lock import MountLock
 from blockstore.gateway.fuse.protocol import FuseRequest
 from blockstore.gateway.fuse.state import MountState

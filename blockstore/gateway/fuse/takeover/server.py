@@ -39,11 +39,11 @@ from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.background import MountBackgroundTasks
 from blockstore.gateway.fuse.connection import FuseConnection
+from blockstore.gateway.fuse.handlers.publishing import fetch_directory_names
 from blockstore.gateway.fuse.interrupts import PendingFuseRequest
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import IN_HEADER, FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing import fetch_directory_names
 from blockstore.gateway.fuse.server import (
     CLEANUP_SECONDS,
     changes_lost,

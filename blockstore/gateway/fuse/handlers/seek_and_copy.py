@@ -12,8 +12,8 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
+from blockstore.gateway.fuse.handlers.publishing import check_file_complete
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.publishing import check_file_complete
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models.tree import SPAN_BYTES, span_of, span_prefix
 from blockstore.models.tree_rules import TreeTransaction, refuse

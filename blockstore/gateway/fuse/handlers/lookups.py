@@ -10,8 +10,8 @@ import errno
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import SNAPSHOTS
 from blockstore.gateway.fuse.cache.open_file import OpenFile
+from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import (
     FOREVER_SECONDS,
     HandlerTable,

@@ -17,12 +17,12 @@ from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import FuseNode, content_stamp
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS, UNREACHABLE_ERRORS
-from blockstore.gateway.fuse.locks import LockHandlers
+from blockstore.gateway.fuse.handlers.locks import LockHandlers
+from blockstore.gateway.fuse.handlers.namespace import NamespaceHandlers
+from blockstore.gateway.fuse.handlers.quota_writes import estimate_growth, make_room, may_buffer, note_write
+from blockstore.gateway.fuse.handlers.resizing import allocate, truncate
 from blockstore.gateway.fuse.mpi_ranks import is_parallel_writer
-from blockstore.gateway.fuse.namespace import NamespaceHandlers
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.quota_writes import estimate_growth, make_room, may_buffer, note_write
-from blockstore.gateway.fuse.resizing import allocate, truncate
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
 from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules

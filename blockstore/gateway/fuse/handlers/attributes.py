@@ -19,10 +19,10 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.batch_conflicts import ChangeIntent
 from blockstore.gateway.fuse.cache.inodes import VersionedInode
 from blockstore.gateway.fuse.cache.nodes import ROOT_ID, FuseNode
+from blockstore.gateway.fuse.handlers.resizing import truncate
 from blockstore.gateway.fuse.lost_writes import LOST_WRITES_XATTR
 from blockstore.gateway.fuse.mount_description import DESCRIPTION_XATTR, EXISTENCE_XATTR, MountDescription
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.resizing import truncate
 from blockstore.gateway.fuse.state import HandlerTable, MountState
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (

@@ -15,8 +15,8 @@ from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.nodes import BY_TIME, SNAPSHOTS, FuseNode
 from blockstore.gateway.fuse.cache.open_file import OpenFile
 from blockstore.gateway.fuse.cache.tree_access import PAGE_NAMES
+from blockstore.gateway.fuse.handlers.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
-from blockstore.gateway.fuse.snapshot_directories import SnapshotDirectories
 from blockstore.gateway.fuse.state import ATTRIBUTE_CACHE_NANOSECONDS, HandlerTable, MountState
 from blockstore.models.tree import ROOT, Inode, directory_prefix, entry_key
 
