@@ -20,7 +20,7 @@ from blockstore.admin.machine_groups import MachineGroup, all_machines
 from blockstore.admin.stop_check import describe_stop_warning
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import NodeStatus, Status
-from blockstore.control.health.shared_machine_checks import MACHINES_FOR_QUORUM
+from blockstore.control.health.checks.shared_machines import MACHINES_FOR_QUORUM
 from blockstore.formatting import format_nodes
 from blockstore.version import RELEASE
 

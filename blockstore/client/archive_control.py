@@ -1,4 +1,4 @@
-"""Listing and changing the control plane's records of archives (`control/archives.py`)."""
+"""Listing and changing the control plane's records of archives (`control/transactions/archives.py`)."""
 
 from __future__ import annotations
 

@@ -65,7 +65,7 @@ class RecallSettings(WireStruct, frozen=True):
 
 
 class ChangeArchive(Request[Archives], frozen=True, tag=249):
-    """A step in the life of an archive (`control/archives.py`). The response has its record, if any."""
+    """A step in the life of an archive (`control/transactions/archives.py`). The response has its record, if any."""
 
     action: str
     archive: ArchiveView
@@ -80,7 +80,7 @@ class ArchiveCheck(WireStruct, frozen=True):
     name: str
     backup_name: str
     repository: str
-    outcome: str  # "intact", "missing", "damaged" or one of `OBSTACLES` in control/health/archive_checks.py
+    outcome: str  # "intact", "missing", "damaged" or one of `OBSTACLES` in control/health/checks/archives.py
     detail: str = ""
     read_data: bool = False
 

@@ -38,7 +38,7 @@ class SetSiteRule(Request[Ok], frozen=True, tag=162):
 
 
 class ChangeSite(Request[Ok], frozen=True, tag=163):
-    """A step of applying a peer's rule. `control/site_records.py` describes the actions."""
+    """A step of applying a peer's rule. `control/transactions/site_records.py` describes the actions."""
 
     peer: str
     action: str  # "create", "pair", "forget" or "report"

@@ -14,11 +14,11 @@ from blockstore import config
 from blockstore.codec.files.control_record import Transaction
 from blockstore.control.admission import is_own_certificate
 from blockstore.control.capacities import CAPACITY_CHECK_SECONDS, DiskSpace, update_capacities
-from blockstore.control.commands import NodeEndpoints, record_node_start, update_level
 from blockstore.control.generation_driver import GenerationTracker
-from blockstore.control.node_keys import with_next_key
 from blockstore.control.replica import Replica
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions.commands import NodeEndpoints, record_node_start, update_level
+from blockstore.control.transactions.node_keys import with_next_key
 from blockstore.errors import BlockStoreError, RunsElsewhere, TransactionConflict
 from blockstore.ids import DiskId
 from blockstore.runtime.interfaces import Clock, host_port

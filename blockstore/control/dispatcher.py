@@ -39,9 +39,7 @@ from blockstore.codec.messages import (
     Volumes,
     WireMessage,
 )
-from blockstore.control import backups, credentials, snapshot_schedules
 from blockstore.control.admission import CLIENTS
-from blockstore.control.credentials import JOIN
 from blockstore.control.handlers import (
     access,
     archives,
@@ -72,6 +70,8 @@ from blockstore.control.startup_diagnosis import StartupDiagnosis
 from blockstore.control.state.archive_names import is_staging_name
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import volume_views
+from blockstore.control.transactions import backups, credentials, snapshot_schedules
+from blockstore.control.transactions.credentials import JOIN
 from blockstore.errors import (
     BlockStoreError,
     Busy,

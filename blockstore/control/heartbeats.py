@@ -15,7 +15,7 @@ import msgspec
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.control.announcer import NodeAnnouncer
-from blockstore.control.health.checks import MachineInfo
+from blockstore.control.health.checks.cluster import MachineInfo
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.links import Connectivity, LinkWatch
 from blockstore.control.health.repair_speed import RepairSpeed

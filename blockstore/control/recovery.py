@@ -43,7 +43,6 @@ from blockstore.codec.files.raft_messages import Members
 from blockstore.codec.files.recovery_report import NodeRecoveryReport, RecoveredNote
 from blockstore.codec.files.run_file import decode_root
 from blockstore.consensus.membership import quorum_size
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import build_table
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import (
@@ -60,6 +59,7 @@ from blockstore.control.state.views import (
     policy_key,
     volume_key,
 )
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, kind_words
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.placement.policy import Policy, describe_class

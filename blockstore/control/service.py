@@ -29,18 +29,16 @@ from blockstore.codec.messages import (
 from blockstore.control.admission import admit, listed_fingerprints
 from blockstore.control.announcer import NodeAnnouncer
 from blockstore.control.capacities import DiskSpace
-from blockstore.control.commands import NodeEndpoints
-from blockstore.control.credentials import JOIN, check_join_credential
 from blockstore.control.dispatcher import ControlDispatcher
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
-from blockstore.control.health.archive_checks import archive_metrics
-from blockstore.control.health.checks import ClusterObservation, MachineInfo
+from blockstore.control.health.checks.archives import archive_metrics
+from blockstore.control.health.checks.cluster import ClusterObservation, MachineInfo
+from blockstore.control.health.checks.expiry import estimate_cluster_time, expiry_metrics
+from blockstore.control.health.checks.mirrors import mirror_metrics
 from blockstore.control.health.eviction import ProbeVerdict
-from blockstore.control.health.expiry_checks import estimate_cluster_time, expiry_metrics
 from blockstore.control.health.impairments import evicted_nodes
 from blockstore.control.health.links import disk_only_report
 from blockstore.control.health.machine_metrics import machine_metrics
-from blockstore.control.health.mirror_checks import mirror_metrics
 from blockstore.control.health.no_leader import VoterProbe
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
@@ -53,6 +51,8 @@ from blockstore.control.replica import Replica
 from blockstore.control.state.events import EventLog
 from blockstore.control.state.views import NO_ADDRESS_OVERRIDES, AddressOverride, Views
 from blockstore.control.supervisor import Supervisor
+from blockstore.control.transactions.commands import NodeEndpoints
+from blockstore.control.transactions.credentials import JOIN, check_join_credential
 from blockstore.errors import BlockStoreError, NotLeader, Unavailable
 from blockstore.ids import DiskId, NodeId, RequestId, VolumeId
 from blockstore.metrics import Metric

@@ -21,7 +21,6 @@ from blockstore.codec.feature_level import LEVEL_WITH_EVICTION
 from blockstore.codec.files.control_record import POLICY_DEFAULT, Transaction
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
-from blockstore.control.decommission import MemberAges, departure_transaction, next_departure, remove_node
 from blockstore.control.earlier_leases import EarlierLeases
 from blockstore.control.health.eviction import EvictionPlanner, ProbeVerdict, eviction_transaction
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
@@ -37,6 +36,12 @@ from blockstore.control.state.default_policies import (
 from blockstore.control.state.group_table import table_transaction, tables_due, topology_of
 from blockstore.control.state.membership_audit import with_drain_event
 from blockstore.control.state.voters import VoterCandidate, VoterConfiguration, next_membership
+from blockstore.control.transactions.decommission import (
+    MemberAges,
+    departure_transaction,
+    next_departure,
+    remove_node,
+)
 from blockstore.errors import BlockStoreError, NotLeader, TransactionConflict
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Clock

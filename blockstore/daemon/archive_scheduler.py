@@ -15,8 +15,8 @@ from blockstore.codec.decode_errors import MALFORMED
 from blockstore.codec.files.control_record import ArchiveAccessRecord
 from blockstore.codec.messages import ArchiveCheck, ArchiveView, RecordArchiveCheck
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.archive_watch import find_access, find_due, record_check
 from blockstore.control.service import ControlPlane
+from blockstore.control.transactions.archive_watch import find_access, find_due, record_check
 from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from blockstore.codec.messages import Hello
-from blockstore.control.node_keys import node_of_bus_key
 from blockstore.control.service import ControlPlane
+from blockstore.control.transactions.node_keys import node_of_bus_key
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import NodeId

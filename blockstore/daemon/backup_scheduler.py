@@ -17,9 +17,9 @@ from blockstore.codec.access_key import plain_role
 from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord, encode_record
 from blockstore.codec.messages import Compare
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.key_options import prefixes_of
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import backup_run_key
+from blockstore.control.transactions.key_options import prefixes_of
 from blockstore.daemon.job_process import run_job
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.interfaces import Clock

@@ -28,14 +28,14 @@ from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
 from blockstore.codec.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
-from blockstore.control.disk_removal import (
+from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, describe_volumes
+from blockstore.control.transactions.disk_removal import (
     check_drain_fits,
     check_not_last,
     delete_disk,
     has_open_journal,
     mark_removing,
 )
-from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, describe_volumes
 from blockstore.daemon.disk_replacement import erase_disk
 from blockstore.daemon.disk_set import OpenDisk, describe_error
 from blockstore.daemon.node import StorageNode

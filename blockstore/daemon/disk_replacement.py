@@ -26,7 +26,7 @@ from blockstore.codec.files.fence_file import NAMES as FENCE_NAMES
 from blockstore.codec.files.generation_file import NAME as AGE_NAME
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.decommission import replace_disk
+from blockstore.control.transactions.decommission import replace_disk
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.node import DEFAULT_START_FLAGS, StartFlags, StorageNode, open_node
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY_NAME

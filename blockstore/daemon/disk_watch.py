@@ -16,9 +16,9 @@ import trio
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import Superblock
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.decommission import LOST
-from blockstore.control.disk_removal import MissingDisk, record_presence
 from blockstore.control.state.views import disk_key
+from blockstore.control.transactions.decommission import LOST
+from blockstore.control.transactions.disk_removal import MissingDisk, record_presence
 from blockstore.daemon.disk_set import describe_error, is_gone, probe_disk, why_not_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.node_directory import DiskLocation

@@ -19,8 +19,8 @@ import trio
 
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.decommission import add_disk
-from blockstore.control.disk_removal import MissingDisk, record_presence
+from blockstore.control.transactions.decommission import add_disk
+from blockstore.control.transactions.disk_removal import MissingDisk, record_presence
 from blockstore.daemon.archive_scheduler import ArchiveScheduler
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.backup_scheduler import BackupScheduler

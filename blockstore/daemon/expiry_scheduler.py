@@ -16,10 +16,10 @@ import trio
 
 from blockstore.codec.messages import ExpiryRun, ExpiryState, RecordExpiryRun
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control import expiry_records
-from blockstore.control.health.expiry_checks import overdue_seconds
+from blockstore.control.health.checks.expiry import overdue_seconds
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import expiry_key
+from blockstore.control.transactions import expiry_records
 from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from blockstore.codec.files.control_record import PeerRecord
 from blockstore.codec.messages import MirrorReport, RecordMirrorReport
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control import mirror_records
 from blockstore.control.service import ControlPlane
+from blockstore.control.transactions import mirror_records
 from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
 from blockstore.errors import BlockStoreError

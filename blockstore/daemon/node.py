@@ -40,10 +40,10 @@ from blockstore.codec.messages import (
     Vitals,
 )
 from blockstore.control.capacities import DiskSpace
-from blockstore.control.commands import NodeEndpoints
 from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.service import ControlPlane
+from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
 from blockstore.daemon.backends import AuthCallbacks, NodeBackend, NodeBus

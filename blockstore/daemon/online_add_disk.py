@@ -26,8 +26,8 @@ from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, DiskWarnings
 from blockstore.config import HEARTBEAT_SECONDS, OPERATION_SECONDS
 from blockstore.control.capacities import update_capacities
-from blockstore.control.decommission import register_disk, reserve_disk
-from blockstore.control.disk_classes import accept_class
+from blockstore.control.transactions.decommission import register_disk, reserve_disk
+from blockstore.control.transactions.disk_classes import accept_class
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.disk_identity import (
     CHECK_BEFORE_WIPING,

@@ -6,9 +6,9 @@ import trio
 
 from blockstore.chunk.client import NodeTable
 from blockstore.codec.messages import NodeView, View
-from blockstore.control.node_keys import next_bus_key
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import node_view
+from blockstore.control.transactions.node_keys import next_bus_key
 from blockstore.daemon.backends import NodeBackend, NodeBus
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer

@@ -23,7 +23,7 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.client.volume_settings import fetch_setting
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryRun, ExpiryState
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.health.expiry_checks import overdue_seconds
+from blockstore.control.health.checks.expiry import overdue_seconds
 from blockstore.errors import BlockStoreError
 from blockstore.expiry.control_requests import (
     fetch_cluster_time,

@@ -8,7 +8,7 @@ from typing import Final
 
 from blockstore.codec.messages import KeyScope, MirrorView, RoleState
 from blockstore.codec.role_messages import DEMOTED, MIRROR, PRIMARY
-from blockstore.control.health.mirror_checks import GRACE_SECONDS
+from blockstore.control.health.checks.mirrors import GRACE_SECONDS
 from blockstore.errors import BlockStoreError, PreconditionFailed
 from blockstore.formatting import format_duration
 from blockstore.mirroring import pair

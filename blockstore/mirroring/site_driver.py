@@ -11,8 +11,8 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import ChangeSite, ListVolumes, RoleState, VolumeView
-from blockstore.control.mirror_records import MIRRORS_MAX
-from blockstore.control.site_records import FAILURES_MAX
+from blockstore.control.transactions.mirror_records import MIRRORS_MAX
+from blockstore.control.transactions.site_records import FAILURES_MAX
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
 from blockstore.mirroring import control_requests, pair_driver, partner_driver, site, site_requests

@@ -61,7 +61,7 @@ class CredentialMethods(StoreBase):
             NotFound: A node or machine in `replace` does not exist.
         """
         from blockstore.client import credentials  # Slow to import and rarely needed.
-        from blockstore.control.credentials import check_join_nodes
+        from blockstore.control.transactions.credentials import check_join_nodes
 
         if isinstance(hosts, str):
             raise InvalidRequest(f"hosts must be a list, not a string. Pass [{hosts!r}].")

@@ -15,11 +15,11 @@ from blockstore.codec.messages import (
     Ok,
     RevokeCredential,
 )
-from blockstore.control import credentials, replacement
 from blockstore.control.admission import decide_admission
-from blockstore.control.credentials import JOIN
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import credentials, replacement
+from blockstore.control.transactions.credentials import JOIN
 from blockstore.runtime.interfaces import IncomingCall
 
 

@@ -10,10 +10,10 @@ from blockstore.codec.messages import (
     RecordArchiveCheck,
     SetArchiveAccess,
 )
-from blockstore.control import archive_watch
-from blockstore.control.archives import change_archive
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import archive_watch
+from blockstore.control.transactions.archives import change_archive
 from blockstore.runtime.interfaces import IncomingCall
 
 _AUDITED = {

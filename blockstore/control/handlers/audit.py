@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import suppress
 
 from blockstore.codec.messages import DeleteLogging, FetchAuditTrail, FetchDeleteLogging, SetDeleteLogging
-from blockstore.control import delete_logging
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.state.audit_trail import find_page
+from blockstore.control.transactions import delete_logging
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import IncomingCall
 

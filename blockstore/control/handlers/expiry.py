@@ -7,9 +7,9 @@ find nothing to change.
 from __future__ import annotations
 
 from blockstore.codec.messages import ChangeExpiry, ExpiryStates, FetchExpiry, Ok, RecordExpiryRun
-from blockstore.control import expiry_records
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import expiry_records
 from blockstore.runtime.interfaces import IncomingCall
 
 

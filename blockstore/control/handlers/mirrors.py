@@ -13,9 +13,9 @@ from blockstore.codec.messages import (
     Ok,
     RecordMirrorReport,
 )
-from blockstore.control import mirror_records
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import mirror_records
 from blockstore.runtime.interfaces import IncomingCall
 
 MirrorRequest = FetchMirrors | FetchPeerAccess | ChangePeer | ChangeMirror | RecordMirrorReport

@@ -14,9 +14,6 @@ from blockstore.codec.messages import (
     JoinResponse,
     Ok,
 )
-from blockstore.control import commands, credentials, decommission, disk_classes, replacement
-from blockstore.control.commands import NodeEndpoints
-from blockstore.control.credentials import JOIN
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.health.assessment import check_removal
@@ -25,6 +22,9 @@ from blockstore.control.health.summary import format_volume_names
 from blockstore.control.state.class_guard import check_classes_remain
 from blockstore.control.state.membership_audit import describe_location, with_membership_events
 from blockstore.control.state.views import Views
+from blockstore.control.transactions import commands, credentials, decommission, disk_classes, replacement
+from blockstore.control.transactions.commands import NodeEndpoints
+from blockstore.control.transactions.credentials import JOIN
 from blockstore.errors import InvalidRequest, NotFound, Unavailable
 from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.policy import DEFAULT_CLASS, normalize_class

@@ -1,4 +1,4 @@
-"""The handler for `ReplaceNodes`. It gathers the evidence on which `control/replacement.py` decides."""
+"""The handler for `ReplaceNodes`. It gathers the evidence on which `control/transactions/replacement.py` decides."""
 
 from __future__ import annotations
 
@@ -9,10 +9,10 @@ import trio
 from blockstore import config
 from blockstore.codec.files.control_record import AuditRecord, NodeRecord
 from blockstore.codec.messages import DiskDependents, FetchNodeDependents, Ping, ReplaceNodes, WireMessage
-from blockstore.control import replacement
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.nodes import describe_accepted_loss, join_node, removal_event
 from blockstore.control.health.disk_loss import DiskLoss, assess_loss, single_out_nodes
+from blockstore.control.transactions import replacement
 from blockstore.errors import BlockStoreError, InvalidRequest, NotLeader, Unavailable
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import IncomingCall

@@ -10,9 +10,9 @@ from blockstore import config
 from blockstore.codec.access_key import is_access_key
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ConfirmNodeKey, CredentialRotated, Ok, RegisterNodeKey, RotateCredential
-from blockstore.control import credential_rotation, credentials, node_keys
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import credential_rotation, credentials, node_keys
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.net.tls import fingerprint_of

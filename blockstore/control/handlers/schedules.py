@@ -9,9 +9,9 @@ from blockstore.codec.messages import (
     SetBackupSchedule,
     SetSchedule,
 )
-from blockstore.control import backups, snapshot_schedules
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import backups, snapshot_schedules
 from blockstore.runtime.interfaces import IncomingCall
 
 

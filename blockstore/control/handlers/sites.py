@@ -15,9 +15,9 @@ from blockstore.codec.messages import (
     Ok,
     SetSiteRule,
 )
-from blockstore.control import mirror_settings, site_records
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import mirror_settings, site_records
 from blockstore.runtime.interfaces import IncomingCall
 
 SiteQuery = FetchSite | FetchMirrorSettings | ListKeyScopes

@@ -13,7 +13,6 @@ from blockstore.codec.messages import (
     Status,
     UnmuteFact,
 )
-from blockstore.control import backups, mirror_records
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import submit_change
 from blockstore.control.health import muting
@@ -22,13 +21,14 @@ from blockstore.control.health.assessment import (
     assess_health,
     why_not_stop,
 )
-from blockstore.control.health.checks import repairs_of, volume_name
+from blockstore.control.health.checks.cluster import repairs_of, volume_name
 from blockstore.control.health.durability import assess_durability
 from blockstore.control.health.machine_stop import machine_statuses
 from blockstore.control.health.no_leader import VoterProbe, advise_on_addresses
 from blockstore.control.health.write_outage import WriteRequirements
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.views import volume_views
+from blockstore.control.transactions import backups, mirror_records
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import IncomingCall, host_port
 

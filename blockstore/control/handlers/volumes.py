@@ -10,9 +10,9 @@ from blockstore.codec.messages import (
     FlattenVolume,
     Ok,
 )
-from blockstore.control import commands
 from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
+from blockstore.control.transactions import commands
 from blockstore.errors import (
     kind_words,
 )

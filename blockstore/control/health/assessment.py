@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from blockstore.codec.messages import ClassStatus, Fact, MachineMargins, NodeStatus, Rebalancing
-from blockstore.control.health.checks import ClusterObservation, run_checks
+from blockstore.control.health.checks.cluster import ClusterObservation, run_checks
 from blockstore.control.health.class_space import assess_classes
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute, with_node_mutes

@@ -69,8 +69,8 @@ class NodeReport:
     verifying: tuple[VolumeId, ...] = ()  # served, but omitted from `tolerances` until their disks are listed
     damaged_volumes: tuple[VolumeId, ...] = ()  # not served because of a damaged journal or checkpoint
     lost_volumes: tuple[VolumeId, ...] = ()  # those of `damaged_volumes` that were given up with their disks
-    near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `quota_checks.py`
-    waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `journal_checks.py`
+    near_quota: tuple[tuple[VolumeId, int, int], ...] = ()  # see `checks/quotas.py`
+    waiting_volumes: tuple[tuple[VolumeId, tuple[NodeId, ...]], ...] = ()  # see `checks/journals.py`
     # Peers that fail its probes: see `control/health/impairments.py`.
     impaired: tuple[tuple[NodeId, str], ...] = ()
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from blockstore.codec.messages import Fact, MachineMargins
-from blockstore.control.health.checks import (
+from blockstore.control.health.checks.cluster import (
     ClusterObservation,
     find_lost_volumes,
     repairs_of,
@@ -22,13 +22,13 @@ from blockstore.control.health.checks import (
     suspect_disks,
     volume_name,
 )
+from blockstore.control.health.checks.disks import is_near_reserve, missing_disks
+from blockstore.control.health.checks.shared_machines import find_dead_machines
 from blockstore.control.health.class_advice import find_lacking_class
-from blockstore.control.health.disk_checks import is_near_reserve, missing_disks
 from blockstore.control.health.impairments import CAUSES, evicted_nodes
 from blockstore.control.health.links import majority_survives
 from blockstore.control.health.no_leader import RECOVERY_ADVICE
 from blockstore.control.health.safety import DataSafety, shared_machines
-from blockstore.control.health.shared_machine_checks import find_dead_machines
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId, VolumeId
 from blockstore.placement.class_needs import add_disk_command, required_policies

@@ -25,10 +25,10 @@ from blockstore.codec.files.control_record import (
 from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import FetchControlSnapshot, Transact
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.credentials import create_credential
 from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import Views, authority_key
+from blockstore.control.transactions.credentials import create_credential
 from blockstore.daemon.setup.node_directory import NodeDirectory, NodeFile
 from blockstore.errors import (
     AlreadyExists,

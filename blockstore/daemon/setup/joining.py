@@ -28,7 +28,7 @@ from blockstore.codec.messages import (
     Vitals,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.replacement import still_running
+from blockstore.control.transactions.replacement import still_running
 from blockstore.daemon.setup.node_directory import NodeEndpoint
 from blockstore.error_codes import ErrorCode, code_of, describe
 from blockstore.errors import (

@@ -1,4 +1,4 @@
-"""The files of a node's key rotation. `control/node_keys.py` describes the protocol.
+"""The files of a node's key rotation. `control/transactions/node_keys.py` describes the protocol.
 
 | files besides `node.pem` and `bus.key` | state | a start uses |
 | --- | --- | --- |
@@ -24,9 +24,9 @@ from pathlib import Path
 
 from blockstore.codec.credential import Authority, Bundle, issue, read_bundle, write_bundle
 from blockstore.codec.files.control_record import NodeKeyRecord
-from blockstore.control.node_keys import is_registered
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import Views
+from blockstore.control.transactions.node_keys import is_registered
 from blockstore.daemon.setup.node_directory import NodeDirectory, path_exists, sync_directory
 from blockstore.daemon.setup.readdressing import read_saved_views
 from blockstore.errors import Corrupt, InvalidRequest, NotFound, PreconditionFailed, of_store_file

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Sequence
 
 from blockstore.codec.messages import NodeView
-from blockstore.control.commands import check_machine
+from blockstore.control.transactions.commands import check_machine
 from blockstore.daemon.setup.node_directory import NodeDirectory, write_json
 from blockstore.errors import InvalidRequest, NotAStore, of_store_file
 from blockstore.ids import NodeId

@@ -29,7 +29,7 @@ from blockstore.codec.grant import KEY_BYTES
 from blockstore.codec.join_credential import read_for_joining
 from blockstore.codec.messages import JoinNode, ReplaceNodes, View
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
-from blockstore.control.commands import check_machine
+from blockstore.control.transactions.commands import check_machine
 from blockstore.daemon.setup import joining
 from blockstore.daemon.setup.addresses import choose_addresses, listen_host
 from blockstore.daemon.setup.joining import ADMIN

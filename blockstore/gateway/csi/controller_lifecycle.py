@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.csi_record import CsiSnapshotRecord, CsiVolumeRecord, RecordT
 from blockstore.codec.messages import SnapshotRecord, VolumeView
-from blockstore.control.commands import BASES_MAX
+from blockstore.control.transactions.commands import BASES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.csi import controller_rules as rules
 from blockstore.gateway.csi.controller_store import ControllerStore, StoredRecord, concurrent_change

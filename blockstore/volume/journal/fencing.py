@@ -26,7 +26,7 @@ from blockstore.codec.messages import (
     RepairFragment,
 )
 from blockstore.config import ATTEMPT_SECONDS, CHUNK_BYTES_MAX, NODE_LEASE_SECONDS, OPERATION_SECONDS
-from blockstore.control.decommission import LOST
+from blockstore.control.transactions.decommission import LOST
 from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, from_wire, kind_words
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId
 from blockstore.placement.policy import Policy

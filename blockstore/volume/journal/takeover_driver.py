@@ -21,7 +21,7 @@ from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
 from blockstore.codec.messages import SealFragment
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
-from blockstore.control.deleted_parents import is_deleted_parent
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, QuorumLost
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.runtime.interfaces import RpcResponse

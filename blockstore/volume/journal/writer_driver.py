@@ -23,8 +23,8 @@ from blockstore.backoff import backoff_delay
 from blockstore.chunk.writer import ChunkWriter
 from blockstore.codec.messages import AppendFragment, FragmentAppended
 from blockstore.config import CHUNK_BYTES_MAX, MEMBER_LATE_SECONDS, RESERVE_JOURNAL_BYTES
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import tables_due
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
     BlockStoreError,
     Busy,

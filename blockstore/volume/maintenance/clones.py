@@ -31,8 +31,8 @@ from blockstore.codec.files.journal_record import (
 from blockstore.codec.files.run_file import ANCHOR_OPEN
 from blockstore.codec.messages import Failed, SnapshotClone, VolumeCall, WriteResponse
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control import commands
 from blockstore.control.state.views import clone_key
+from blockstore.control.transactions import commands
 from blockstore.errors import BlockStoreError, Busy, TransactionConflict, Unavailable, from_wire
 from blockstore.ids import RequestId
 from blockstore.volume.journal.checkpoint_driver import Checkpointer

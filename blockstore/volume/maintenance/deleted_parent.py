@@ -1,11 +1,11 @@
-"""Final removal of a deleted parent volume once no clone needs it (`control/deleted_parents.py`)."""
+"""Final removal of a deleted parent volume once no clone needs it (`control/transactions/deleted_parents.py`)."""
 
 from __future__ import annotations
 
 import logging
 
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.deleted_parents import remove_deleted_parent
+from blockstore.control.transactions.deleted_parents import remove_deleted_parent
 from blockstore.errors import BlockStoreError, TransactionConflict
 from blockstore.ids import VolumeId
 from blockstore.volume.chunks.node_services import OwnerServices

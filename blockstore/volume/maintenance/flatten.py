@@ -26,8 +26,8 @@ import trio
 from blockstore.codec.files.chunk_set import ChunkSet
 from blockstore.codec.files.journal_record import FlattenedRecord
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control import commands
 from blockstore.control.state.views import is_to_flatten
+from blockstore.control.transactions import commands
 from blockstore.errors import BlockStoreError, TransactionConflict
 from blockstore.ids import ChunkId
 from blockstore.runtime.cycles import weak_callback

@@ -17,10 +17,10 @@ from blockstore.codec.files.journal_record import AuditStamp, SnapshotDeleteReco
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import Failed, VolumeCall
 from blockstore.config import OPERATION_SECONDS
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state import audit_trail
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import audit_mark_key, delete_logging_key, name_key
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Busy, TransactionConflict
 from blockstore.runtime.interfaces import Peer
 from blockstore.volume.journal.control_record import wait_for_catch_up

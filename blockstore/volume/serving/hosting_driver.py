@@ -21,9 +21,9 @@ from blockstore.codec.files.control_record import VolumeRecord, encode_record
 from blockstore.codec.messages import Compare, RepairFacts, VolumeCall
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import OwnerChange, move_transaction, plan_handover
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.health.impairments import evicted_nodes
 from blockstore.control.state.views import volume_key
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,

@@ -14,8 +14,8 @@ import trio
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import AcceptLoss, ExplainChunks, Ok, VolumeCall, VolumeInfo
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
-from blockstore.control.deleted_parents import is_deleted_parent
-from blockstore.control.health.journal_checks import describe_awaited
+from blockstore.control.health.checks.journals import describe_awaited
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Busy, NotFound, PreconditionFailed
 from blockstore.ids import NodeId, SessionId
 from blockstore.metrics import Metric

@@ -58,8 +58,8 @@ from blockstore.codec.messages import (
     WriteMirrored,
 )
 from blockstore.codec.role_messages import NOTHING_PUBLISHED
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.group_table import topology_of
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
     BlockStoreError,
     InvalidRequest,

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 
 from blockstore.codec.files.run_file import ANCHOR_OPEN
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
-from blockstore.control.health.quota_checks import percent_to_report
+from blockstore.control.health.checks.quotas import percent_to_report
 from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.placement.policy import Policy

@@ -10,7 +10,7 @@ from blockstore.codec.files.run_file import Result
 from blockstore.codec.grant import grant_token
 from blockstore.codec.messages import Failed, Grant, Granted, VolumeCall
 from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES, RESERVE_RUN_BYTES
-from blockstore.control.deleted_parents import is_deleted_parent
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, QuorumLost, Unavailable, from_wire
 from blockstore.ids import ChunkId, DiskId, RequestId
 from blockstore.placement.balance import local_replica_disks

@@ -5,7 +5,7 @@ from __future__ import annotations
 import blockstore
 from blockstore.backup.volume import BackupVolume
 from blockstore.client.bucket_settings import set_bucket_setting
-from blockstore.control import bucket_settings
+from blockstore.control.transactions import bucket_settings
 from blockstore.errors import InvalidRequest
 from tests.integration.backup.test_rebuild_coverage import BackupSite, command, site
 

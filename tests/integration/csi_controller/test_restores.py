@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from blockstore import Store
-from blockstore.control.commands import BASES_MAX
+from blockstore.control.transactions.commands import BASES_MAX
 from tests.support.csi_controller import Sidecars, create_source, retried, tree_names
 
 

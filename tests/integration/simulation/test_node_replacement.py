@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import ReplaceNodes
-from blockstore.control.replacement import SILENT_SECONDS_MIN
+from blockstore.control.transactions.replacement import SILENT_SECONDS_MIN
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB
 from tests.integration.simulation.test_machines import NEVER_LOST, has_everything, kill, put_more

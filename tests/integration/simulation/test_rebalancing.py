@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from blockstore import aio
-from blockstore.control.decommission import add_disk
+from blockstore.control.transactions.decommission import add_disk
 from blockstore.daemon.setup.node_directory import DiskLocation
 from blockstore.errors import NoSpace
 from blockstore.ids import KiB, MiB

@@ -12,7 +12,7 @@ from blockstore.admin.node_info import NodeVitals
 from blockstore.admin.upgrade_plan import plan_upgrade
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.messages import Vitals
-from blockstore.control.health.machine_checks import check_releases
+from blockstore.control.health.checks.machines import check_releases
 from blockstore.ids import NodeId
 from blockstore.version import RELEASE
 from tests.support.paths import ROOT

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from blockstore.codec.files.control_record import ClusterRecord, Transaction, encode_record
-from blockstore.control import commands
-from blockstore.control.commands import NodeEndpoints
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import CLUSTER, Views
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.ids import DiskId, GiB, NodeId, RequestId, SessionId
 from blockstore.placement.fault_tolerance import fault_tolerance_of
 from blockstore.placement.policy import Policy

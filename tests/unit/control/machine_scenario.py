@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.messages import MachineStatus
 from blockstore.control.health.assessment import why_not_stop
-from blockstore.control.health.checks import ClusterObservation
+from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.machine_stop import machine_statuses
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import node_key

@@ -13,9 +13,9 @@ from blockstore.codec.files.control_record import ClusterRecord, CredentialRecor
 from blockstore.codec.messages import CreateVolume, JoinNode, JoinResponse, Ok, Ping, View, WireMessage
 from blockstore.control.bootstrap import bootstrap_cluster, bootstrap_node
 from blockstore.control.capacities import DiskSpace
-from blockstore.control.commands import NodeEndpoints
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.service import ControlPlane
+from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId, GiB, NodeId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import Address, BusPeer, IncomingCall, Peer

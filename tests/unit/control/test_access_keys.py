@@ -13,9 +13,9 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.codec.access_key import derive_secret
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import CreateAccessKey, FetchAccessKey, RevokeCredential
-from blockstore.control import credentials
 from blockstore.control.admission import admit, listed_fingerprints
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import credentials
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,

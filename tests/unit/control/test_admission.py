@@ -9,9 +9,9 @@ from blockstore.codec.messages import (
     RevokeCredential,
     Transact,
 )
-from blockstore.control import credentials
 from blockstore.control.admission import Role, admit, listed_fingerprints
 from blockstore.control.dispatcher import check_allowed
+from blockstore.control.transactions import credentials
 from blockstore.errors import PermissionDenied
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer

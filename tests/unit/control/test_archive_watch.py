@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from blockstore.codec.messages import ArchiveCheck, RecordArchiveCheck, SetArchiveAccess
-from blockstore.control.archive_watch import find_due, record_check, set_access
-from blockstore.control.health.archive_checks import OBSTACLES, archive_metrics
+from blockstore.control.health.checks.archives import OBSTACLES, archive_metrics
+from blockstore.control.transactions.archive_watch import find_due, record_check, set_access
 from blockstore.errors import InvalidRequest
 from tests.unit.control.test_archives import LOGS, ArchiveHarness
 

@@ -7,8 +7,8 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ArchiveView, ChangeArchive
-from blockstore.control import commands
-from blockstore.control.archives import change_archive
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.archives import change_archive
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, TransactionConflict
 from blockstore.ids import VolumeId
 from tests.unit.control import test_recovery as recovery

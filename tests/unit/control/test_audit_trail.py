@@ -21,10 +21,10 @@ from blockstore.codec.messages import (
     SetDeleteLogging,
     SetSchedule,
 )
-from blockstore.control import credential_rotation, credentials, delete_logging, node_keys
 from blockstore.control.admission import admit, listed_fingerprints
 from blockstore.control.state import audit_trail
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import credential_rotation, credentials, delete_logging, node_keys
 from blockstore.errors import InvalidRequest, NotFound, PermissionDenied, PreconditionFailed
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Peer

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.messages import NoteBackup, SetBackupSchedule
-from blockstore.control.backups import note_backup, set_backup_schedule
-from blockstore.control.health.schedule_checks import check_backups
+from blockstore.control.health.checks.schedules import check_backups
+from blockstore.control.transactions.backups import note_backup, set_backup_schedule
 from blockstore.ids import NodeId
 from tests.unit.control.test_health_checks import V, five_node_cluster
 

@@ -16,9 +16,9 @@ from blockstore.codec.messages import (
     FetchBucketSettings,
     SetBucketSetting,
 )
-from blockstore.control import bucket_settings, commands
 from blockstore.control.recovery import recover
 from blockstore.control.state.views import Views, clone_key
+from blockstore.control.transactions import bucket_settings, commands
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PermissionDenied, TransactionConflict
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import Peer

@@ -10,12 +10,12 @@ from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.codec.files.superblock import Superblock, decode_superblock, encode_superblock
 from blockstore.codec.messages import Volumes
-from blockstore.control import commands
-from blockstore.control.decommission import replace_disk
-from blockstore.control.disk_classes import change_class
 from blockstore.control.recovery import recover
 from blockstore.control.state.group_table import choose_policy, tables_due, topology_of
 from blockstore.control.state.views import volume_views
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.decommission import replace_disk
+from blockstore.control.transactions.disk_classes import change_class
 from blockstore.errors import InvalidRequest
 from blockstore.ids import DiskId, GiB
 from blockstore.placement.balance import DiskLoad

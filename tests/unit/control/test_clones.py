@@ -14,8 +14,8 @@ from blockstore.codec.files.control_record import (
     encode_record,
 )
 from blockstore.codec.messages import Compare
-from blockstore.control import commands
 from blockstore.control.state.views import deleted_key, is_to_flatten, volume_key
+from blockstore.control.transactions import commands
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness

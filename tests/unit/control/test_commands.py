@@ -5,11 +5,11 @@ from msgspec.structs import replace
 
 from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.files.control_record import CredentialRecord, Transaction, encode_record
-from blockstore.control import commands, credentials
 from blockstore.control.assignment import with_owner
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.state.group_table import table_transaction, tables_due
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import commands, credentials
 from blockstore.errors import AlreadyExists, BlockStoreError, InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import DiskId, GiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint, listening

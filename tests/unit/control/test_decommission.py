@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from blockstore import config
-from blockstore.control.decommission import (
+from blockstore.control.transactions.decommission import (
     change_node,
     departure_transaction,
     next_departure,

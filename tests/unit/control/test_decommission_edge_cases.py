@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 
 from blockstore import config
-from blockstore.control.decommission import (
+from blockstore.control.state.group_table import build_table
+from blockstore.control.state.views import Views
+from blockstore.control.transactions.decommission import (
     change_node,
     change_zone,
     next_departure,
     remove_node,
     replace_disk,
 )
-from blockstore.control.state.group_table import build_table
-from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import DiskId, GiB, NodeId
 from tests.unit.control.cluster_state import ControlStateHarness

@@ -10,12 +10,12 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import Fact
-from blockstore.control import commands
-from blockstore.control.decommission import add_disk, remove_node
-from blockstore.control.health.default_policy_checks import check_default_policies
+from blockstore.control.health.checks.default_policies import check_default_policies
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.default_policies import plan_raises, raise_default_policy
 from blockstore.control.state.views import node_key, volume_key
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.decommission import add_disk, remove_node
 from blockstore.errors import TransactionConflict
 from blockstore.ids import MiB
 from tests.unit.control.cluster_state import ControlStateHarness

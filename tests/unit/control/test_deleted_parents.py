@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.files.control_record import DELETED
-from blockstore.control import commands
-from blockstore.control.deleted_parents import remove_deleted_parent
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.deleted_parents import remove_deleted_parent
 from blockstore.errors import InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness

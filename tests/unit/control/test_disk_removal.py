@@ -17,8 +17,12 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
     encode_record,
 )
-from blockstore.control.decommission import change_node, next_departure
-from blockstore.control.disk_removal import (
+from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, single_out
+from blockstore.control.health.safety import classify_disks, members_digest
+from blockstore.control.state.machine import ControlState
+from blockstore.control.state.views import Views, clone_key, disk_key, node_key, volume_key
+from blockstore.control.transactions.decommission import change_node, next_departure
+from blockstore.control.transactions.disk_removal import (
     MissingDisk,
     check_drain_fits,
     check_not_last,
@@ -26,10 +30,6 @@ from blockstore.control.disk_removal import (
     mark_removing,
     record_presence,
 )
-from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, single_out
-from blockstore.control.health.safety import classify_disks, members_digest
-from blockstore.control.state.machine import ControlState
-from blockstore.control.state.views import Views, clone_key, disk_key, node_key, volume_key
 from blockstore.errors import InvalidRequest, LastCopy, TransactionConflict, Unavailable
 from blockstore.ids import ChunkId, GiB, RequestId, SessionId
 from blockstore.placement.fault_tolerance import fault_tolerance_of

@@ -6,7 +6,6 @@ import pytest
 
 from blockstore.config import NODE_LEASE_SECONDS
 from blockstore.control.assignment import FailoverPlanner
-from blockstore.control.decommission import remove_node
 from blockstore.control.health.eviction import (
     CONFIRM_SECONDS,
     FORGET_SECONDS,
@@ -29,6 +28,7 @@ from blockstore.control.health.impairments import (
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners
 from blockstore.control.liveness import LeaseGranter
+from blockstore.control.transactions.decommission import remove_node
 from blockstore.runtime.disk_latency import LatencySamples, stalled_seconds
 from tests.unit.control.test_assignment import ControlStateHarness, with_journal
 

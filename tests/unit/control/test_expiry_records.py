@@ -9,10 +9,10 @@ from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeExpiry, ExpiryRun, FetchAuditTrail, FetchExpiry, RecordExpiryRun
-from blockstore.control import commands, expiry_records
-from blockstore.control.health.checks import ClusterObservation, MachineInfo
-from blockstore.control.health.expiry_checks import check_expiry, expiry_metrics, overdue_seconds
+from blockstore.control.health.checks.cluster import ClusterObservation, MachineInfo
+from blockstore.control.health.checks.expiry import check_expiry, expiry_metrics, overdue_seconds
 from blockstore.control.state.views import expiry_key
+from blockstore.control.transactions import commands, expiry_records
 from blockstore.errors import InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import NodeId, VolumeId
 from blockstore.schedules.cluster_time import find_cluster_time

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from blockstore.codec.messages import RepairFacts
-from blockstore.control.decommission import DepartureChanges, change_node, departure_transaction
 from blockstore.control.health.assessment import Health, assess_health, check_removal, why_not_stop
-from blockstore.control.health.checks import ClusterObservation
+from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
+from blockstore.control.transactions.decommission import DepartureChanges, change_node, departure_transaction
 from blockstore.errors import LastCopy
 from blockstore.ids import GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import Chunks, ControlStateHarness, build_owner_reports

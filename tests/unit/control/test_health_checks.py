@@ -29,18 +29,23 @@ from blockstore.codec.messages import (
     SettingsBase,
     SiteRule,
 )
-from blockstore.control.backups import note_backup, set_backup_schedule
-from blockstore.control.decommission import DepartureChanges, change_node, departure_transaction, remove_node
-from blockstore.control.disk_removal import MissingDisk, mark_removing, record_presence
 from blockstore.control.health.assessment import CODES, Health, assess_health
-from blockstore.control.health.checks import MachineInfo
+from blockstore.control.health.checks.cluster import MachineInfo
+from blockstore.control.health.checks.journals import check_lost_writes
 from blockstore.control.health.impairments import LARGE_PACKETS
-from blockstore.control.health.journal_checks import check_lost_writes
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.snapshot_schedules import set_schedule
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import backup_run_key, expiry_key, mirror_key, settings_base_key, site_key
+from blockstore.control.transactions.backups import note_backup, set_backup_schedule
+from blockstore.control.transactions.decommission import (
+    DepartureChanges,
+    change_node,
+    departure_transaction,
+    remove_node,
+)
+from blockstore.control.transactions.disk_removal import MissingDisk, mark_removing, record_presence
+from blockstore.control.transactions.snapshot_schedules import set_schedule
 from blockstore.ids import ChunkId, DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.summary import state_of

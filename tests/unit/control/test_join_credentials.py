@@ -20,10 +20,10 @@ from blockstore.codec.messages import (
     ListCredentials,
     RevokeCredential,
 )
-from blockstore.control import credentials
 from blockstore.control.admission import decide_admission, listed_fingerprints
-from blockstore.control.credentials import JOIN_SECONDS, consume_join_credential, is_expired
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import credentials
+from blockstore.control.transactions.credentials import JOIN_SECONDS, consume_join_credential, is_expired
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import GiB, NodeId
 from blockstore.runtime.interfaces import Peer

@@ -10,8 +10,8 @@ from blockstore.client.access_keys import create_access_key, fetch_access_key
 from blockstore.codec.files.control_record import Transaction, encode_command, encode_record
 from blockstore.codec.messages import CreateExtendedKey, FetchAccessKey, RevokeCredential, RotateCredential
 from blockstore.codec.sealed_secret import seal_secret, unseal_secret
-from blockstore.control import credential_rotation, credentials
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import credential_rotation, credentials
 from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, InvalidRequest, PermissionDenied
 from blockstore.ids import NodeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint

@@ -8,7 +8,7 @@ import pytest
 
 from blockstore.codec.messages import FaultTolerance
 from blockstore.control.health.assessment import Health, assess_health, why_not_stop
-from blockstore.control.health.checks import ClusterObservation
+from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.links import (
     DOUBT_SECONDS,
     REPORT_AFTER_SECONDS,

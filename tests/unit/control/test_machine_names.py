@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_MACHINES
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import CreateCredential
-from blockstore.control import commands, credentials, decommission
-from blockstore.control.commands import NodeEndpoints
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import commands, credentials, decommission
+from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.errors import InvalidRequest, PermissionDenied
 from blockstore.ids import GiB, NodeId
 from blockstore.runtime.interfaces import Peer

@@ -8,10 +8,10 @@ from blockstore.admin.stored_policy import pin_stored_domain
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Volumes
-from blockstore.control import commands
-from blockstore.control.decommission import next_departure
 from blockstore.control.state.group_table import build_table, choose_policy, tables_due
 from blockstore.control.state.views import volume_views
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.decommission import next_departure
 from blockstore.errors import InvalidRequest
 from blockstore.ids import DiskId, GiB, NodeId
 from blockstore.placement.policy import Policy

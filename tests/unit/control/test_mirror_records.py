@@ -8,9 +8,9 @@ import msgspec
 import pytest
 
 from blockstore.codec.messages import ChangeMirror, ChangePeer, MirrorReport, RecordMirrorReport
-from blockstore.control import commands, credentials, mirror_records
-from blockstore.control.health.mirror_checks import check_mirrors, mirror_metrics
+from blockstore.control.health.checks.mirrors import check_mirrors, mirror_metrics
 from blockstore.control.recovery import recover
+from blockstore.control.transactions import commands, credentials, mirror_records
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TransactionConflict
 from blockstore.ids import NodeId, VolumeId
 from tests.unit.control import test_recovery as recovery

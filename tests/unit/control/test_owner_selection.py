@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 
 from blockstore.control.assignment import MOVES_MAX, move_transaction, plan_handover, plan_moves
-from blockstore.control.decommission import change_node, change_zone
 from blockstore.control.health.assessment import check_removal, why_not_stop
 from blockstore.control.state.group_table import (
     choose_policy,
@@ -16,6 +15,7 @@ from blockstore.control.state.group_table import (
     tables_due,
     topology_of,
 )
+from blockstore.control.transactions.decommission import change_node, change_zone
 from blockstore.errors import InvalidRequest, TransactionConflict, Unavailable
 from blockstore.ids import NodeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.control import commands
+from blockstore.control.transactions import commands
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.placement.policy import Policy
 from tests.unit.control.cluster_state import ControlStateHarness

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from blockstore.control.health.assessment import assess_health
-from blockstore.control.health.quota_checks import percent_to_report
+from blockstore.control.health.checks.quotas import percent_to_report
 from blockstore.control.health.report_limits import REPORTED_VOLUMES_MAX, limit_report
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of

@@ -13,11 +13,11 @@ from blockstore.codec.files.control_record import (
     encode_record,
 )
 from blockstore.codec.files.recovery_report import NodeRecoveryReport
-from blockstore.control import commands
-from blockstore.control.decommission import remove_node
 from blockstore.control.recovery import IDS_SKIPPED, REVISIONS_SKIPPED, find_unscanned_nodes, recover
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import clone_key, credential_key
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.decommission import remove_node
 from blockstore.ids import NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint
 from tests.unit.control.test_recovery import (

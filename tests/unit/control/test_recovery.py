@@ -23,8 +23,6 @@ from blockstore.codec.files.fence_file import LAST_EPOCH
 from blockstore.codec.files.raft_messages import Members
 from blockstore.codec.files.recovery_report import DiskRecoveryReport, NodeRecoveryReport, RecoveredNote
 from blockstore.codec.messages import ChangeExpiry
-from blockstore.control import commands
-from blockstore.control.expiry_records import change_record
 from blockstore.control.recovery import (
     EPOCHS_SKIPPED,
     IDS_SKIPPED,
@@ -36,6 +34,8 @@ from blockstore.control.recovery import (
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.expiry_records import change_record
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint

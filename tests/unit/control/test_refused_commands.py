@@ -7,9 +7,9 @@ from typing import Any
 
 import pytest
 
-from blockstore.control import commands, credentials
 from blockstore.control.capacities import DiskSpace
-from blockstore.control.commands import NodeEndpoints, find_joined
+from blockstore.control.transactions import commands, credentials
+from blockstore.control.transactions.commands import NodeEndpoints, find_joined
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.ids import DiskId, GiB, NodeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint, listening

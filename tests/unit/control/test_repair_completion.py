@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from blockstore.control.decommission import remove_node
+from blockstore.control.transactions.decommission import remove_node
 from blockstore.ids import NodeId
 from tests.unit.control.cluster_state import Chunks, ControlStateHarness, build_owner_reports
 from tests.unit.control.test_assignment import with_journal

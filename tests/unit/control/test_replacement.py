@@ -16,12 +16,12 @@ from blockstore.codec.messages import (
     ReplaceNodes,
     RevokeCredential,
 )
-from blockstore.control import decommission, replacement
 from blockstore.control.bootstrap import bootstrap_node
 from blockstore.control.health.disk_loss import DiskLoss, single_out_nodes
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.state.membership_audit import with_drain_event
 from blockstore.control.state.views import node_key
+from blockstore.control.transactions import decommission, replacement
 from blockstore.errors import (
     AlreadyExists,
     InvalidRequest,

@@ -8,11 +8,11 @@ from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeNode, ChangeZone, CreateCredential, RevokeCredential
-from blockstore.control import commands
-from blockstore.control.health.machine_checks import check_clocks, wrong_clocks
+from blockstore.control.health.checks.machines import check_clocks, wrong_clocks
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import Views, node_view, volume_view
 from blockstore.control.state.watches import Watches
+from blockstore.control.transactions import commands
 from blockstore.errors import PermissionDenied
 from blockstore.ids import NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness

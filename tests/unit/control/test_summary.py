@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace as replace_fields
 
 from blockstore.codec.messages import RepairFacts
-from blockstore.control.decommission import change_node
 from blockstore.control.health.assessment import assess_health
-from blockstore.control.health.checks import MachineInfo
+from blockstore.control.health.checks.cluster import MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
+from blockstore.control.transactions.decommission import change_node
 from blockstore.ids import DiskId, GiB, MiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, build_owner_reports
 from tests.unit.control.test_assignment import with_journal

@@ -8,8 +8,12 @@ from dataclasses import dataclass
 import pytest
 
 from blockstore.codec.files.control_record import Transaction
-from blockstore.control import commands, credentials
-from blockstore.control.decommission import (
+from blockstore.control.health import muting
+from blockstore.control.health.assessment import CODES
+from blockstore.control.state.group_table import table_transaction
+from blockstore.control.state.views import mute_key
+from blockstore.control.transactions import commands, credentials
+from blockstore.control.transactions.decommission import (
     DepartureChanges,
     change_node,
     change_zone,
@@ -17,10 +21,6 @@ from blockstore.control.decommission import (
     remove_node,
     replace_disk,
 )
-from blockstore.control.health import muting
-from blockstore.control.health.assessment import CODES
-from blockstore.control.state.group_table import table_transaction
-from blockstore.control.state.views import mute_key
 from blockstore.errors import TransactionConflict
 from blockstore.ids import DiskId, GiB, NodeId, VolumeId
 from tests.unit.control.cluster_state import ControlStateHarness, fingerprint, listening

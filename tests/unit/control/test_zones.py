@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.admin.stored_policy import pin_stored_domain
-from blockstore.control.health.checks import check_zones
+from blockstore.control.health.checks.cluster import check_zones
 from blockstore.control.state.group_table import choose_policy
 from tests.unit.control.cluster_state import ControlStateHarness
 

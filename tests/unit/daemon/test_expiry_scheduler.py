@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeExpiry
-from blockstore.control.expiry_records import change_record
+from blockstore.control.transactions.expiry_records import change_record
 from blockstore.daemon.expiry_scheduler import POLL_SECONDS, STALL_SECONDS, ExpiryScheduler
 from blockstore.daemon.one_shot import one_shot_command
 from blockstore.ids import VolumeId

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from blockstore.codec.messages import NodeView
-from blockstore.control.commands import check_machine
+from blockstore.control.transactions.commands import check_machine
 from blockstore.daemon.setup import machine_name
 from blockstore.daemon.setup.node_directory import NodeDirectory
 from blockstore.daemon.setup.per_disk import NodeAddresses, choose_names, join_per_disk

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from blockstore.codec.files.fence_file import LAST_EPOCH
-from blockstore.control.deleted_parents import drop_volume
 from blockstore.control.state.transaction_builder import TransactionBuilder
+from blockstore.control.transactions.deleted_parents import drop_volume
 from blockstore.daemon import node
 from blockstore.errors import NotFound
 from blockstore.ids import KiB

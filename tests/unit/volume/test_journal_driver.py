@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 import trio
 
-from blockstore.control.decommission import replace_disk
 from blockstore.control.state.group_table import table_transaction
+from blockstore.control.transactions.decommission import replace_disk
 from blockstore.errors import NoSpace
 from blockstore.ids import DiskId, GiB
 from blockstore.node.disk.fragment_store import FragmentStore

@@ -19,12 +19,12 @@ from blockstore.codec.messages import (
     View,
     VolumeView,
 )
-from blockstore.control import commands
 from blockstore.control.assignment import FailoverPlanner, OwnerChange
-from blockstore.control.commands import NodeEndpoints
 from blockstore.control.liveness import LeaseGranter, LeaseHolder, LiveSet
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import CLUSTER, Views
+from blockstore.control.transactions import commands
+from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.errors import (
     BlockStoreError,
     DeadlineExceeded,

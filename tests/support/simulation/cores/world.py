@@ -10,10 +10,10 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.control_record import ClusterRecord, Transaction, encode_record
 from blockstore.codec.files.fragment_file import DATA_START
 from blockstore.codec.files.raft_messages import Members
-from blockstore.control import commands
 from blockstore.control.assignment import OwnerChange
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.views import CLUSTER, Views
+from blockstore.control.transactions import commands
 from blockstore.errors import BlockStoreError, Corrupt
 from blockstore.ids import ChunkId, DiskId, GiB, KiB, NodeId, RequestId, SessionId
 from blockstore.node.disk.slots_driver import file_name

@@ -27,10 +27,10 @@ from blockstore.codec.files.control_record import (
     encode_record,
 )
 from blockstore.codec.messages import Compare, RegisterNodeKey
-from blockstore.control.credentials import check_unregistered
 from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, next_key_key, node_key
+from blockstore.control.transactions.credentials import check_unregistered
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import NodeId
 

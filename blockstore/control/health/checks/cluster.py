@@ -14,45 +14,45 @@ from functools import lru_cache
 from blockstore import config
 from blockstore.codec.files.control_record import DELETED, NodeRecord, VolumeRecord
 from blockstore.codec.messages import Fact, FaultTolerance, RepairFacts
-from blockstore.control.health.archive_checks import check_archive_health
-from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
-from blockstore.control.health.class_space import assess_classes, check_class_space
-from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
-from blockstore.control.health.default_policy_checks import check_default_policies
-from blockstore.control.health.disk_checks import (
+from blockstore.control.health.checks.archives import check_archive_health
+from blockstore.control.health.checks.default_policies import check_default_policies
+from blockstore.control.health.checks.disks import (
     advise_on_suspect_disk,
     check_leaving_disks,
     check_missing_disks,
     describe_nearly_full,
     missing_disks,
 )
-from blockstore.control.health.eviction import ProbeVerdict
-from blockstore.control.health.eviction_checks import check_evictions, find_unfit
-from blockstore.control.health.expiry_checks import check_expiry, estimate_cluster_time
-from blockstore.control.health.impairments import evicted_disks
-from blockstore.control.health.journal_checks import check_lost_writes, check_waiting_volumes
-from blockstore.control.health.links import Link, check_links
-from blockstore.control.health.machine_checks import (
+from blockstore.control.health.checks.evicted_nodes import check_evictions, find_unfit
+from blockstore.control.health.checks.expiry import check_expiry, estimate_cluster_time
+from blockstore.control.health.checks.journals import check_lost_writes, check_waiting_volumes
+from blockstore.control.health.checks.machines import (
     OLDEST_RELEASE,
     check_clocks,
     check_releases,
     check_restored_disks,
     check_slow_disks,
 )
-from blockstore.control.health.mirror_checks import check_mirrors
-from blockstore.control.health.no_leader import NETWORK_ADVICE, RECOVERY_ADVICE, needs_recovery
-from blockstore.control.health.quota_checks import check_quotas
-from blockstore.control.health.report_limits import limit_findings
-from blockstore.control.health.safety import DataSafety, NodeReport
-from blockstore.control.health.schedule_checks import check_backups, check_snapshot_schedules
-from blockstore.control.health.shared_machine_checks import (
+from blockstore.control.health.checks.mirrors import check_mirrors
+from blockstore.control.health.checks.quotas import check_quotas
+from blockstore.control.health.checks.schedules import check_backups, check_snapshot_schedules
+from blockstore.control.health.checks.shared_machines import (
     VOLUME_COMMANDS,
     check_machine_names,
     check_volume_spread,
     check_voter_spread,
     find_dead_machines,
 )
-from blockstore.control.health.site_checks import check_sites
+from blockstore.control.health.checks.sites import check_sites
+from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
+from blockstore.control.health.class_space import assess_classes, check_class_space
+from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
+from blockstore.control.health.eviction import ProbeVerdict
+from blockstore.control.health.impairments import evicted_disks
+from blockstore.control.health.links import Link, check_links
+from blockstore.control.health.no_leader import NETWORK_ADVICE, RECOVERY_ADVICE, needs_recovery
+from blockstore.control.health.report_limits import limit_findings
+from blockstore.control.health.safety import DataSafety, NodeReport
 from blockstore.control.health.slow_disks import slow_disks
 from blockstore.control.state.class_guard import has_classes
 from blockstore.control.state.group_table import fits_zones, n_domains, topology_of

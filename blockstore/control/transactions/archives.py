@@ -30,8 +30,6 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
 )
 from blockstore.codec.messages import ArchiveView, ChangeArchive, RecallSettings
-from blockstore.control.commands import check_name, stage_volume
-from blockstore.control.deleted_parents import drop_volume
 from blockstore.control.state.archive_names import check_not_archived, staging_name
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
@@ -45,6 +43,8 @@ from blockstore.control.state.views import (
     schedule_key,
     volume_key,
 )
+from blockstore.control.transactions.commands import check_name, stage_volume
+from blockstore.control.transactions.deleted_parents import drop_volume
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PreconditionFailed, kind_words
 from blockstore.ids import BY_NAME, NodeId
 from blockstore.schedules.slots import parse_schedule

@@ -20,11 +20,11 @@ from blockstore.codec.files.control_record import (
     Transaction,
 )
 from blockstore.codec.messages import RotateCredential
-from blockstore.control import key_options
-from blockstore.control.commands import FINGERPRINT
-from blockstore.control.credentials import JOIN, check_unregistered
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, credential_key
+from blockstore.control.transactions import key_options
+from blockstore.control.transactions.commands import FINGERPRINT
+from blockstore.control.transactions.credentials import JOIN, check_unregistered
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import RequestId
 from blockstore.runtime.interfaces import Peer

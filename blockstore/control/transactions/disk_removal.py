@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord, Transaction
-from blockstore.control.decommission import LOST, LOST_NODES_DIVISOR, usable_state
-from blockstore.control.health.disk_checks import is_last_usable
+from blockstore.control.health.checks.disks import is_last_usable
 from blockstore.control.state.class_guard import check_classes_remain, has_classes
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key, node_key
+from blockstore.control.transactions.decommission import LOST, LOST_NODES_DIVISOR, usable_state
 from blockstore.errors import InvalidRequest
 from blockstore.formatting import format_count, format_size
 from blockstore.ids import DiskId, NodeId, RequestId, VolumeId

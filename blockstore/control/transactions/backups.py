@@ -9,7 +9,6 @@ import math
 
 from blockstore.codec.files.control_record import BackupRecord, BackupScheduleRecord, Transaction
 from blockstore.codec.messages import BackupScheduleView, BackupView, NoteBackup, SetBackupSchedule
-from blockstore.control.snapshot_schedules import check_level
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
@@ -19,6 +18,7 @@ from blockstore.control.state.views import (
     repository_key,
     volume_key,
 )
+from blockstore.control.transactions.snapshot_schedules import check_level
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule

@@ -19,11 +19,11 @@ from blockstore.codec.access_key import is_access_key, plain_role
 from blockstore.codec.feature_level import LEVEL_WITH_SITES
 from blockstore.codec.files.control_record import PairingRecord, SiteRecord, Transaction
 from blockstore.codec.messages import ChangeMirror, ChangeSite, KeyScope, KeyScopes, SetSiteRule, SiteState
-from blockstore.control import commands, mirror_records
-from blockstore.control.key_options import prefixes_of
 from blockstore.control.state.group_table import choose_policy
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, pairing_key, peer_key, site_key
+from blockstore.control.transactions import commands, mirror_records
+from blockstore.control.transactions.key_options import prefixes_of
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import NodeId, VolumeId
 

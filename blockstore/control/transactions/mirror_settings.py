@@ -27,10 +27,10 @@ from blockstore.codec.mirrored_settings import (
     join_schedule,
     split_schedule,
 )
-from blockstore.control import bucket_settings, expiry_records, snapshot_schedules
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, bucket_setting_key, name_key, settings_base_key
+from blockstore.control.transactions import bucket_settings, expiry_records, snapshot_schedules
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import RequestId, VolumeId
 

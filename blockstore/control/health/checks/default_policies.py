@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 
 from blockstore.codec.files.control_record import POLICY_DEFAULT, POLICY_UNKNOWN
 from blockstore.codec.messages import Fact
+from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
 from blockstore.control.health.safety import NodeReport
-from blockstore.control.health.shared_machine_checks import VOLUME_COMMANDS
 from blockstore.control.state.default_policies import find_below_default, list_safer_policies, plan_raises
 from blockstore.control.state.views import Views
 from blockstore.errors import kind_words

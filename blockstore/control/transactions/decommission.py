@@ -26,10 +26,10 @@ from msgspec.structs import replace
 from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord, NodeRecord, Transaction
 from blockstore.control.capacities import CAPACITY_MIN
-from blockstore.control.commands import DISKS_PER_NODE_MAX, check_zone
 from blockstore.control.state.class_guard import check_classes_remain, has_classes
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, disk_key, node_key
+from blockstore.control.transactions.commands import DISKS_PER_NODE_MAX, check_zone
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import DiskId, NodeId, RequestId
 

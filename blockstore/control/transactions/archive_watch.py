@@ -16,9 +16,7 @@ from blockstore.codec.files.control_record import (
     Transaction,
 )
 from blockstore.codec.messages import ArchiveCheck, ArchiveView, RecordArchiveCheck, SetArchiveAccess
-from blockstore.control.archives import check_archive_fields
-from blockstore.control.backups import LOCATION_CHARS_MAX, SECRET_CHARS_MAX, VARIABLES_MAX
-from blockstore.control.health.archive_checks import FAILURES, OBSTACLES, find_last_check, find_watched
+from blockstore.control.health.checks.archives import FAILURES, OBSTACLES, find_last_check, find_watched
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
@@ -27,6 +25,8 @@ from blockstore.control.state.views import (
     archive_key,
     repository_key,
 )
+from blockstore.control.transactions.archives import check_archive_fields
+from blockstore.control.transactions.backups import LOCATION_CHARS_MAX, SECRET_CHARS_MAX, VARIABLES_MAX
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.ids import NodeId
 from blockstore.schedules.clock_skew import is_in_future

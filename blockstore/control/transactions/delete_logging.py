@@ -5,9 +5,9 @@ from __future__ import annotations
 from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
 from blockstore.codec.files.control_record import DeleteLoggingRecord, Transaction
 from blockstore.codec.messages import SetDeleteLogging
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, delete_logging_key, name_key
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import InvalidRequest, NotFound, kind_words
 
 

@@ -19,7 +19,6 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
 )
 from blockstore.codec.messages import SETTING_NAMES
-from blockstore.control.pairings import keep_unpaired
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
@@ -37,6 +36,7 @@ from blockstore.control.state.views import (
     settings_base_key,
     volume_key,
 )
+from blockstore.control.transactions.pairings import keep_unpaired
 from blockstore.ids import RequestId, VolumeId
 
 

@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterable, Sequence
 from blockstore.codec.feature_level import LEVEL_WITH_REPLACEMENT
 from blockstore.codec.files.control_record import NodeRecord, ReplacementGrantRecord, Transaction
 from blockstore.codec.messages import CreateCredential, ReplaceNodes
-from blockstore.control.credentials import JOIN
-from blockstore.control.decommission import remove_node
 from blockstore.control.health.disk_loss import DiskLoss
 from blockstore.control.health.summary import format_volume_names
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, replacement_grant_key
+from blockstore.control.transactions.credentials import JOIN
+from blockstore.control.transactions.decommission import remove_node
 from blockstore.errors import InvalidRequest, LastCopy, NotFound, PermissionDenied, Unavailable
 from blockstore.ids import NodeId
 from blockstore.placement.class_needs import class_name

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from blockstore.codec.files.control_record import ScheduleRecord, Transaction
 from blockstore.codec.messages import ScheduleView, SetSchedule
-from blockstore.control.deleted_parents import is_deleted_parent
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, name_key, schedule_key
+from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.schedules.slots import parse_schedule
 

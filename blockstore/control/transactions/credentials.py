@@ -34,10 +34,10 @@ from blockstore.codec.messages import (
     CreateExtendedKey,
     CredentialView,
 )
-from blockstore.control import key_options
-from blockstore.control.commands import FINGERPRINT, check_name
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import CLUSTER, Views, credential_key
+from blockstore.control.transactions import key_options
+from blockstore.control.transactions.commands import FINGERPRINT, check_name
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, PermissionDenied
 from blockstore.ids import NodeId, RequestId
 from blockstore.runtime.interfaces import Peer

@@ -23,11 +23,11 @@ from blockstore.codec.messages import (
     PeerView,
     RecordMirrorReport,
 )
-from blockstore.control.expiry_records import TIME_MAX
-from blockstore.control.health.mirror_checks import find_lag
-from blockstore.control.pairings import forget_peer, keep_unpaired
+from blockstore.control.health.checks.mirrors import find_lag
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import Views, mirror_key, name_key, node_key, peer_key
+from blockstore.control.transactions.expiry_records import TIME_MAX
+from blockstore.control.transactions.pairings import forget_peer, keep_unpaired
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.ids import VolumeId
 

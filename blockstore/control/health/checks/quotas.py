@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from blockstore.codec.messages import Fact
-from blockstore.control.health.shared_machine_checks import VOLUME_COMMANDS
+from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
 from blockstore.control.state.views import Views
 from blockstore.errors import kind_words
 from blockstore.ids import VolumeId

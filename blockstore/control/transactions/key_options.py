@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from blockstore.codec.access_key import NAME_CHARS_MAX, derive_secret
 from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS
 from blockstore.codec.files.control_record import CredentialRecord, ExtendedKeyRecord
-from blockstore.control.commands import check_name
 from blockstore.control.state.views import Views
+from blockstore.control.transactions.commands import check_name
 from blockstore.errors import InvalidRequest
 
 PREFIXES_MAX: Final = 100

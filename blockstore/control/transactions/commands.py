@@ -27,8 +27,6 @@ from blockstore.codec.files.control_record import (
 from blockstore.codec.messages import RecallSettings
 from blockstore.control.assignment import choose_owner, owner_load
 from blockstore.control.capacities import DiskSpace, changed_disks
-from blockstore.control.deleted_parents import drop_volume, is_deleted_parent, retain_deleted_parent
-from blockstore.control.disk_classes import accept_class
 from blockstore.control.state.archive_names import check_not_archived, staging_name
 from blockstore.control.state.class_guard import check_move_protects_clones
 from blockstore.control.state.default_policies import (
@@ -54,6 +52,12 @@ from blockstore.control.state.views import (
     policy_key,
     volume_key,
 )
+from blockstore.control.transactions.deleted_parents import (
+    drop_volume,
+    is_deleted_parent,
+    retain_deleted_parent,
+)
+from blockstore.control.transactions.disk_classes import accept_class
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, kind_words, replaced
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions

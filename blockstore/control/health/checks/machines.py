@@ -11,7 +11,7 @@ from statistics import median_low
 
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.messages import Fact
-from blockstore.control.health.eviction_checks import describe_ownership
+from blockstore.control.health.checks.evicted_nodes import describe_ownership
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
 from blockstore.ids import DiskId, NodeId
