@@ -21,15 +21,15 @@ from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.decommission import add_disk
 from blockstore.control.transactions.disk_removal import MissingDisk, record_presence
-from blockstore.daemon.archive_scheduler import ArchiveScheduler
 from blockstore.daemon.backends import NodeBackend
-from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import read_embedded_budget
-from blockstore.daemon.disk_replacement import replace_empty_disks
+from blockstore.daemon.disks.replacement import replace_empty_disks
 from blockstore.daemon.embedded_backend import EmbeddedBackend
-from blockstore.daemon.expiry_scheduler import ExpiryScheduler
-from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
+from blockstore.daemon.schedulers.archives import ArchiveScheduler
+from blockstore.daemon.schedulers.backups import BackupScheduler
+from blockstore.daemon.schedulers.expiry import ExpiryScheduler
+from blockstore.daemon.schedulers.mirrors import MirrorScheduler
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
 from blockstore.daemon.setup.node_directory import (

@@ -16,18 +16,18 @@ import trio
 
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
-from blockstore.daemon.archive_scheduler import ArchiveScheduler
-from blockstore.daemon.backup_scheduler import BackupScheduler
 from blockstore.daemon.default_memory import follow_daemon_budget, read_daemon_budget
-from blockstore.daemon.disk_removal import RemoveDiskService
-from blockstore.daemon.disk_replacement import replace_empty_disks
-from blockstore.daemon.disk_set import is_gone, may_start_without_disks
-from blockstore.daemon.disk_watch import DISK_PROBE_SECONDS, DiskWatcher, watch_control_directory
-from blockstore.daemon.expiry_scheduler import ExpiryScheduler
-from blockstore.daemon.mirror_scheduler import MirrorScheduler
+from blockstore.daemon.disks.addition import AddDiskService
+from blockstore.daemon.disks.disk_set import is_gone, may_start_without_disks
+from blockstore.daemon.disks.removal import RemoveDiskService
+from blockstore.daemon.disks.replacement import replace_empty_disks
+from blockstore.daemon.disks.watch import DISK_PROBE_SECONDS, DiskWatcher, watch_control_directory
 from blockstore.daemon.network_backend import DaemonBackend
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
-from blockstore.daemon.online_add_disk import AddDiskService
+from blockstore.daemon.schedulers.archives import ArchiveScheduler
+from blockstore.daemon.schedulers.backups import BackupScheduler
+from blockstore.daemon.schedulers.expiry import ExpiryScheduler
+from blockstore.daemon.schedulers.mirrors import MirrorScheduler
 from blockstore.daemon.setup.addresses import WILDCARD_HOSTS, relocate
 from blockstore.daemon.setup.key_rotation import delete_old_keys, settle_keys
 from blockstore.daemon.setup.machine_name import read_machine_name

@@ -47,8 +47,9 @@ from blockstore.control.transactions.commands import NodeEndpoints
 from blockstore.daemon.admission_status import AdmissionMonitor
 from blockstore.daemon.authentication import Authenticator
 from blockstore.daemon.backends import AuthCallbacks, NodeBackend, NodeBus
-from blockstore.daemon.disk_attachment import DiskAttachment
-from blockstore.daemon.disk_set import DiskSet, is_gone, why_not_disk
+from blockstore.daemon.disks.attachment import DiskAttachment
+from blockstore.daemon.disks.disk_set import DiskSet, is_gone, why_not_disk
+from blockstore.daemon.disks.write_check import WriteCheck
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.metrics_endpoint import MetricsEndpoint
 from blockstore.daemon.peer_refresh import PeerRefresher
@@ -58,7 +59,6 @@ from blockstore.daemon.reports import build_node_report, build_vitals, find_depe
 from blockstore.daemon.setup.log_check import check_log
 from blockstore.daemon.setup.metadata_copies import maintain_metadata_copies, restore_metadata_if_lost
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
-from blockstore.daemon.write_check import WriteCheck
 from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
 from blockstore.ids import DiskId, NodeId, VolumeId

@@ -15,7 +15,7 @@ from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest
 from blockstore.control.service import ControlPlane
 from blockstore.daemon.backends import NodeBackend
-from blockstore.daemon.disk_set import DiskSet
+from blockstore.daemon.disks.disk_set import DiskSet
 from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.interfaces import Clock

@@ -1,6 +1,6 @@
 """Control plane transactions for backup schedules and for the time of each volume's latest backup.
 
-This module performs no I/O. `daemon/backup_scheduler.py` runs the backups.
+This module performs no I/O. `daemon/schedulers/backups.py` runs the backups.
 """
 
 from __future__ import annotations

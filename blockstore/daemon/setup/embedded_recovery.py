@@ -2,7 +2,7 @@
 
 Both are rebuilt from the remaining disks, as in `cluster recover` (docs/design/recovery.md). Those disks stay
 locked throughout. An empty disk replaces the lost one. It gets a new ID when the store is opened, and its
-data is then rebuilt (`daemon/disk_replacement.py`).
+data is then rebuilt (`daemon/disks/replacement.py`).
 
 Like the creation of a store, recovery starts with `setup.part` and ends with `node.json`. It is repeated if
 interrupted.

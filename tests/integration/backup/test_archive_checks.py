@@ -20,7 +20,7 @@ __all__ = ["command", "site"]
 def store(site: BackupSite, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest):
     monkeypatch.setenv("BLOCKSTORE", str(site.directory / "old"))
     monkeypatch.setattr("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", getattr(request, "param", 1e6))
-    monkeypatch.setattr("blockstore.daemon.archive_scheduler.POLL_SECONDS", 0.1)
+    monkeypatch.setattr("blockstore.daemon.schedulers.archives.POLL_SECONDS", 0.1)
     with blockstore.open(site.directory / "old") as store:
         store.create_bucket("cold").put("x", b"1")
         store.archive("cold", site.path, key=SECRET)

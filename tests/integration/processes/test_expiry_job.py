@@ -22,7 +22,7 @@ import os, sys, time
 right = time.time
 time.time = lambda: right() + float(os.readlink(os.environ["CLOCK_SHIFT"]))
 if "start" in sys.orig_argv:
-    from blockstore.daemon import expiry_scheduler
+    from blockstore.daemon.schedulers import expiry
     expiry_scheduler.POLL_SECONDS = expiry_scheduler.STALL_SECONDS = 0.2
 """
 """A `sitecustomize` module that shifts the wall clock by the seconds that a symbolic link names."""
@@ -114,7 +114,7 @@ def test_embedded_store_runs_the_job_while_open(tmp_path: Path, monkeypatch: pyt
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(time, "time", lambda: real_time() + shift)
     monkeypatch.setattr("blockstore.daemon.embedded.BACKUP_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr("blockstore.daemon.expiry_scheduler.POLL_SECONDS", 0.1)
+    monkeypatch.setattr("blockstore.daemon.schedulers.expiry.POLL_SECONDS", 0.1)
     with blockstore.open(tmp_path / "store") as store:
         bucket = store.create_bucket("logs")
         bucket.put("tmp/a", b"12")

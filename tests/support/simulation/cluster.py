@@ -14,8 +14,8 @@ from blockstore.api.store import Store
 from blockstore.api.store_methods.base import StoreResources
 from blockstore.client.cluster import ClusterSession
 from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
-from blockstore.daemon.disk_replacement import replace_empty_disks
-from blockstore.daemon.disk_watch import DiskWatcher, watch_control_directory
+from blockstore.daemon.disks.replacement import replace_empty_disks
+from blockstore.daemon.disks.watch import DiskWatcher, watch_control_directory
 from blockstore.daemon.node import StorageNode, open_node
 from blockstore.daemon.setup.node_directory import CONTROL, NodeFile
 from blockstore.errors import BlockStoreError

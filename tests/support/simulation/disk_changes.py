@@ -12,9 +12,9 @@ from typing import TypeVar
 import trio
 
 from blockstore import Status, aio
-from blockstore.daemon.disk_removal import RemoveDiskService
-from blockstore.daemon.disk_set import may_start_without_disks
-from blockstore.daemon.disk_watch import DiskWatcher
+from blockstore.daemon.disks.disk_set import may_start_without_disks
+from blockstore.daemon.disks.removal import RemoveDiskService
+from blockstore.daemon.disks.watch import DiskWatcher
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile
 from blockstore.errors import NotFound

@@ -9,7 +9,7 @@ import pytest
 import trio
 
 from blockstore.codec.files.control_record import BackupRunRecord, BackupScheduleRecord
-from blockstore.daemon.backup_scheduler import POLL_SECONDS, RETRY_SECONDS, BackupScheduler
+from blockstore.daemon.schedulers.backups import POLL_SECONDS, RETRY_SECONDS, BackupScheduler
 from blockstore.errors import QuorumLost
 from blockstore.schedules.slots import parse_schedule
 

@@ -12,8 +12,8 @@ from trio.testing import MockClock
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeExpiry
 from blockstore.control.transactions.expiry_records import change_record
-from blockstore.daemon.expiry_scheduler import POLL_SECONDS, STALL_SECONDS, ExpiryScheduler
 from blockstore.daemon.one_shot import one_shot_command
+from blockstore.daemon.schedulers.expiry import POLL_SECONDS, STALL_SECONDS, ExpiryScheduler
 from blockstore.ids import VolumeId
 from blockstore.schedules.expiry_passes import DAY_SECONDS, RETRY_SECONDS
 from tests.unit.control.test_expiry_records import ExpiryHarness

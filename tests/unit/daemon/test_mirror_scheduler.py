@@ -10,8 +10,8 @@ import trio
 from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import Transaction
-from blockstore.daemon.mirror_scheduler import MirrorScheduler
 from blockstore.daemon.one_shot import one_shot_command
+from blockstore.daemon.schedulers.mirrors import MirrorScheduler
 from tests.unit.control.test_mirror_records import MirrorHarness
 
 

@@ -10,7 +10,7 @@ import pytest
 from blockstore import Expiry
 from blockstore.client.bucket_settings import set_bucket_setting
 from blockstore.codec.messages import SETTING_NAMES
-from blockstore.daemon.mirror_scheduler import MirrorScheduler
+from blockstore.daemon.schedulers.mirrors import MirrorScheduler
 from blockstore.errors import AlreadyExists, PreconditionFailed, Unavailable
 from blockstore.expiry import control_requests
 from blockstore.mirroring import control_requests as mirror_control

@@ -20,8 +20,8 @@ from blockstore.codec.messages import MirrorReport, RecordMirrorReport
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.service import ControlPlane
 from blockstore.control.transactions import mirror_records
-from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
+from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError
 from blockstore.runtime.interfaces import Clock
 

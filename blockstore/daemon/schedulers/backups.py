@@ -20,7 +20,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import backup_run_key
 from blockstore.control.transactions.key_options import prefixes_of
-from blockstore.daemon.job_process import run_job
+from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.runtime.interfaces import Clock
 from blockstore.schedules.clock_skew import is_in_future

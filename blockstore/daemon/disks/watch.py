@@ -19,7 +19,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.control.state.views import disk_key
 from blockstore.control.transactions.decommission import LOST
 from blockstore.control.transactions.disk_removal import MissingDisk, record_presence
-from blockstore.daemon.disk_set import describe_error, is_gone, probe_disk, why_not_disk
+from blockstore.daemon.disks.disk_set import describe_error, is_gone, probe_disk, why_not_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.setup.node_directory import DiskLocation
 from blockstore.errors import BlockStoreError

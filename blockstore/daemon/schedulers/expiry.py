@@ -20,8 +20,8 @@ from blockstore.control.health.checks.expiry import overdue_seconds
 from blockstore.control.service import ControlPlane
 from blockstore.control.state.views import expiry_key
 from blockstore.control.transactions import expiry_records
-from blockstore.daemon.job_process import run_job
 from blockstore.daemon.one_shot import is_one_shot
+from blockstore.daemon.schedulers.job_process import run_job
 from blockstore.errors import BlockStoreError
 from blockstore.ids import VolumeId
 from blockstore.runtime.interfaces import Clock

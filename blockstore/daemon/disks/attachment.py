@@ -12,7 +12,7 @@ from collections.abc import Callable
 import trio
 
 from blockstore.control.service import ControlPlane
-from blockstore.daemon.disk_set import DiskSet, OpenDisk
+from blockstore.daemon.disks.disk_set import DiskSet, OpenDisk
 from blockstore.daemon.generations import NodeGenerations
 from blockstore.daemon.setup.node_directory import DiskLocation
 from blockstore.errors import BlockStoreError, InvalidRequest

@@ -36,8 +36,8 @@ from blockstore.control.transactions.disk_removal import (
     has_open_journal,
     mark_removing,
 )
-from blockstore.daemon.disk_replacement import erase_disk
-from blockstore.daemon.disk_set import OpenDisk, describe_error
+from blockstore.daemon.disks.disk_set import OpenDisk, describe_error
+from blockstore.daemon.disks.replacement import erase_disk
 from blockstore.daemon.node import StorageNode
 from blockstore.daemon.reports import locate_disks
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile
