@@ -142,8 +142,8 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
         "Snapshot": "blockstore.api.snapshot.Snapshot",
     },
     "api/snapshot_map": {
-        "SnapshotMap": "blockstore.client.snapshot_index.SnapshotIndex",
-        "open_map": "blockstore.client.snapshot_index.open_index",
+        "SnapshotMap": "blockstore.client.reads.snapshot_index.SnapshotIndex",
+        "open_map": "blockstore.client.reads.snapshot_index.open_index",
     },
     "api/store": {"Store": "blockstore.api.store.Store"},
     "api/sync/download": {"Copied": "blockstore.sync.download.Copied"},
@@ -178,12 +178,12 @@ RELEASED_NAMES: dict[str, dict[str, str]] = {
     "client/access_keys": {"AccessKey": "blockstore.client.access_keys.AccessKey"},
     "client/history": {"Changes": "blockstore.client.history.Changes"},
     "client/snapshot_index": {
-        "SnapshotIndex": "blockstore.client.snapshot_index.SnapshotIndex",
-        "open_index": "blockstore.client.snapshot_index.open_index",
+        "SnapshotIndex": "blockstore.client.reads.snapshot_index.SnapshotIndex",
+        "open_index": "blockstore.client.reads.snapshot_index.open_index",
     },
     "client/snapshot_map": {
-        "SnapshotMap": "blockstore.client.snapshot_index.SnapshotIndex",
-        "open_map": "blockstore.client.snapshot_index.open_index",
+        "SnapshotMap": "blockstore.client.reads.snapshot_index.SnapshotIndex",
+        "open_map": "blockstore.client.reads.snapshot_index.open_index",
     },
     "codec/control_messages": {
         "BackupScheduleView": "blockstore.codec.control_messages.BackupScheduleView",

@@ -14,8 +14,8 @@ from blockstore.api.bridge import Bridge
 from blockstore.api.store import Store as AsyncStore
 from blockstore.api.store_methods.base import KIND
 from blockstore.api.volumes.blocking_volume import blocking_method_using, documented_by
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.session import VolumeSession
-from blockstore.client.snapshot_reader import VersionSource
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
 from blockstore.hidden_names import HidesNames

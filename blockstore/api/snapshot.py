@@ -7,9 +7,9 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from os import PathLike
 
+from blockstore.client.reads.snapshot_index import SnapshotIndex
+from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, OnProgress, fetch_snapshot_index
 from blockstore.client.session import VolumeSession
-from blockstore.client.snapshot_index import SnapshotIndex
-from blockstore.client.snapshot_reader import CachedSnapshotReader, OnProgress, fetch_snapshot_index
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord
 from blockstore.config import OPERATION_SECONDS

@@ -17,8 +17,8 @@ from blockstore.backup.histories import VersionFile
 from blockstore.backup.listing import ListingItem, merge_listings
 from blockstore.backup.pack_reader import read_values
 from blockstore.backup.repository import Repository
-from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.history import successor
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, SnapshotRecord, VolumeView

@@ -16,7 +16,11 @@ from blockstore import config
 from blockstore.bounded_cache import BoundedDict
 from blockstore.chunk.client import DataWriter, ValueRange
 from blockstore.chunk.gathered import ValueView
-from blockstore.client.batch_read import (
+from blockstore.client.cluster import (
+    ClusterSession,
+    may_retry,
+)
+from blockstore.client.reads.batch_read import (
     FetchedVersion,
     RemoteRead,
     batch_keys,
@@ -26,13 +30,9 @@ from blockstore.client.batch_read import (
     is_verified_by_reader,
     unpack_lookup,
 )
-from blockstore.client.cluster import (
-    ClusterSession,
-    may_retry,
-)
-from blockstore.client.combined_gets import CombiningSession
-from blockstore.client.lost_data import LossCheck
-from blockstore.client.segment_reader import SegmentReader
+from blockstore.client.reads.combined_gets import CombiningSession
+from blockstore.client.reads.lost_data import LossCheck
+from blockstore.client.reads.segment_reader import SegmentReader
 from blockstore.client.segment_writer import ExtentCollector, check_known_size, check_size_limit
 from blockstore.client.stream_sessions import StreamSessions
 from blockstore.client.timeouts import TimeLimit, seconds

@@ -12,7 +12,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import SupportsIndex, overload
 
-from blockstore.client.snapshot_index import SnapshotIndex
+from blockstore.client.reads.snapshot_index import SnapshotIndex
 from blockstore.codec.files.run_file import RunEntry, StoredVersion, decode_version
 from blockstore.errors import Corrupt, no_object
 from blockstore.models.bucket import ObjectInfo, info_of, key_of, name_of, prefix_key

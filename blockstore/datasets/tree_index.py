@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Protocol
 
-from blockstore.client.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
+from blockstore.client.reads.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, KeyPage
 from blockstore.ids import VolumeId

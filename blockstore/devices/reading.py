@@ -12,9 +12,9 @@ from typing import NamedTuple, Protocol
 
 from blockstore.backoff import Backoff
 from blockstore.chunk.client import ValueRange
-from blockstore.client.batch_read import FetchedVersion
 from blockstore.client.cluster import may_retry
 from blockstore.client.history import SnapshotSelector, choose_snapshot, fetch_snapshots
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import ListKeys, Placement, SnapshotRecord

@@ -12,7 +12,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
-from blockstore.client.snapshot_reader import VersionSource
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.objects.file_mode import FileMode
 from blockstore.objects.object_file import ObjectReader, ObjectWriter, TextObjectWriter, read_text
 from blockstore.objects.object_reader import OpenVersion

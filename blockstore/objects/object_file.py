@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeVar, cast
 
-from blockstore.client.snapshot_reader import VersionSource
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import KiB
 from blockstore.models.bucket import ObjectInfo

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from types import TracebackType
 from typing import Self
 
-from blockstore.client.snapshot_reader import VersionSource
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Found
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed

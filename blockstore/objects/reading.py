@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from operator import index
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
-from blockstore.client.snapshot_reader import PAGE_KEYS, VersionSource
+from blockstore.client.reads.snapshot_reader import PAGE_KEYS, VersionSource
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.config import OPERATION_SECONDS

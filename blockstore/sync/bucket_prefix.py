@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from blockstore.client.probe import KeyRange, probe_ranges
+from blockstore.client.reads.probe import KeyRange, probe_ranges
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import Corrupt, FirstCopyIncomplete, InvalidRequest, NotFound, data_of
 from blockstore.models.bucket import ObjectInfo, key_of

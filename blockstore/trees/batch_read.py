@@ -11,7 +11,7 @@ import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import PreconditionFailed
 from blockstore.models.tree import SPAN_BYTES, AnyPath, Inode, decode_inode, entry_key, path_text

@@ -12,7 +12,7 @@ from collections import Counter
 from typing import NamedTuple
 
 from blockstore.bounded_cache import BoundedDict
-from blockstore.client.location_cache import KeyDependencies
+from blockstore.client.reads.location_cache import KeyDependencies
 from blockstore.models.tree import FIRST_INO, RANGE_NUMBERS, Inode
 from blockstore.trees.locks import ALWAYS, OBSERVED_LOCKS_MAX, HeldLock, ObservedRenewals
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blockstore.backoff import Backoff
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.messages import SET, KeyMutation

@@ -1,7 +1,7 @@
 """Reading a file through a cached path.
 
 One request fetches the file's bytes and validates the directories on its path. A previously read file that is
-too large to be returned inline is fetched from its cached location (`client/combined_gets.py`).
+too large to be returned inline is fetched from its cached location (`client/reads/combined_gets.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import stat
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from blockstore.client.batch_read import FetchedVersion, RemoteRead
+from blockstore.client.reads.batch_read import FetchedVersion, RemoteRead
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import clip

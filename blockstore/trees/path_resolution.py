@@ -13,7 +13,7 @@ from collections import deque
 from itertools import pairwise
 from typing import NamedTuple
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT

@@ -11,7 +11,7 @@ import errno
 from collections.abc import AsyncGenerator, Awaitable, Iterable, Iterator, Sequence
 from contextlib import aclosing
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c

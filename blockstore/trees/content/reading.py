@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.errors import Corrupt, PreconditionFailed

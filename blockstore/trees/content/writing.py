@@ -12,7 +12,7 @@ import errno
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import ABSENT, ADD, ANY, SET, Entry, ListKeys

@@ -15,8 +15,8 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.client import snapshot_index
-from blockstore.client.snapshot_index import SnapshotIndex
+from blockstore.client.reads import snapshot_index
+from blockstore.client.reads.snapshot_index import SnapshotIndex
 from blockstore.codec.messages import ListKeys
 from blockstore.datasets.sample_names import SampleNames
 from blockstore.errors import Corrupt

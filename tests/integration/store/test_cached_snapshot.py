@@ -17,9 +17,9 @@ import pytest
 
 import blockstore
 from blockstore import aio
-from blockstore.client import snapshot_index
+from blockstore.client.reads import snapshot_index
+from blockstore.client.reads.snapshot_index import ABANDONED_SECONDS, PART_SUFFIX, SUFFIX
 from blockstore.client.session import VolumeSession
-from blockstore.client.snapshot_index import ABANDONED_SECONDS, PART_SUFFIX, SUFFIX
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Placement
 from blockstore.daemon.local_cluster import LocalCluster

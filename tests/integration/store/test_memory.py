@@ -9,7 +9,8 @@ from collections.abc import Callable
 import pytest
 
 import blockstore
-from blockstore.client import session, snapshot_reader
+from blockstore.client import session
+from blockstore.client.reads import snapshot_reader
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore.devices import reading
 from blockstore.ids import MiB

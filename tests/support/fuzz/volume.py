@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import msgspec
 
-from blockstore.client.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
+from blockstore.client.reads.snapshot_index import SnapshotIndex, SnapshotIndexBuilder
 from blockstore.codec import messages
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files import control_record, journal_record, long_arrays, recovery_report, run_file

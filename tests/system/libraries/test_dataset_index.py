@@ -7,7 +7,7 @@ import json
 import pytest
 
 import blockstore
-from blockstore.client import snapshot_index
+from blockstore.client.reads import snapshot_index
 from tests.regression.released.sample_order import NAMES, PINNED, dataset_orders, fill
 
 pytest.importorskip("torch", reason="`make programs` installs it")

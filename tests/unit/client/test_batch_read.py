@@ -4,8 +4,9 @@ import random
 
 import pytest
 
-from blockstore.client import batch_read, session
-from blockstore.client.batch_read import (
+from blockstore.client import session
+from blockstore.client.reads import batch_read
+from blockstore.client.reads.batch_read import (
     LOOKUP_KEY_BYTES_MAX,
     LOOKUP_KEYS_MAX,
     RemoteRead,

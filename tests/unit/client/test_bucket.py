@@ -13,7 +13,7 @@ import trio
 
 from blockstore.api.bucket import Bucket
 from blockstore.api.store import Store
-from blockstore.client.batch_read import LOOKUP_KEYS_MAX
+from blockstore.client.reads.batch_read import LOOKUP_KEYS_MAX
 from blockstore.codec import messages as m
 from blockstore.codec.checksum import crc32c
 from blockstore.config import INLINE_BYTES_MAX

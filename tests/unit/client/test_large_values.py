@@ -7,7 +7,8 @@ import os
 
 import pytest
 
-from blockstore.client import session, snapshot_reader
+from blockstore.client import session
+from blockstore.client.reads import snapshot_reader
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError
 from blockstore.ids import KiB, MiB

@@ -1,6 +1,6 @@
 """The client's cache of value locations, and the read leases that validate it."""
 
-from blockstore.client.location_cache import LOCATIONS_MAX, LocationCache
+from blockstore.client.reads.location_cache import LOCATIONS_MAX, LocationCache
 from blockstore.codec.messages import Entry, Extent
 from blockstore.ids import ChunkId, VolumeId
 

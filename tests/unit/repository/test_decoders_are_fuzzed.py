@@ -32,7 +32,7 @@ _FUZZED_ELSEWHERE = {
     "consensus/raft_log.py:_scan_segments": "reads files for scan_segment",
     "trees/content/writing.py:decode_inode_location": "passes the bytes to decode_inode",
     "trees/content/writing.py:decode_head": "passes the bytes to decode_bits",
-    "client/batch_read.py:unpack_lookup": "counts the entries of a message that is already decoded",
+    "client/reads/batch_read.py:unpack_lookup": "counts the entries of a message that is already decoded",
     "daemon/setup/admin_recovery.py:_decode_views": "passes the bytes to the two decode_snapshot functions",
     "gateway/fuse/protocol.py:parse_request": "unpacks a fixed-size header that the kernel wrote",
     "gateway/fuse/protocol.py:parse_names": "splits bytes from the kernel at NUL; every input is valid",

@@ -20,7 +20,7 @@ from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 import trio
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.errors import NoSpace, PreconditionFailed, QuotaExceeded, Unavailable
 from blockstore.gateway.fuse.cache.dirty_ranges import DirtyRanges

@@ -16,8 +16,8 @@ import stat
 from collections.abc import Iterable
 
 from blockstore.bounded_cache import BoundedDict
-from blockstore.client.batch_read import FetchedVersion, extract_versions, unpack_lookup
-from blockstore.client.location_cache import LEASE_FRACTION_USED
+from blockstore.client.reads.batch_read import FetchedVersion, extract_versions, unpack_lookup
+from blockstore.client.reads.location_cache import LEASE_FRACTION_USED
 from blockstore.codec.messages import LookupMany
 from blockstore.errors import BlockStoreError
 from blockstore.gateway.fuse.cache.inodes import VersionedInode

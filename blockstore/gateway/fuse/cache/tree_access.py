@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import NamedTuple, Protocol
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
 from blockstore.errors import (

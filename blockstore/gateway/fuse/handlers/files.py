@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from blockstore.client.batch_read import FetchedVersion
+from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.errors import BlockStoreError, NoSpace
 from blockstore.gateway.fuse import protocol as p
 from blockstore.gateway.fuse.cache.inodes import VersionedInode

@@ -11,8 +11,8 @@ from collections.abc import Mapping, Sequence
 from blockstore.bounded_cache import BoundedDict
 from blockstore.chunk.client import ValueRange
 from blockstore.chunk.striping import pieces_of
-from blockstore.client.batch_read import unpack_lookup
 from blockstore.client.owner_session import OwnerSession
+from blockstore.client.reads.batch_read import unpack_lookup
 from blockstore.codec.messages import Extent, Found, LookupMany, Placement
 from blockstore.codec.segments import is_segmented, segment_key
 from blockstore.errors import Corrupt, Unavailable

@@ -12,15 +12,15 @@ from collections.abc import Callable, Sequence
 from os import PathLike
 from typing import Protocol
 
-from blockstore.client.batch_read import RemoteRead, batch_reads
 from blockstore.client.cluster import may_retry
-from blockstore.client.session import TRANSFER_PIECE_BYTES, VolumeSession
-from blockstore.client.snapshot_index import (
+from blockstore.client.reads.batch_read import RemoteRead, batch_reads
+from blockstore.client.reads.snapshot_index import (
     SnapshotIndex,
     SnapshotIndexBuilder,
     expand_directory,
     load_cached_index,
 )
+from blockstore.client.session import TRANSFER_PIECE_BYTES, VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Entry, Found, KeyPage, ListKeys, SnapshotRecord, clip

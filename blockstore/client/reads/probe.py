@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from blockstore.client.batch_read import RemoteRead
 from blockstore.client.cluster import may_retry
+from blockstore.client.reads.batch_read import RemoteRead
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import clip

@@ -13,10 +13,10 @@ import msgspec
 
 from blockstore import config
 from blockstore.chunk.client import ChunkReader
-from blockstore.client.batch_read import FetchedVersion, unpack_lookup
 from blockstore.client.cluster import ClusterSession
-from blockstore.client.location_cache import CachedLocation, KeyDependencies, LocationCache
 from blockstore.client.owner_session import FIRST_ATTEMPT_SECONDS, OwnerSession
+from blockstore.client.reads.batch_read import FetchedVersion, unpack_lookup
+from blockstore.client.reads.location_cache import CachedLocation, KeyDependencies, LocationCache
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Entry, Found, Lookup, LookupMany, LookupManyResponse, clip
