@@ -8,8 +8,8 @@ from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_FILE_SYSTEMS
-from blockstore.codec.general_messages import Request, check_fields
 from blockstore.codec.messages import AddDisk, CheckDisk, DiskAdded, FetchView
+from blockstore.codec.wire.general_messages import Request, check_fields
 from blockstore.errors import BlockStoreError, InvalidRequest, Unavailable
 from blockstore.placement.policy import normalize_class
 

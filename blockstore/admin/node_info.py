@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from blockstore.client.cluster import ClusterSession
-from blockstore.codec.general_messages import Request, check_response
 from blockstore.codec.messages import FetchVitals, Vitals
+from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.config import ATTEMPT_SECONDS, RECONNECT_SECONDS_MIN
 from blockstore.errors import BlockStoreError, PermissionDenied, WrongNode
 from blockstore.ids import NodeId

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from blockstore.client.cluster import ClusterSession
-from blockstore.codec.general_messages import Request, check_response
+from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import NotFound
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import Address

@@ -7,9 +7,9 @@ import os
 from blockstore.admin.node_requests import call_node, fetch_node_address
 from blockstore.client.cluster import ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.disk_messages import DiskRemoval, RemoveDisk
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
-from blockstore.codec.general_messages import check_fields
+from blockstore.codec.wire.disk_messages import DiskRemoval, RemoveDisk
+from blockstore.codec.wire.general_messages import check_fields
 from blockstore.errors import BlockStoreError, LastCopy, NotFound, Unavailable
 from blockstore.ids import DiskId
 

@@ -18,7 +18,6 @@ from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession, may_retry
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.access_key import NAME_CHARS_MAX, SALT_BYTES, check_secret, plain_role
 from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS
-from blockstore.codec.general_messages import Request, check_fields, check_response
 from blockstore.codec.messages import (
     AccessKeyView,
     CreateAccessKey,
@@ -29,6 +28,7 @@ from blockstore.codec.messages import (
     View,
 )
 from blockstore.codec.text_file import decode_text_file
+from blockstore.codec.wire.general_messages import Request, check_fields, check_response
 from blockstore.errors import BlockStoreError, DeadlineExceeded, InvalidRequest, NotFound, Unavailable
 from blockstore.public import public
 from blockstore.runtime.interfaces import Address

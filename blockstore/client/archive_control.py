@@ -8,7 +8,6 @@ from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS, LEVEL_WITH_ARCHIVES
-from blockstore.codec.general_messages import check_fields
 from blockstore.codec.messages import (
     ArchiveView,
     ChangeArchive,
@@ -17,6 +16,7 @@ from blockstore.codec.messages import (
     RecordArchiveCheck,
     SetArchiveAccess,
 )
+from blockstore.codec.wire.general_messages import check_fields
 from blockstore.ids import RequestId
 
 

@@ -11,8 +11,8 @@ from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import HEDGE_SECONDS, ClusterSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
-from blockstore.codec.general_messages import check_fields
 from blockstore.codec.messages import BucketSettings, FetchBucketSettings, SetBucketSetting
+from blockstore.codec.wire.general_messages import check_fields
 from blockstore.ids import VolumeId
 
 

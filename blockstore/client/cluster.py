@@ -24,8 +24,8 @@ from blockstore.chunk.client import NodeTable, ShortCircuitReader
 from blockstore.chunk.node_table import address_in
 from blockstore.client.exact_policies import with_exact_policies
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.general_messages import Request, check_response
 from blockstore.codec.messages import FetchView, View, VolumeView
+from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.errors import (
     BlockStoreError,
     ConnectionLost,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import InvalidRequest
 
 

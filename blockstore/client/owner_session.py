@@ -28,7 +28,6 @@ from blockstore.client.cluster import (
 )
 from blockstore.client.failover_polling import FailoverPolling
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     ChangeKeys,
     LookupMany,
@@ -37,7 +36,8 @@ from blockstore.codec.messages import (
     VolumeView,
     WriteMany,
 )
-from blockstore.codec.volume_messages import VolumeRequest
+from blockstore.codec.wire.general_messages import check_response
+from blockstore.codec.wire.volume_messages import VolumeRequest
 from blockstore.errors import (
     BlockStoreError,
     Busy,

@@ -37,7 +37,6 @@ from blockstore.client.segment_writer import ExtentCollector, check_known_size, 
 from blockstore.client.stream_sessions import StreamSessions
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     Delete,
     Entry,
@@ -55,6 +54,7 @@ from blockstore.codec.messages import (
     clip,
 )
 from blockstore.codec.segments import is_segmented
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.errors import (
     BlockStoreError,
     Corrupt,

@@ -13,18 +13,18 @@ are never reused, and new fields are only added at the end, with a default.
 
 from __future__ import annotations
 
-from blockstore.codec.archive_messages import *
-from blockstore.codec.audit_messages import *
-from blockstore.codec.bucket_setting_messages import *
-from blockstore.codec.control_messages import *
-from blockstore.codec.disk_messages import *
-from blockstore.codec.expiry_messages import *
-from blockstore.codec.fragment_messages import *
-from blockstore.codec.general_messages import *
-from blockstore.codec.mirror_messages import *
-from blockstore.codec.role_messages import *
-from blockstore.codec.site_messages import *
-from blockstore.codec.volume_messages import *
+from blockstore.codec.wire.archive_messages import *
+from blockstore.codec.wire.audit_messages import *
+from blockstore.codec.wire.bucket_setting_messages import *
+from blockstore.codec.wire.control_messages import *
+from blockstore.codec.wire.disk_messages import *
+from blockstore.codec.wire.expiry_messages import *
+from blockstore.codec.wire.fragment_messages import *
+from blockstore.codec.wire.general_messages import *
+from blockstore.codec.wire.mirror_messages import *
+from blockstore.codec.wire.role_messages import *
+from blockstore.codec.wire.site_messages import *
+from blockstore.codec.wire.volume_messages import *
 from blockstore.ids import DiskId, NodeId, VolumeId
 
 # --- bus messages. Without TLS, `cluster` identifies the sender's cluster, because another cluster may have

@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from blockstore.codec.volume_messages import HIDDEN, Extent
+from blockstore.codec.wire.volume_messages import HIDDEN, Extent
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 
 LEVEL_WITH_SEGMENTS: Final = 5

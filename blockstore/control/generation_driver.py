@@ -23,8 +23,8 @@ import trio
 
 from blockstore import config
 from blockstore.backoff import Backoff
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import NO_SNAPSHOT, ControlSnapshot, FetchControlSnapshot, PeerHistory
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.control.dispatcher import check_allowed
 from blockstore.control.generation import (
     RestoredCopy,

@@ -30,12 +30,12 @@ from blockstore.codec.files.control_record import (
     encode_command,
     encode_snapshot,
 )
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     Compare,
     FetchControlSnapshot,
     Transact,
 )
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.consensus.raft_driver import RaftNode
 from blockstore.control.state.machine import ControlState, check_transaction
 from blockstore.control.state.views import CLUSTER, AddressOverride, Views

@@ -22,7 +22,6 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.chunk.client import ChunkReader, NodeTable
-from blockstore.codec.disk_messages import FetchDiskDependents, FetchNodeDependents, RemoveDisk
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import decode_superblock
@@ -39,6 +38,7 @@ from blockstore.codec.messages import (
     ProbeNode,
     Vitals,
 )
+from blockstore.codec.wire.disk_messages import FetchDiskDependents, FetchNodeDependents, RemoveDisk
 from blockstore.control.capacities import DiskSpace
 from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport

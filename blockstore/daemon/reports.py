@@ -6,10 +6,10 @@ import platform
 import resource
 from pathlib import Path
 
-from blockstore.codec.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
 from blockstore.codec.erasure import fastest_kernel
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_EVICTION
 from blockstore.codec.messages import Vitals
+from blockstore.codec.wire.disk_messages import DiskDependents, FetchDiskDependents, FetchNodeDependents
 from blockstore.control.health.disk_loss import single_out, single_out_nodes, split_dependents
 from blockstore.control.health.impairments import ProbeHistory
 from blockstore.control.health.safety import NodeReport, classify_disks, members_digest

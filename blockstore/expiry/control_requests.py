@@ -18,7 +18,6 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_EXPIRY_RECORDS
-from blockstore.codec.general_messages import check_fields, check_response
 from blockstore.codec.messages import (
     ChangeExpiry,
     ExpiryRun,
@@ -27,6 +26,7 @@ from blockstore.codec.messages import (
     FetchVitals,
     RecordExpiryRun,
 )
+from blockstore.codec.wire.general_messages import check_fields, check_response
 from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.ids import NodeId, VolumeId
 from blockstore.schedules.cluster_time import find_cluster_time

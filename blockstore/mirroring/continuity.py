@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from blockstore.codec.messages import Entry, RoleState, SnapshotRecord
-from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.errors import PreconditionFailed
 from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.plan import DiffCursor

@@ -15,7 +15,6 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_MIRRORS, LEVEL_WITH_SNAPSHOT_NOTES
-from blockstore.codec.general_messages import Request, WireStruct, check_fields
 from blockstore.codec.messages import (
     ChangeMirror,
     ChangePeer,
@@ -28,6 +27,7 @@ from blockstore.codec.messages import (
     PeerView,
     RecordMirrorReport,
 )
+from blockstore.codec.wire.general_messages import Request, WireStruct, check_fields
 from blockstore.config import MIRROR_INTERVAL_SECONDS
 from blockstore.errors import InvalidRequest
 from blockstore.ids import NodeId, VolumeId

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from blockstore.codec.role_messages import MIRROR, RoleState
+from blockstore.codec.wire.role_messages import MIRROR, RoleState
 from blockstore.errors import PreconditionFailed
 
 

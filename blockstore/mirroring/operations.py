@@ -22,7 +22,7 @@ from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
 from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
-from blockstore.codec.role_messages import DEMOTED, NO_ROLE, PRIMARY
+from blockstore.codec.wire.role_messages import DEMOTED, NO_ROLE, PRIMARY
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
     AlreadyExists,

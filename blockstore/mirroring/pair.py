@@ -13,7 +13,7 @@ from enum import Enum
 from typing import Final
 
 from blockstore.codec.messages import MirrorView, RoleState, SnapshotRecord
-from blockstore.codec.role_messages import DEMOTED, FROZEN, MIRROR, NO_ROLE, NOTHING_PUBLISHED, PRIMARY
+from blockstore.codec.wire.role_messages import DEMOTED, FROZEN, MIRROR, NO_ROLE, NOTHING_PUBLISHED, PRIMARY
 from blockstore.errors import AlreadyExists, PreconditionFailed, kind_words
 from blockstore.mirroring.snapshots import is_named
 

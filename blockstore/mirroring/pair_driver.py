@@ -16,7 +16,7 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState
-from blockstore.codec.role_messages import MIRROR, NO_ROLE
+from blockstore.codec.wire.role_messages import MIRROR, NO_ROLE
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import AlreadyExists, NotFound, PreconditionFailed
 from blockstore.mirroring import control_requests, pair, partner_driver

@@ -11,7 +11,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import RoleState
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.mirroring import control_requests as mirror_control
 from blockstore.mirroring import partner
 

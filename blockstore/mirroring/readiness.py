@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from typing import Final
 
 from blockstore.codec.messages import KeyScope, MirrorView, RoleState
-from blockstore.codec.role_messages import DEMOTED, MIRROR, PRIMARY
+from blockstore.codec.wire.role_messages import DEMOTED, MIRROR, PRIMARY
 from blockstore.control.health.checks.mirrors import GRACE_SECONDS
 from blockstore.errors import BlockStoreError, PreconditionFailed
 from blockstore.formatting import format_duration

@@ -11,7 +11,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.messages import FetchStatus, ListKeyScopes, MirrorView, RoleState
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import BlockStoreError
 from blockstore.mirroring import readiness, settings, site_requests, snapshots
 from blockstore.mirroring.settings_driver import fetch_side

@@ -35,7 +35,7 @@ from blockstore.codec.mirrored_settings import (
     digest_setting,
     join_schedule,
 )
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
 from blockstore.expiry.control_requests import fetch_expiry_state
 from blockstore.ids import VolumeId

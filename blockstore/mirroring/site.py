@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import Enum
 
 from blockstore.codec.messages import MirrorView, RoleState, VolumeView
-from blockstore.codec.role_messages import MIRROR, PRIMARY
+from blockstore.codec.wire.role_messages import MIRROR, PRIMARY
 from blockstore.errors import PreconditionFailed
 from blockstore.ids import VolumeId
 from blockstore.mirroring import pair

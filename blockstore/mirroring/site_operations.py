@@ -12,7 +12,7 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.files.control_record import DELETED
 from blockstore.codec.messages import ListVolumes, MirrorView, SetSiteRule, SiteRule
-from blockstore.codec.role_messages import MIRROR
+from blockstore.codec.wire.role_messages import MIRROR
 from blockstore.errors import BlockStoreError, NotFound
 from blockstore.mirroring import control_requests, operations, readiness, site_requests
 from blockstore.mirroring.peers import connect_peer, run_inside, run_under_trio

@@ -8,14 +8,14 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_SITES
-from blockstore.codec.general_messages import Request, WireStruct, check_fields
 from blockstore.codec.messages import FetchMirrorSettings, FetchSite, SiteState
+from blockstore.codec.wire.general_messages import Request, WireStruct, check_fields
 
 R = TypeVar("R", bound=WireStruct)
 
 
 async def send(cluster: ClusterSession, message: Request[R], timeout: TimeLimit) -> R:
-    """Send one of the requests in `codec/site_messages.py`, or raise InvalidRequest below level 6."""
+    """Send one of the requests in `codec/wire/site_messages.py`, or raise InvalidRequest below level 6."""
     await cluster.require_level(LEVEL_WITH_SITES, "mirroring a whole site", timeout)
     check_fields(message)
     return await cluster.control(message, cluster.caller.now() + seconds(timeout))

@@ -14,8 +14,8 @@ from random import Random
 from msgspec.structs import replace
 
 from blockstore.codec.messages import SnapshotRecord
-from blockstore.codec.role_messages import NOTHING_PUBLISHED
 from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, is_kept_snapshot, is_mirroring_snapshot
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.volume.serving.authorization import is_temporary_snapshot
 
 NAME_CHARACTERS_MAX = 128

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from blockstore.codec.messages import MirrorReport, MirrorView, RoleState, SnapshotRecord
-from blockstore.codec.role_messages import DEMOTED, MIRROR, NOTHING_PUBLISHED, PRIMARY
 from blockstore.codec.snapshot_slots import SNAPSHOTS_WARNING
+from blockstore.codec.wire.role_messages import DEMOTED, MIRROR, NOTHING_PUBLISHED, PRIMARY
 from blockstore.mirroring.cycle import CycleProgress
 from blockstore.mirroring.pair import find_diverged
 from blockstore.mirroring.snapshots import find_reused

@@ -18,7 +18,6 @@ from blockstore.admin.remove_disk import DiskName, request_removal
 from blockstore.admin.stop_check import confirm_machine_stop, find_machine
 from blockstore.api.store_methods.base import StoreBase
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.disk_messages import DiskRemoval
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_MACHINES
 from blockstore.codec.messages import (
     ChangeDiskClass,
@@ -42,6 +41,7 @@ from blockstore.codec.messages import (
     Status,
     UnmuteFact,
 )
+from blockstore.codec.wire.disk_messages import DiskRemoval
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.errors import (
     InvalidRequest,

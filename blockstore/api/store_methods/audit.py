@@ -6,7 +6,6 @@ from blockstore.api.store_methods.base import StoreBase
 from blockstore.client.cluster import require_volume
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.feature_level import LEVEL_WITH_AUDIT
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     AuditEvent,
     AuditTrail,
@@ -15,6 +14,7 @@ from blockstore.codec.messages import (
     FetchView,
     SetDeleteLogging,
 )
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.control.state.audit_kinds import KINDS
 from blockstore.errors import Unavailable

@@ -13,8 +13,8 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.value_source import Offload
 from blockstore.client.volume_sessions import VolumeSessions
-from blockstore.codec.general_messages import Request, check_fields
 from blockstore.codec.messages import VolumeView
+from blockstore.codec.wire.general_messages import Request, check_fields
 from blockstore.errors import (
     InvalidRequest,
 )

@@ -48,7 +48,7 @@ from blockstore.codec.files.backup_file import (
     VersionRecord,
 )
 from blockstore.codec.messages import ArchiveView, ListKeys, SnapshotRecord
-from blockstore.codec.role_messages import DEMOTED, MIRROR
+from blockstore.codec.wire.role_messages import DEMOTED, MIRROR
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.guards import check_unclaimed
 from blockstore.errors import (

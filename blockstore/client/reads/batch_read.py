@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import Entry, LookupMany, LookupManyResponse, Placement, clip
 from blockstore.codec.segments import is_segmented
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.errors import Corrupt, ProtocolViolation, data_of
 from blockstore.ids import ChunkId, KiB, MiB
 from blockstore.runtime.interfaces import RpcResponse

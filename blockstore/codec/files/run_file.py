@@ -57,8 +57,8 @@ from blockstore.codec.messages import (
     SnapshotRecord,
     WriteResponse,
 )
-from blockstore.codec.role_messages import RoleState
 from blockstore.codec.segments import SEGMENT_CHUNK
+from blockstore.codec.wire.role_messages import RoleState
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, SessionId, VolumeId
 from blockstore.runtime.loop.slices import Sliced

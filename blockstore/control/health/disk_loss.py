@@ -11,8 +11,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
-from blockstore.codec.disk_messages import DiskDependents
 from blockstore.codec.messages import FaultTolerance
+from blockstore.codec.wire.disk_messages import DiskDependents
 from blockstore.control.health.checks.cluster import volume_name
 from blockstore.control.health.safety import members_digest
 from blockstore.control.health.summary import format_volume_names

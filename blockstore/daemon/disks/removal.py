@@ -23,10 +23,10 @@ from typing import Protocol
 
 import trio
 
-from blockstore.codec.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import DiskRecord, Transaction
-from blockstore.codec.general_messages import check_response
+from blockstore.codec.wire.disk_messages import DiskDependents, DiskRemoval, FetchDiskDependents, RemoveDisk
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
 from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, describe_volumes
 from blockstore.control.transactions.disk_removal import (

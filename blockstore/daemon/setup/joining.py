@@ -15,7 +15,6 @@ import trio
 from blockstore.codec import credential
 from blockstore.codec.feature_level import LEVEL_WITH_DISK_CLASSES, LEVEL_WITH_REPLACEMENT
 from blockstore.codec.frame import FrameWire
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     FetchView,
     FetchVitals,
@@ -27,6 +26,7 @@ from blockstore.codec.messages import (
     View,
     Vitals,
 )
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.replacement import still_running
 from blockstore.daemon.setup.node_directory import NodeEndpoint

@@ -15,7 +15,6 @@ import trio
 from blockstore.backoff import backoff_delay
 from blockstore.codec.feature_level import LEVEL_WITH_KNOWN_LENGTHS
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import (
     Fence,
     Fenced,
@@ -25,6 +24,7 @@ from blockstore.codec.messages import (
     ReadFragments,
     RepairFragment,
 )
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, CHUNK_BYTES_MAX, NODE_LEASE_SECONDS, OPERATION_SECONDS
 from blockstore.control.transactions.decommission import LOST
 from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, from_wire, kind_words

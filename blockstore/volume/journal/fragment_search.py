@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import FindFragments, FragmentState, Placement
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId

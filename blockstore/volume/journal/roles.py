@@ -25,7 +25,8 @@ from blockstore.codec.files.journal_record import (
     PutRecord,
     RoleRecord,
 )
-from blockstore.codec.role_messages import (
+from blockstore.codec.segments import STAGED
+from blockstore.codec.wire.role_messages import (
     DEMOTED,
     FROZEN,
     MIRROR,
@@ -34,7 +35,6 @@ from blockstore.codec.role_messages import (
     PRIMARY,
     RoleState,
 )
-from blockstore.codec.segments import STAGED
 from blockstore.errors import PreconditionFailed, ReadOnlyVolume, read_only_volume
 
 

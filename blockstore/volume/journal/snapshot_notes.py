@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from blockstore.codec.files.journal_record import RevisionRecord, RoleRecord
 from blockstore.codec.messages import LOCAL_HOLD, NO_HOLD, SEEN_HOLD, SnapshotNote, SnapshotRecord
-from blockstore.codec.role_messages import DEMOTED, MIRROR, RoleState
+from blockstore.codec.wire.role_messages import DEMOTED, MIRROR, RoleState
 from blockstore.errors import AlreadyExists, PreconditionFailed
 
 

@@ -77,9 +77,9 @@ from blockstore.codec.messages import (
 )
 from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
 from blockstore.codec.quota import Quota, decode_quota
-from blockstore.codec.role_messages import NOTHING_PUBLISHED, RoleState
 from blockstore.codec.segments import SEGMENTS, build_reference, is_segmented, segment_key
 from blockstore.codec.snapshot_slots import OWN_SNAPSHOTS_MAX, ROLE_SNAPSHOTS_MAX, SNAPSHOTS_MAX, find_limit
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED, RoleState
 from blockstore.errors import (
     AlreadyExists,
     BlockStoreError,

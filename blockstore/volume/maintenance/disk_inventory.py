@@ -24,13 +24,13 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from blockstore.codec.files.control_record import UnconfirmedSeal
-from blockstore.codec.general_messages import Request, check_response
 from blockstore.codec.messages import (
     ConfirmDisk,
     FragmentState,
     ListFragments,
     Placement,
 )
+from blockstore.codec.wire.general_messages import Request, check_response
 from blockstore.config import ATTEMPT_SECONDS
 from blockstore.errors import BlockStoreError, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, VolumeId

@@ -16,8 +16,8 @@ from collections.abc import Callable
 
 import trio
 
-from blockstore.codec.general_messages import check_response
 from blockstore.codec.messages import CompareFragments
+from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import OPERATION_SECONDS, SCRUB_SECONDS
 from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, MiB

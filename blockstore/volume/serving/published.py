@@ -11,7 +11,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from blockstore.codec.messages import HIDDEN, KeyHistory, ListChanges, ListKeys, Lookup, LookupMany
-from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 
 Op = TypeVar("Op")
 

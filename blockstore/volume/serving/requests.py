@@ -72,9 +72,9 @@ from blockstore.codec.messages import (
     WriteMirrored,
     condition_keys,
 )
-from blockstore.codec.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, SEGMENTS, STAGED
 from blockstore.codec.snapshot_slots import is_kept_snapshot, is_mirroring_snapshot
+from blockstore.codec.wire.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.config import (
     BATCH_BYTES_MAX,
     BATCH_KEYS_MAX,

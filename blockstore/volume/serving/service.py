@@ -57,7 +57,7 @@ from blockstore.codec.messages import (
     Watch,
     WriteMirrored,
 )
-from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (

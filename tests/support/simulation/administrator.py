@@ -13,8 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from blockstore.aio import Store
-from blockstore.codec.control_messages import JoinNode, JoinResponse, NodeStatus
 from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.wire.control_messages import JoinNode, JoinResponse, NodeStatus
 from blockstore.errors import InvalidRequest, LastCopy, NotFound
 from blockstore.ids import GiB
 from blockstore.placement.policy import Policy

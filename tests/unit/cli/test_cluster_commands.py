@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 from blockstore.admin.node_info import NodeVitals
-from blockstore.codec.control_messages import BackupView
 from blockstore.codec.messages import AuditTrail, DiskScrub, Event, Vitals
+from blockstore.codec.wire.control_messages import BackupView
 from blockstore.errors import QuorumLost, Unavailable
 from blockstore.ids import GiB, KiB, TiB
 from blockstore_cli.cluster import scrub

@@ -6,7 +6,6 @@ from itertools import count
 
 import pytest
 
-from blockstore.codec.disk_messages import DiskDependents
 from blockstore.codec.files.control_record import (
     CloneBase,
     CloneRecord,
@@ -17,6 +16,7 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
     encode_record,
 )
+from blockstore.codec.wire.disk_messages import DiskDependents
 from blockstore.control.health.disk_loss import DiskLoss, assess_disk_loss, check_no_loss, single_out
 from blockstore.control.health.safety import classify_disks, members_digest
 from blockstore.control.state.machine import ControlState

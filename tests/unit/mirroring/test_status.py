@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.messages import MirrorReport, RoleState
-from blockstore.codec.role_messages import NOTHING_PUBLISHED
+from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.mirroring.cycle import CycleProgress
 from blockstore.mirroring.status import SIGHTINGS_MAX, MirrorMonitor
 

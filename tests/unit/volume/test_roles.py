@@ -40,8 +40,8 @@ from blockstore.codec.messages import (
     WriteMirrored,
 )
 from blockstore.codec.quota import encode_quota
-from blockstore.codec.role_messages import FORCE_GAP, MIRRORED_SEQUENCE_MAX
 from blockstore.codec.segments import STAGED
+from blockstore.codec.wire.role_messages import FORCE_GAP, MIRRORED_SEQUENCE_MAX
 from blockstore.errors import (
     AlreadyExists,
     Busy,

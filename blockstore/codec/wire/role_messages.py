@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from blockstore.codec.general_messages import WireStruct
+from blockstore.codec.wire.general_messages import WireStruct
 
 NO_ROLE: Final = ""
 PRIMARY: Final = "primary"

@@ -10,8 +10,8 @@ from typing import Generic
 
 import msgspec
 
-from blockstore.codec.general_messages import A_co, Ok, Request, WireStruct
-from blockstore.codec.role_messages import RoleState
+from blockstore.codec.wire.general_messages import A_co, Ok, Request, WireStruct
+from blockstore.codec.wire.role_messages import RoleState
 from blockstore.errors import InvalidRequest
 from blockstore.ids import ChunkId, DiskId, RequestId, VolumeId
 from blockstore.public import public

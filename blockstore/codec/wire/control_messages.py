@@ -7,8 +7,8 @@ states the rules for all messages and re-exports these.
 from __future__ import annotations
 
 from blockstore.codec.access_key import is_access_key
-from blockstore.codec.general_messages import Ok, Request, WireStruct
-from blockstore.codec.mirror_messages import MirrorView
+from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
+from blockstore.codec.wire.mirror_messages import MirrorView
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.public import public
 

@@ -5,8 +5,8 @@
 
 from __future__ import annotations
 
-from blockstore.codec.control_messages import AccessKeyView, CredentialView, View
-from blockstore.codec.general_messages import Ok, Request, WireStruct
+from blockstore.codec.wire.control_messages import AccessKeyView, CredentialView, View
+from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
 from blockstore.ids import NodeId, RequestId, VolumeId
 from blockstore.public import public
 

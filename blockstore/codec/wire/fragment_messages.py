@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from blockstore.codec.general_messages import Failed, Ok, Request, WireStruct
+from blockstore.codec.wire.general_messages import Failed, Ok, Request, WireStruct
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.public import public
 

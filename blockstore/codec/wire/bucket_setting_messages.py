@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from blockstore.codec.general_messages import Request, WireStruct
+from blockstore.codec.wire.general_messages import Request, WireStruct
 from blockstore.ids import RequestId, VolumeId
 
 SETTING_NAMES = ("acl", "cors", "policy", "tags")

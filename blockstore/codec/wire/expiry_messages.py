@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from blockstore.codec.general_messages import Ok, Request, WireStruct
+from blockstore.codec.wire.general_messages import Ok, Request, WireStruct
 from blockstore.ids import RequestId, VolumeId
 
 EXPIRY_OUTCOMES = ("done", "failed", "unconfirmed", "no-rules")
