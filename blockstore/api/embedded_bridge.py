@@ -46,10 +46,10 @@ class DirectReader:
 
     A read takes the first of three paths that yields the value:
 
-    1. Without any lock, from the caches. The result counts only if the loop's `version` shows that nothing else
-       has run in the loop since the volume admitted direct reads. It therefore comes from a state that a request
-       could have seen during the call. This path leaves nothing to undo, so a signal handler may raise or call
-       the store at any point, and it never delays the node.
+    1. Without any lock, from the caches. The result counts only if the loop's `version` shows that nothing
+       else has run in the loop since the volume admitted direct reads. It therefore comes from a state
+       that a request could have seen during the call. This path leaves nothing to undo, so a signal handler
+       may raise or call the store at any point, and it never delays the node.
     2. In an inline step, which admits the volume, counts as activity and can read the page cache.
     3. As an ordinary request, which the caller sends if `read` returns None. Only this path reports that an
        object or bucket is missing, wakes a volume, waits for a disk or handles damage.

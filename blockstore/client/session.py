@@ -150,7 +150,7 @@ class VolumeSession(CombiningSession):
         """Sessions for large values whose senders may stop halfway."""
         self.segments = SegmentReader(self)
         self.part_extents = BoundedDict[bytes, dict[bytes, int]](UPLOADS_COUNTED_MAX)
-        """The extents of each part by upload, while the cluster has no segments (`api/objects`)."""
+        """The extents of each part by upload, while the cluster has no segments (`objects/`)."""
 
     def _new_sibling(self) -> VolumeSession:
         """Return another session with the same volume, which knows the owner if this one does."""

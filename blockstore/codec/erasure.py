@@ -1,8 +1,8 @@
 """Reed-Solomon erasure coding: any k of the k + m shards reconstruct the others.
 
-`erasure.py` defines the code. This module multiplies its matrices with bulk data using the fastest available
-kernel: ISA-L from the pyeclib wheel, the system's ISA-L, or pure Python. All kernels produce the same bytes,
-and each is checked against the portable one before use.
+The code's matrices are multiplied with bulk data by the fastest available kernel: ISA-L from the pyeclib
+wheel, the system's ISA-L, or pure Python. All kernels produce the same bytes, and each is checked against the
+portable one before use.
 
 ISA-L is called through ctypes on the caller's buffers, without the GIL. Encoding 4 MiB with ec(4,2) takes 0.2
 ms, compared with 15 ms for the portable kernel and 1.2 ms for pyeclib's own functions, which copy every shard

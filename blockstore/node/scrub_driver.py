@@ -3,7 +3,7 @@
 Every byte is read from the device, bypassing all caches, and compared with its checksum. Damage is reported
 as for a client read: the chunk's owner learns of it with the next heartbeat and starts a repair
 (`volume/maintenance/repair.py`). `scrub.py` chooses the order and the rate, and `throttle.py` gives
-clients priority. The same loop looks for deleted files (`scrub_driver.py`).
+clients priority. The same loop looks for deleted files.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Selection of the most space-efficient storage policy that meets a durability target.
 
 "9 nines" means that the annual probability of losing a given object is at most 10^-9, according to the Markov
-model with serial repairs and independent disk failures, plus the failures of machines that run several nodes
-(`target.py`). Other correlated failures have no known probability, so they are a separate requirement:
+model with serial repairs and independent disk failures, plus the failures of machines that run several nodes.
+Other correlated failures have no known probability, so they are a separate requirement:
 data must stay readable and writable after the loss of any one failure domain or machine, and of any one zone
 if there are at least `config.TARGET_ZONES_MIN` zones.
 """

@@ -12,7 +12,6 @@ import os
 import time
 from collections.abc import Callable, Sequence
 
-from blockstore.api.volumes.volume import ignore_progress
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.models.tree import Inode, decode_inode, directory_prefix
@@ -32,7 +31,7 @@ async def remove_path(tree: TreeContext, path: str, timeout: TimeLimit) -> None:
     """Remove a file, a symbolic link, or a directory with its contents."""
     _, inode = await resolve_existing(tree, path, timeout, follow=False)
     if inode.is_directory:
-        await remove_tree(tree, path, ignore_progress, timeout)
+        await remove_tree(tree, path, lambda n_removed: None, timeout)
     else:
         await unlink(tree, path, timeout)
 

@@ -14,13 +14,21 @@ PICTURE = ROOT / "docs" / "design" / "layers.svg"
 ROW, GAP, LEFT, WIDTH = 34, 8, 150, 760
 
 WORDS = {
-    "gateway": "doors for programs that know nothing of us",
-    "backup": "versions of volumes in repositories outside",
-    "api": "what programs name",
+    "gateway": "standard protocols",
+    "backup": "external repositories and restore",
+    "api": "the public classes",
+    "datasets": "training samples",
+    "sync": "directory copies",
+    "mirroring": "copies at a second site",
+    "expiry": "rules, passes and undo",
+    "trees": "the file system",
+    "objects": "files, uploads and batches of buckets",
+    "devices": "block devices",
+    "admin": "plans and diagnosis",
     "client": "finding owners and nodes, retrying",
     "daemon": "a whole node in one process",
-    "kinds": "what keys and values mean",
-    "volume": "map, journal, upkeep of one volume",
+    "models": "what keys and values mean",
+    "volume": "one volume's owner",
     "chunk": "one chunk over its members",
     "node": "fragments on disks",
     "control": "replicated state, health",
@@ -38,7 +46,7 @@ def draw() -> str:
 
     Each layer imports only from those below it, and each subpackage from those to its left.
     """
-    rows = [("cli, chaos", list[str](), "the command, and what hurts clusters")]
+    rows = [("cli, chaos", list[str](), "the command line and fault injection")]
     folders = [name for name in LAYERS if (ROOT / "blockstore" / name.replace(".", "/")).is_dir()]
     for layer, words in WORDS.items():
         inner = [folder.partition(".")[2] for folder in folders if folder.startswith(f"{layer}.")]

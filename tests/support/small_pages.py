@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 PAGE_SIZES = {
-    "api.devices.diff.SPANS_PER_DIFF": 1,  # fewer spans than a page of changes can name
+    "devices.diff.SPANS_PER_DIFF": 1,  # fewer spans than a page of changes can name
     "client.history.PAGE_CHANGES": 5,
-    "client.snapshot_reader.PAGE_KEYS": 3,
-    "client.batch_read.LOOKUP_KEYS_MAX": 3,
+    "client.reads.snapshot_reader.PAGE_KEYS": 3,
+    "client.reads.batch_read.LOOKUP_KEYS_MAX": 3,
     # Affects only embedded stores, where it can produce empty pages.
     "volume.lsm.versioned_map.CHANGES_EXAMINED_MAX": 4,
-    "api.objects.reading.PAGE_KEYS": 3,
-    "api.objects.restoring.PAGE_KEYS": 3,
+    "objects.reading.PAGE_KEYS": 3,
+    "objects.restoring.PAGE_KEYS": 3,
 }
 
 

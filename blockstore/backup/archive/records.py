@@ -95,7 +95,7 @@ def check_may_delete(archive: ArchiveView, delete_data: bool) -> None:
 def change_record(
     bridge: Bridge, action: str, archive: ArchiveView, recall: RecallSettings | None = None
 ) -> ArchiveView:
-    """Apply an action of `control/transactions/archives.py`, and return the new record, or the last one if removed."""
+    """Apply an action of `transactions/archives.py`. Return the new record, or the last one if removed."""
     updated = bridge.run(
         lambda store: archive_control.change_archive(
             resources_of(store).cluster, action, archive, OPERATION_SECONDS, recall

@@ -1,8 +1,7 @@
 """Planning of the writes that restore a backup version into a volume.
 
 The version and the volume are listed side by side. Values that are proven equal (`compare.py`) and readable
-(`plan.py`) stay, and the rest are written. A restore in place also deletes the keys that the version
-lacks.
+stay, and the rest are written. A restore in place also deletes the keys that the version lacks.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ class UnconfirmedSeal(_Record, frozen=True):
 
 
 DELETED = "deleted"
-"""The kind of a deleted volume that is retained for its clones (`control/transactions/deleted_parents.py`)."""
+"""The kind of a deleted volume that is retained for its clones (`transactions/deleted_parents.py`)."""
 
 POLICY_UNKNOWN, POLICY_DEFAULT, POLICY_CHOSEN = 0, 1, 2
 """The origins of a volume's storage policy (`control/state/default_policies.py`)."""
@@ -165,7 +165,7 @@ class CredentialRecord(_Record, frozen=True, tag=7):
 
 
 class RotatedCredentialRecord(CredentialRecord, frozen=True, tag=40):
-    """A credential that has been rotated (`control/transactions/credential_rotation.py`). Written from level 5 on."""
+    """A credential that has been rotated (`transactions/credential_rotation.py`). Written from level 5 on."""
 
     previous: tuple[tuple[str, float], ...] = ()
 
@@ -176,7 +176,7 @@ class RotatedCredentialRecord(CredentialRecord, frozen=True, tag=40):
 
 
 class ExtendedKeyRecord(RotatedCredentialRecord, frozen=True, tag=46):
-    """An access key with prefixes or a supplied secret (`control/transactions/key_options.py`). Written from level 5."""
+    """An access key with prefixes or a supplied secret (`key_options.py`). Written from level 5."""
 
     prefixes: tuple[tuple[str, str], ...] = ()  # Pairs of a bucket, which is also in `buckets`, and a prefix.
     sealed: tuple[tuple[str, bytes], ...] = ()  # Fingerprints and their secrets (`codec/sealed_secret.py`).
@@ -399,7 +399,7 @@ class SettingsBaseRecord(_Record, frozen=True, tag=57):
 
 
 class ArchiveRecord(_Record, frozen=True, tag=59):
-    """Key `archive/<volume name>`: an archived volume (`control/transactions/archives.py`). Written from level 5 on."""
+    """Key `archive/<volume name>`: an archived volume (`transactions/archives.py`). Written from level 5."""
 
     archive: ArchiveView
 

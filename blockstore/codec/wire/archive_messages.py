@@ -65,7 +65,7 @@ class RecallSettings(WireStruct, frozen=True):
 
 
 class ChangeArchive(Request[Archives], frozen=True, tag=249):
-    """A step in the life of an archive (`control/transactions/archives.py`). The response has its record, if any."""
+    """A step in the life of an archive (`transactions/archives.py`). The response has its record, if any."""
 
     action: str
     archive: ArchiveView

@@ -1,4 +1,4 @@
-"""The handler for `ReplaceNodes`. It gathers the evidence on which `control/transactions/replacement.py` decides."""
+"""The handler for `ReplaceNodes`. It gathers the evidence on which `transactions/replacement.py` decides."""
 
 from __future__ import annotations
 

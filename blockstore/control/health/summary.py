@@ -4,8 +4,8 @@ An operator may read nothing else, so the summary includes muted checks and name
 action. The individual health checks give the details.
 
 The nodes of one machine fail together, so a margin in nodes says nothing about machines. Like the node
-margins, these come from the fragments that exist (`safety.py`) and from the voters that are up. They are
-exact for a cluster in a steady state, and lower bounds otherwise.
+margins, those in machines come from the fragments that exist (`safety.py`) and from the voters that are up.
+They are exact for a cluster in a steady state, and lower bounds otherwise.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ READY: Final = "ready"
 
 
 class Readiness:
-    """The mounter's readiness: its first contact with the store, and the socket that the kubelet's probe reads.
+    """The mounter's readiness: its first contact with the store, and the socket for the kubelet's probe.
 
     A mounter that cannot use the store keeps running, because it is the second holder of the node's mounts.
     """
@@ -90,7 +90,7 @@ class Readiness:
 
 
 class VolumeServers:
-    """The server processes of one staged volume: their command line, their log messages and their failures."""
+    """The server processes of one staged volume: their command line, log messages and failures."""
 
     def __init__(
         self,

@@ -2,9 +2,10 @@
 
 The router has already checked the origin of a POST, and that the viewer may open the path.
 
-A confirmation page carries a token that identifies the bucket, the current version and the snapshot that it
-showed. The change is refused unless the token still matches, and is then sent as one atomic request that is
-conditional on that version. Names alone would not do, because buckets and snapshots can be recreated.
+The page that confirms a deletion or restore carries a token that identifies the bucket, the current version
+and the snapshot that it showed. The change is refused unless the token still matches, and is then sent as one
+atomic request that is conditional on that version. Names alone would not do, because buckets and snapshots
+can be recreated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Final removal of a deleted parent volume once no clone needs it (`control/transactions/deleted_parents.py`)."""
+"""Final removal of a deleted parent volume once no clone needs it (`transactions/deleted_parents.py`)."""
 
 from __future__ import annotations
 

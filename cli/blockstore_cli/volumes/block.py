@@ -3,7 +3,7 @@
 A device has one writer. `write`, `discard` and a shrinking `resize` take over the device, and the previous
 writer loses write access. Without --force, they refuse a device that an NBD gateway is using.
 
-Holes and long runs of zeros take no space on either side.
+In copies between a device and a file, holes and long runs of zeros take no space on either side.
 """
 
 from __future__ import annotations

@@ -147,7 +147,7 @@ def test_every_message_has_expected_roles() -> None:
 
 def test_every_control_request_has_a_row_with_exactly_its_roles() -> None:
     topics = ("archive", "audit", "bucket_setting", "control", "expiry", "mirror", "site")
-    modules = {f"blockstore.codec.{topic}_messages" for topic in topics}
+    modules = {f"blockstore.codec.wire.{topic}_messages" for topic in topics}
     expected: dict[str, set[str]] = {
         name: {*ALLOWED_ROLES[name]}
         for name, kind in RPC_MESSAGES.items()

@@ -13,13 +13,12 @@ _VERBS = ("decode", "parse", "unpack", "unframe", "scan")
 
 _FUZZED_ELSEWHERE = {
     "runtime/interfaces.py": "says what there is, and does nothing",
-    "codec/erasure.py": "takes no bytes: which shards there are",
+    "codec/erasure.py:decode_rows": "takes no bytes: which shards there are",
     "runtime/net/rpc_socket.py:_parse": "hands what a socket brought to Inbox.parse",
     "objects/file_mode.py:parse_mode": "knows the letters of a file's mode, and refuses all others",
     "sync/local_source.py:scan": "lists a directory",
     "volume/chunks/repair.py:scan": "takes no bytes: it walks the chunk table",
     "api/file_tree.py:scandir": "lists a directory of the store",
-    "datasets/selection.py:scan": "takes no bytes: it walks a list of names",
     "datasets/selection.py:scan": "takes no bytes: it walks a list of names",
     "datasets/selection.py:_scan": "takes no bytes: it walks a list of names",
     "datasets/tree_index.py:scandir": "is a protocol method without a body",

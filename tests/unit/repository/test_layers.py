@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
@@ -31,11 +32,13 @@ LAYERS = (
     "models",
     "daemon.setup", "daemon",
     "client",
-    "mirroring",
-    "api.location", "api.admin", "api.volumes", "api.devices", "api.objects", "api.trees", "api.sync",
-    "api.datasets", "api",
+    "admin", "devices", "objects", "trees", "expiry", "mirroring",
+    "api.volumes",  # The synchronizer copies between public volumes.
+    "sync", "datasets",
+    "api",
     "backup",
-    "api.blocking", "api.diagnosis_driver", "backup.job",  # The blocking `Store` has a `backup` method.
+    "api.blocking",  # The blocking `Store` has a `backup` method.
+    "admin.diagnosis_driver", "backup.job", "expiry.job", "mirroring.job",  # These open a store.
     "api.expiry_job", "api.mirror_job",
     "gateway.fuse.cache", "gateway.fuse", "gateway.shares", "gateway.fsspec",
     "gateway.objects", "gateway.s3", "gateway.web", "gateway.nbd", "gateway.csi", "gateway",
@@ -49,12 +52,15 @@ FACADES_NAME = {
     "aio",
     "asyncio",
     "api",
-    "api.admin",
+    "admin",
     "api.blocking",
-    "api.devices",
-    "api.objects",
-    "api.trees",
     "api.volumes",
+    "datasets",
+    "devices",
+    "expiry",
+    "mirroring",
+    "objects",
+    "trees",
     "client",
     "errors",
     "models",
@@ -62,26 +68,68 @@ FACADES_NAME = {
 }
 FACADES_NAME |= {"compat", "runtime.machine"}
 
-TRIO_LAYERS = {"runtime", "daemon", "client", "api"}
-"""Layers in which any module may perform I/O."""
+PURE_MODULES = {
+    "admin": "diagnosis",
+    "api": "shared_takeover",
+    "backup": "histories key_slots",
+    "backup/archive": "names",
+    "chunk": "gathered hedging node_table reader sealing striping writer",
+    "client": "config_parser failover_polling",
+    "client/reads": "batch_read location_cache",
+    "codec": "*",
+    "codec/files": "*",
+    "codec/wire": "*",
+    "consensus": "election heartbeats leader log_view membership raft raft_replay recovered_logs",
+    "control": """
+        admission assignment balancing capacities earlier_leases generation liveness lost_commits
+        metrics node_selection peer_clocks recovery requested_volumes
+    """,
+    "control/health": "*",
+    "control/health/checks": "*",
+    "control/relay": "*",
+    "control/state": "*",
+    "control/transactions": "*",
+    "daemon/setup": "addresses",
+    "expiry": "due forecast results rules undo_log",
+    "gateway/csi": "exchange node",
+    "gateway/fuse": "cookies incomplete_files wal_indexes",
+    "gateway/fuse/cache": "batch_conflicts dir_leases inodes nodes pending_changes",
+    "gateway/nbd": "claims",
+    "gateway/objects": "bucket_policy permissions",
+    "gateway/s3": "routing tags",
+    "gateway/s3/auth": "authorization post_policy signature",
+    "gateway/s3/buckets": "cors_rules lifecycle_rules",
+    "gateway/s3/multipart": "checksums",
+    "gateway/web": "presigning viewer",
+    "mirroring": """
+        continuity cycle pair partner plan readiness retention settings site site_results snapshots status
+        window
+    """,
+    "models": "*",
+    "node": "scrub",
+    "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats",
+    "placement": "*",
+    "schedules": "*",
+    "sync": "file_comparison synchronizer",
+    "volume/chunks": """
+        allocator chunk_map class_rules deletion_queue disk_selection entry fault_tolerance flatten_admission
+        indexes inventory open_groups rebalance repair space table table_snapshot
+    """,
+    "volume/journal": """
+        audit_outbox checkpoint join marks numeric_fields owner quota roles segments sessions snapshot_notes
+        state tail takeover value_cache writer
+    """,
+    "volume/lsm": "*",
+    "volume/maintenance": "owner_affinity packing",
+    "volume/memory": "budget cache_pool shares",
+    "volume/serving": """
+        audit authorization hibernation history hosting listing lookups owner_lease pacing promises published
+        read_leases requests settings stats watch
+    """,
+}
+"""The modules that perform no I/O, by folder. `*` stands for all modules of the folder itself."""
 
-IO_MODULES = {
-    "consensus/pending_requests", "control/announcer", "control/dispatcher", "control/handlers/submit",
-    "control/handlers/rotation",
-    "control/leader_query", "control/replica", "control/service", "control/supervisor",
-    "gateway/fuse/background", "gateway/fuse/cache/open_file", "gateway/fuse/cache/read_ahead",
-    "gateway/fuse/connection", "gateway/fuse/interrupts", "gateway/fuse/locks", "gateway/fuse/mounting",
-    "gateway/fuse/server", "gateway/nbd/auth", "gateway/nbd/export", "gateway/nbd/handshake",
-    "gateway/nbd/memory_budget", "gateway/nbd/retry", "gateway/nbd/server", "gateway/nbd/stream",
-    "gateway/nbd/transmission", "gateway/nbd/write_ordering", "gateway/objects/access_keys",
-    "gateway/objects/bucket_names", "gateway/objects/bucket_settings",
-    "gateway/objects/upload_buffer", "gateway/s3/upload_cleanup", "gateway/s3_server", "gateway/supervisor",
-    "gateway/web/overview_data", "node/disk/cache_eviction", "node/repair", "volume/journal/block_fetcher",
-    "volume/journal/control_record", "volume/maintenance/clones", "volume/maintenance/flatten",
-    "volume/maintenance/parity_check", "volume/maintenance/scheduled_snapshots", "volume/maintenance/tasks",
-    "volume/serving/owner_lifecycle", "volume/serving/service", "volume/serving/submitter",
-}  # fmt: skip
-"""Other modules that perform I/O, besides those named `*_driver.py`. All remaining modules are pure."""
+IO_LIBRARIES = {"trio", "asyncio", "zmq", "socket", "ssl", "subprocess"}
 
 COMMAND_IMPORTS = {
     "",
@@ -96,8 +144,9 @@ COMMAND_IMPORTS = {
     "formatting",
     "daemon",
     "schedules",
+    *("admin", "devices", "expiry", "mirroring", "objects", "sync", "trees"),
 }
-"""What the command may use of the library: the public API and its client, errors, units, and the daemons."""
+"""What the command may use of the library: the API, its engines and client, errors, units and the daemons."""
 
 
 @cache
@@ -181,22 +230,37 @@ def test_there_are_no_import_cycles() -> None:
         pytest.fail(" imports ".join(reversed(error.args[1])))
 
 
+def list_pure_modules() -> list[Path]:
+    paths = list[Path]()
+    for folder, names in PURE_MODULES.items():
+        for name in names.split():
+            matches = sorted((ROOT / "blockstore" / folder).glob(f"{name}.py"))
+            assert matches, f"{folder}/{name}.py does not exist"
+            paths += matches
+    return paths
+
+
 def test_pure_modules_import_no_io() -> None:
     assert_no_offenders(
         [
             f"{show(path)}:{line}: imports {name}"
-            for path in LIBRARY
-            if not _may_do_io(path)
+            for path in list_pure_modules()
             for line, name in imported(path)
-            if name.split(".")[0] in {"trio", "zmq", "socket", "ssl"} or name.endswith(".lazy_trio.trio")
+            if name.split(".")[0] in IO_LIBRARIES or name.endswith(".lazy_trio.trio")
         ]
     )
 
 
-def _may_do_io(path: Path) -> bool:
-    module = path.relative_to(ROOT / "blockstore").with_suffix("")
-    is_driver = module.name.endswith("_driver") or module.as_posix() in IO_MODULES
-    return is_driver or module.parts[0] in TRIO_LAYERS or show(path) in FACADES
+def test_every_driver_lies_beside_a_pure_core() -> None:
+    allowed = {path.with_stem(f"{path.stem}_driver") for path in list_pure_modules()}
+    drivers = [path for path in (*LIBRARY, *COMMAND) if path.stem.endswith("_driver")]
+    assert_no_offenders([show(path) for path in drivers if path not in allowed])
+
+
+def test_modules_that_claim_to_be_pure_are_listed() -> None:
+    claim = re.compile(r"module (is pure|(does|performs) no I/O)")
+    unlisted = sorted(set(LIBRARY) - set(list_pure_modules()))
+    assert_no_offenders([show(path) for path in unlisted if claim.search(" ".join(path.read_text().split()))])
 
 
 def test_the_command_uses_only_the_public_api_and_the_daemons() -> None:

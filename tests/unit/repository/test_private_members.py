@@ -12,11 +12,11 @@ from tests.support.paths import ROOT
 from tests.support.sources import assert_no_offenders, parse, show
 
 ENGINES = (
-    "blockstore/api/admin",
-    "blockstore/api/devices",
-    "blockstore/api/expiry",
-    "blockstore/api/objects",
-    "blockstore/api/trees",
+    "blockstore/admin",
+    "blockstore/devices",
+    "blockstore/expiry",
+    "blockstore/objects",
+    "blockstore/trees",
 )
 STANDARD_NAMES = {"_asdict", "_fields", "_make", "_replace", "_exit"}
 """Public names of named tuples and `os`, despite their underscores."""
