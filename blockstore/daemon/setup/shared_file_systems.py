@@ -36,7 +36,7 @@ def describe_shared_file_systems(
     Args:
         directories: The future disks. One that does not exist is judged by its nearest existing parent.
         node_directory: The directory of their node, or the parent of their nodes. It need not exist.
-        known: The name and the file system ID of further disks, such as those in the control plane.
+        registered_disks: The name and file system ID of further disks, such as those in the control plane.
     """
     paths = {Path(os.path.realpath(directory)): directory for directory in directories}
     ids = {path: _read_future_id(path) for path in paths}

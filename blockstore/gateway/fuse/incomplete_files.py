@@ -19,7 +19,7 @@ class LossMark(NamedTuple):
     """What is known about a file's loss.
 
     Attributes:
-        home: The key at which the inode was stored, or empty if that is unknown.
+        storage_key: The key at which the inode was stored, or empty if that is unknown.
         start: The offset of the first lost byte.
         end: The offset after the last lost byte.
         is_missing: The file's creation was lost too, so its directory may lack the name.

@@ -107,12 +107,12 @@ async def test_retry_at_another_node_is_idempotent(
 async def test_internal_error_fails_only_its_call(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise ZeroDivisionError
 
     async with sim_cluster(1) as cluster:
         with monkeypatch.context() as patched:
-            patched.setattr(volume_handlers, "create_volume", fail)
+            patched.setattr(volume_handlers.commands, "create_volume", fail)
             asked = CreateVolume("v", "bucket", "", False, cluster.request())
             assert str(await refused(cluster, 1, asked)) == mentions("internal error")
         await cluster.create_volume(1, "v")

@@ -106,7 +106,7 @@ PURE_MODULES = {
         window
     """,
     "models": "*",
-    "node": "scrub",
+    "node": "scrub throttle",
     "node/disk": "allocation fence fragment inventory latency recovery reserved_slots slots stats",
     "placement": "*",
     "schedules": "*",
