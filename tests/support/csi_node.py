@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -22,7 +23,8 @@ import yaml
 from blockstore.gateway.csi import messages
 from blockstore.gateway.csi.messages import AccessMode
 from tests.support.csi_client import CsiClient, mount_capability
-from tests.support.waiting import wait_until
+from tests.support.pidfd import pidfd_open
+from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 COMMAND = (sys.executable, "-m", "blockstore_cli.main", "csi")
 PACKAGING = Path(__file__).parents[2] / "packaging"
@@ -70,8 +72,10 @@ class DriverProcess:
         if self.process.poll() is None:
             self.process.send_signal(signal.SIGSTOP)
             for pid in self.children():
-                with suppress(ProcessLookupError):
+                with suppress(ProcessLookupError), open(pidfd_open(pid), "rb") as ended:
                     os.kill(pid, signal.SIGKILL)
+                    # A dying server still holds its FUSE connection.
+                    assert select.select([ended], [], [], LIMIT_SECONDS)[0]
             self.process.kill()
         self.process.wait()
 
