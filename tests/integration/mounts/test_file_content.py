@@ -14,6 +14,7 @@ import pytest
 import blockstore
 from blockstore.codec.messages import ListKeys, VolumeInfo
 from blockstore.models.tree import is_block, span_of, span_prefix
+from tests.support.mounts.fixtures import MountProcess
 from tests.support.seeds import seeds
 from tests.support.waiting import LIMIT_SECONDS
 
@@ -265,3 +266,14 @@ def test_open_handles_follow_files_across_rename_exchange(here: Path) -> None:
         os.fsync(first.fileno())
         os.fsync(second.fileno())
     assert ((here / "a").read_bytes(), (here / "b").read_bytes()) == (b"B", b"A")
+
+
+def test_own_exchange_needs_no_search_for_open_files(
+    store: blockstore.Store, store_path: str, tmp_path: Path
+) -> None:
+    name = store.create_file_tree("exchanging").name
+    mounted = MountProcess(store_path, name, tmp_path, program="tests.integration.mounts.unfollowed_renames")
+    try:
+        test_open_handles_follow_files_across_rename_exchange(tmp_path)
+    finally:
+        mounted.end()
