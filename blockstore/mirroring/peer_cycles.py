@@ -103,7 +103,7 @@ class PeerJob:
                         earlier = {name: reason for name, reason in state.failures if name in unseen}
                         failed = {**earlier, **(await pairer.pair_all(listing, seen)).failed}
                         seen = {view.volume for view in listing.peer_volumes.values()}
-                    except Exception as error:  # Even a bug must not stop the existing mirrors.
+                    except* Exception as error:  # Even a bug must not stop the existing mirrors.
                         failed = {"": describe_failure(error), **dict(state.failures)}
                     if failed or state.failures:
                         await report_failures(cluster, peer, failed, OPERATION_SECONDS)
@@ -129,7 +129,7 @@ class PeerJob:
                     if remote is None or remote.is_over:
                         remote = VolumeSession(await self._fetch_peer(), view.remote, view.kind)
                     await self._run_cycle(view, remote, local, monitor)
-                except Exception as error:  # Even a bug must affect only its own volume.
+                except* Exception as error:  # Even a bug must affect only its own volume.
                     monitor.on_cycle_ended(describe_failure(error))
                     next_at = trio.current_time() + backoff.next()
                 else:

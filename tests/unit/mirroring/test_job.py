@@ -49,6 +49,7 @@ async def test_failing_and_hanging_volumes_do_not_stop_the_others(
                 await trio.sleep_forever()
             finally:
                 hanging.clear()
+                raise Unavailable("The cycle failed while it was being canceled.")
         return await sync_pair(peer, local, **options)
 
     async def fetch_peer():
