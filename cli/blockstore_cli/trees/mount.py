@@ -17,8 +17,10 @@ import trio
 import blockstore
 from blockstore import aio
 from blockstore.api.internal import context_of
+from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import InvalidRequest, NotAStore, NotFound, Unavailable, in_use
 from blockstore.formatting import escape_name
+from blockstore.gateway.fuse.cache.tree_access import TIMEOUT_SECONDS
 from blockstore.gateway.fuse.mount_options import FLAGS, READ_ONLY, REMOUNT, parse_flags
 from blockstore.gateway.fuse.mount_sync import sync_mount
 from blockstore.gateway.fuse.mounting import is_tree_mounted, remount, unmount
@@ -175,8 +177,9 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
             _detach()
 
     async with open_async_store(config) as store:
+        tree = await _open_tree(store, config, options)
         await serve(
-            store, context_of(await _open_tree(store, options)), options.directory, flags=options.flags,
+            store, context_of(tree), options.directory, flags=options.flags,
             is_alone=options.alone, allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
             on_ready=on_ready, on_busy=_report_busy,
         )  # fmt: skip
@@ -241,8 +244,9 @@ async def _serve_descriptor(
                 raise Unavailable(str(error)) from error
             raise
         try:
+            tree = await _open_tree(store, config, options)
             await serve_descriptor(
-                store, context_of(await _open_tree(store, options)), file, state_dir, is_alone=options.alone,
+                store, context_of(tree), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
                 allow_other=options.allow_other, on_ready=on_ready,
             )  # fmt: skip
@@ -280,8 +284,10 @@ def _report_busy() -> None:
     print_notice("The mount is still in use. All files that were closed have been stored.")
 
 
-async def _open_tree(store: aio.Store, options: MountOptions) -> aio.FileTree:
-    tree = await store.file_tree(options.name)
+async def _open_tree(store: aio.Store, config: CliSettings, options: MountOptions) -> aio.FileTree:
+    """Open the tree or its snapshot. An embedded store may first have to recover the tree's journal."""
+    timeout = TIMEOUT_SECONDS if config.is_embedded() else OPERATION_SECONDS
+    tree = await store.file_tree(options.name, timeout=timeout)
     if not options.at:
         return tree
     return await (tree.at(options.at) if options.by_name else _open_snapshot(tree, options.at))
