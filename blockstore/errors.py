@@ -223,7 +223,7 @@ class PlanOutdated(BlockStoreError):
     """
 
     exit_code = 65
-    next_step = "Create a new plan with `--plan` and review it before you apply it."
+    next_step = "Create a new plan with `--dry-run` and review it before you apply it."
 
     def _format_message(self) -> str:
         return f"The cluster has changed since plan {self.fields[0]} was created."
@@ -486,7 +486,7 @@ class ControlLost(BlockStoreError):
     """
 
     exit_code = 74
-    next_step = "Rebuild it from the disks. Start with `blockstore cluster recover DIRECTORY --plan`."
+    next_step = "Rebuild it from the disks. Start with `blockstore cluster recover DIRECTORY --dry-run`."
 
     def _format_message(self) -> str:
         if len(self.fields) > 1:

@@ -147,7 +147,7 @@ def parse_digest(digest: str) -> tuple[Action, int, int]:
     actions: dict[str, Action] = {action: action for action in get_args(Action)}
     if name in actions and len(numbers) == 3 and all(re.fullmatch(r"[0-9]{1,9}", n) for n in numbers[:2]):
         return actions[name], int(numbers[0]), int(numbers[1])
-    raise InvalidRequest(f"{digest!r} is not a valid plan ID. Use `--plan` to create a plan.")
+    raise InvalidRequest(f"{digest!r} is not a valid plan ID. Use `--dry-run` to create a plan.")
 
 
 def _domain_of(node: NodeStatus, policy: Policy) -> object:

@@ -84,7 +84,7 @@ def check_log(
         error = ControlLost(control_disk.path, why)
         error.next_step = (
             f"Rebuild it from the disks. Start with `blockstore cluster recover {shlex.quote(directory)} "
-            "--plan`."
+            "--dry-run`."
         )
         raise error
 

@@ -109,7 +109,7 @@ def restore_metadata_if_lost(
                 f"only this node is affected: copy the file {NAME} from a data disk of a running node to "
                 f"{disk_path}, make it readable by this node's user, and start this node again. Only if the "
                 "other nodes cannot elect a leader, or there are none, run `blockstore cluster recover "
-                "DIRECTORY --plan`."
+                "DIRECTORY --dry-run`."
             )
         raise error
     bootstrap_from_copy(control_disk, me, copy)

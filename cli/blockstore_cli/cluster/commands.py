@@ -43,6 +43,7 @@ from blockstore_cli.cluster.space import classes_report, format_class_table
 from blockstore_cli.cluster.upgrade_check import upgrade_check
 from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import DURATION
+from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -335,7 +336,7 @@ def readdress(directory: Path, addresses: tuple[str, ...]) -> None:
     "recover",
     cls=LocalCommand,
     epilog=example(
-        "blockstore cluster recover cluster/node-1 cluster/node-2 cluster/node-3 --plan",
+        "blockstore cluster recover cluster/node-1 cluster/node-2 cluster/node-3 --dry-run",
         "blockstore cluster recover /var/lib/blockstore --collect node2.found",
         "blockstore cluster recover /var/lib/blockstore --from node2.found --from node3.found",
     ),
@@ -349,7 +350,14 @@ def readdress(directory: Path, addresses: tuple[str, ...]) -> None:
     "--collect", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False),
     help="Only write this node's recovery data to FILE, for use with --from on another machine.",
 )  # fmt: skip
-@click.option("--plan", is_flag=True, help="Show what can be recovered without changing anything.")
+@click.option(
+    "--dry-run",
+    "plan",
+    cls=RenamedOption,
+    old_name="--plan",
+    is_flag=True,
+    help="Show what can be recovered without changing anything.",
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation, and proceed despite warnings.")
 def recover(
     directories: tuple[Path, ...], files: tuple[Path, ...], collect: Path | None, plan: bool, yes: bool

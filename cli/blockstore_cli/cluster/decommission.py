@@ -17,13 +17,16 @@ from blockstore.errors import BlockStoreError, Unavailable
 from blockstore.formatting import format_short_duration, format_size
 from blockstore_cli.cluster.commands import parse_zone_levels
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
+from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, StoreCommand, example, settings
 
 POLL_SECONDS = 0.5
 
 _plan_option = click.option(
-    "--plan",
+    "--dry-run",
     "only_plan",
+    cls=RenamedOption,
+    old_name="--plan",
     is_flag=True,
     help=(
         "Show what would happen, without changing anything. The output includes a plan ID that you can pass "
@@ -42,7 +45,7 @@ _yes_option = click.option("--yes", is_flag=True, help="Do not ask for confirmat
 @click.command(
     "drain",
     cls=StoreCommand,
-    epilog=example("blockstore node drain 3 --plan", "blockstore node drain 3 --wait"),
+    epilog=example("blockstore node drain 3 --dry-run", "blockstore node drain 3 --wait"),
 )
 @click.argument("number", type=int)
 @_plan_option
@@ -111,7 +114,7 @@ def move(number: int, zone: str) -> None:
 @click.command(
     "remove",
     cls=StoreCommand,
-    epilog=example("blockstore node remove 3 --plan", "blockstore node remove 3 --yes"),
+    epilog=example("blockstore node remove 3 --dry-run", "blockstore node remove 3 --yes"),
 )
 @click.argument("number", type=int)
 @_plan_option
@@ -160,7 +163,7 @@ def plan() -> None:
 @_loss_option
 @_yes_option
 def apply(digest: str, wait: bool, accept_loss: bool, yes: bool) -> None:
-    """Apply a plan from a command such as `node remove --plan`.
+    """Apply a plan from a command such as `node remove --dry-run`.
 
     If the cluster has changed since the plan was created, the command fails and changes nothing.
     """

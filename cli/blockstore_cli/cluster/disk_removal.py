@@ -14,6 +14,7 @@ from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.formatting import format_size
 from blockstore_cli.cluster.decommission import POLL_SECONDS
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
+from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import StoreCommand, example, settings
 
 _node_option = click.option(
@@ -28,11 +29,20 @@ _node_option = click.option(
 @click.command(
     "remove-disk",
     cls=StoreCommand,
-    epilog=example("blockstore node remove-disk /mnt/disk2 --wait", "blockstore node remove-disk 5 --plan"),
+    epilog=example(
+        "blockstore node remove-disk /mnt/disk2 --wait", "blockstore node remove-disk 5 --dry-run"
+    ),
 )
 @click.argument("disk")
 @_node_option
-@click.option("--plan", "only_plan", is_flag=True, help="Show what would happen, without changing anything.")
+@click.option(
+    "--dry-run",
+    "only_plan",
+    cls=RenamedOption,
+    old_name="--plan",
+    is_flag=True,
+    help="Show what would happen, without changing anything.",
+)
 @click.option("--wait", is_flag=True, help="Wait until the disk is drained and can be unmounted.")
 @click.option(
     "--accept-loss",

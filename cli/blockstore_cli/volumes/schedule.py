@@ -14,6 +14,7 @@ from blockstore.schedules.normalization import normalize_rules, normalize_zone
 from blockstore.schedules.retention_forecast import RetentionForecast, forecast_retention
 from blockstore.schedules.slots import FALLBACK_ZONE, Schedule, local_zone, parse_schedule, parse_time
 from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
+from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -37,7 +38,7 @@ def schedule() -> None:
     "set",
     epilog=example(
         "blockstore schedule set photos hourly=24 daily=14 weekly=8",
-        "blockstore schedule set vm daily=7 monthly=12 --at 02:30 --zone Europe/Berlin",
+        "blockstore schedule set vm daily=7 monthly=12 --at 02:30 --time-zone Europe/Berlin",
     ),
 )
 @click.argument("name")
@@ -49,7 +50,10 @@ def schedule() -> None:
     help="Take snapshots at this time of day. Hourly snapshots are taken at this minute of every hour.",
 )
 @click.option(
-    "--zone",
+    "--time-zone",
+    "zone",
+    cls=RenamedOption,
+    old_name="--zone",
     default="",
     help="Use this time zone, such as Europe/Berlin. Defaults to this machine's time zone.",
 )
@@ -122,18 +126,21 @@ def _wait_for_first_snapshot(
 
 
 @schedule.command(
-    "show", epilog=example("blockstore schedule show", "blockstore schedule show photos --preview")
+    "show", epilog=example("blockstore schedule show", "blockstore schedule show photos --dry-run")
 )
 @click.argument("name", required=False, default="")
 @click.option(
-    "--preview",
+    "--dry-run",
+    "preview",
+    cls=RenamedOption,
+    old_name="--preview",
     is_flag=True,
     help="Show why each snapshot is retained and when it will be deleted. Requires NAME.",
 )
 def show(name: str, preview: bool) -> None:
     """Show all schedules, or the schedule of one volume."""
     if preview and not name:
-        raise InvalidRequest("--preview requires the name of a volume.")
+        raise InvalidRequest("--dry-run requires the name of a volume.")
     with settings().open() as store:
         views = [entry for entry in store.schedules() if name in ("", entry.name)]
         backups = [] if name else store.backup_schedules()
@@ -261,7 +268,7 @@ def _fetch_scheduled_snapshots(store: blockstore.Store, name: str) -> _Scheduled
 
 
 _UNKNOWN_ZONE_HINT = (
-    "The name of the local time zone could not be determined. Specify it with --zone, such as Europe/Berlin."
+    "The name of the local time zone could not be determined. Specify it, as in --time-zone Europe/Berlin."
 )
 
 

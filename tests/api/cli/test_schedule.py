@@ -92,7 +92,7 @@ def test_block_devices_and_trees_have_schedules_too(
     command("schedule", "set", "s1", "hourly=3")
     assert len(command("schedule", "show", "s1", "--preview", "--json").json()["snapshots"]) == 1
     command("block", "create", "d1", "1MiB")
-    command("schedule", "set", "d1", "daily=3", "--at", "2:30", "--zone", "Europe/Berlin")
+    command("schedule", "set", "d1", "daily=3", "--at", "2:30", "--time-zone", "Europe/Berlin")
     (shown,) = (command("schedule", "show", "d1", "--preview", "--json").json(),)
     assert (shown["kind"], shown["at"], len(shown["snapshots"])) == ("block", "02:30", 1)
     assert "'nix'" in command("schedule", "show", "nix", code=66).err

@@ -116,7 +116,7 @@ def test_digest_encodes_action_and_nodes(action: Action, successor: int) -> None
 
 @pytest.mark.parametrize("text", ["", "drain", "drain-4-0", "stop-4-0-abc", "drain-x-0-abc", "drain-4-0-a-b"])
 def test_malformed_digest_is_rejected(text: str) -> None:
-    with pytest.raises(InvalidRequest, match="--plan"):
+    with pytest.raises(InvalidRequest, match="--dry-run"):
         parse_digest(text)
 
 

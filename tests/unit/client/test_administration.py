@@ -195,7 +195,7 @@ async def test_infeasible_plan_reports_the_reason(fake, four):
     with pytest.raises(InvalidRequest, match="bytes free"):
         await four.plan_node("drain", 1)
     for wrong in ("", "drain", "drain-1-0", "drain-x-0-1", "explode-1-0-1", "drain-1-0-1-1"):
-        with pytest.raises(InvalidRequest, match="--plan"):
+        with pytest.raises(InvalidRequest, match="--dry-run"):
             await four.apply_plan(wrong)
 
 
