@@ -15,6 +15,7 @@ import click
 
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.formatting import escape_name, format_size
+from blockstore_cli.remedies import needs_next_step
 from blockstore_cli.settings import CliSettings, settings
 
 CLEAR_LINE = "\r\x1b[K"
@@ -98,9 +99,19 @@ def confirm(question: str, yes: bool) -> None:
         click.get_current_context().exit(1)
 
 
+def format_error(error: BlockStoreError) -> str:
+    """Format an error's message, followed by its next step unless the message gives the remedy."""
+    return escape_lines(f"{error}\n{error.next_step}" if needs_next_step(error) else str(error))
+
+
+def error_to_json(error: BlockStoreError) -> dict[str, str]:
+    """Return the JSON representation of an error."""
+    return {"error": type(error).__name__, "message": str(error), "next_step": error.next_step}
+
+
 def print_error(error: BlockStoreError, as_json: bool) -> None:
-    """Print an error and its next step to standard error, as text or JSON."""
-    _print_error_fields(type(error).__name__, str(error), error.next_step, as_json)
+    """Print an error to standard error, as text or JSON."""
+    print_notice(json.dumps(error_to_json(error)) if as_json else format_error(error))
 
 
 def print_usage_error(error: click.ClickException, as_json: bool) -> None:
@@ -108,11 +119,13 @@ def print_usage_error(error: click.ClickException, as_json: bool) -> None:
     context = error.ctx if isinstance(error, click.UsageError) else None
     command = context.command_path if context else "blockstore"
     message = error.format_message()
-    if not message.endswith((".", ")")):  # click 8.1.0 omits the period.
+    if not message.endswith((".", "?", ")")):  # click 8.1.0 omits the period.
         message += "."
     invalid = InvalidRequest(message)
-    next_step = getattr(error, "next_step", "") or f"See `{command} --help`."
-    _print_error_fields(type(invalid).__name__, str(invalid), next_step, as_json)
+    has_suggestion = isinstance(error, click.NoSuchOption) and error.possibilities
+    if as_json or not has_suggestion:
+        invalid.next_step = getattr(error, "next_step", "") or f"See `{command} --help`."
+    print_error(invalid, as_json)
 
 
 def escape_lines(text: str) -> str:
@@ -161,11 +174,3 @@ class ProgressLine:
     def _rate(self) -> str:
         """Format the average throughput in bytes per second."""
         return f"{format_size(self.bytes / self.seconds())}/s"
-
-
-def _print_error_fields(kind: str, message: str, next_step: str, as_json: bool) -> None:
-    """Print an error's message and next step, or a JSON object that also has its type."""
-    if as_json:
-        print_notice(json.dumps({"error": kind, "message": message, "next_step": next_step}))
-    else:
-        print_notice(f"{escape_lines(message)}\n{next_step}")

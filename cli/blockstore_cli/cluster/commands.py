@@ -41,7 +41,7 @@ from blockstore_cli.cluster.replacement import (
 from blockstore_cli.cluster.scrub import scrub
 from blockstore_cli.cluster.space import classes_report, format_class_table
 from blockstore_cli.cluster.upgrade_check import upgrade_check
-from blockstore_cli.output import confirm, format_table, print_line, print_notice, print_result
+from blockstore_cli.output import confirm, format_error, format_table, print_line, print_notice, print_result
 from blockstore_cli.quantities import DURATION
 from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
@@ -448,7 +448,7 @@ def status() -> None:
     except (Unavailable, QuorumLost) as error:
         print_result({"severity": 2, "sentence": str(error), "facts": [], "nodes": [], "volumes": []})
         if not settings().json:
-            print_notice(f"{error}\n{error.next_step}")
+            print_notice(format_error(error))
         click.get_current_context().exit(2)
     report = _status_report(cluster_status)
     print_result(report)

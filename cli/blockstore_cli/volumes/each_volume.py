@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 import click
 
 from blockstore.errors import BlockStoreError
-from blockstore_cli.output import escape_lines, print_notice
+from blockstore_cli.output import error_to_json, escape_lines, format_error, print_notice
 from blockstore_cli.settings import settings
 
 
@@ -31,10 +31,9 @@ def exit_on_failures(failures: Mapping[str, BlockStoreError], n_volumes: int) ->
         return
     for name, error in failures.items():
         if settings().json:
-            fields = {"error": type(error).__name__, "message": str(error), "next_step": error.next_step}
-            print_notice(json.dumps(fields | {"name": name}))
+            print_notice(json.dumps(error_to_json(error) | {"name": name}))
         else:
-            print_notice(escape_lines(f"{name}: {error}\n{error.next_step}"))
+            print_notice(f"{escape_lines(name)}: {format_error(error)}")
     if not settings().json:
         print_notice(escape_lines(f"{len(failures)} of {n_volumes} failed: {', '.join(failures)}"))
     click.get_current_context().exit(next(iter(failures.values())).exit_code)
