@@ -112,8 +112,8 @@ class NotFound(_OfAThing, BlockStoreError, KeyError, FileNotFoundError):
     system_code = errno.ENOENT
     exit_code = 66  # EX_NOINPUT
     next_step = (
-        "Check the name. To see what exists, run `blockstore ls`, `blockstore bucket list`, `blockstore "
-        "snapshot list` or `blockstore node list`."
+        "Check the name. To see what exists, run `blockstore ls --all`, `blockstore snapshot list` or "
+        "`blockstore node list`."
     )
 
     def _format_message(self) -> str:
@@ -265,8 +265,8 @@ class SnapshotHeld(BlockStoreError):
 
     exit_code = 65
     next_step = (
-        "Release the hold first with `blockstore snapshot release` (bucket), `block snapshot release` "
-        "(block device), `fs snapshot release` (file tree) or `backup release` (backup version)."
+        "Release the hold first with `blockstore snapshot release`, or `blockstore backup release` for a "
+        "backup version."
     )
 
     def _format_message(self) -> str:

@@ -23,7 +23,7 @@ blockstore bucket expire speech --prefix tmp/ --days 7 --id scratch --yes
 blockstore bucket rules speech
 
 # Fix a version for training. Deleting makes room in the quota, but the snapshot keeps the data on disk.
-blockstore snapshot create speech v1
+blockstore snapshot create speech@v1
 blockstore rm -r speech:raw/ --yes
 blockstore du -s speech
 blockstore ls -r speech@v1:

@@ -54,18 +54,18 @@ COMMANDS = {
     "get": CommandEntry("files.objects:get", "Download an object to a file or standard output."),
     "cat": CommandEntry("files.objects:cat", "Write objects to standard output."),
     "stat": CommandEntry(
-        "files.objects:stat", "Show the size, modification time, etag and metadata of objects."
+        "files.objects:stat", "Show the size, modification time and metadata of objects or files."
     ),
-    "ls": CommandEntry("files.listing:ls", "List objects or buckets."),
+    "ls": CommandEntry("files.listing:ls", "List objects, files or volumes."),
     "du": CommandEntry("files.listing:du", "Show the size and number of objects in each folder."),
-    "find": CommandEntry(
-        "trees.file_commands:top_level_find", "Search a directory of a file tree recursively."
-    ),
+    "find": CommandEntry("files.find:find", "Search a bucket or a file tree recursively."),
     "cp": CommandEntry("files.cp:cp", "Copy files to, from or between buckets."),
     "mv": CommandEntry("files.mv:mv", "Rename objects or move them to another bucket."),
     "import": CommandEntry("files.s3_import:import_from_s3", "Import objects from an S3 bucket."),
     "rm": CommandEntry("files.objects:rm", "Delete objects."),
-    "snapshot": CommandEntry("volumes.snapshot:snapshot", "Manage snapshots of buckets."),
+    "snapshot": CommandEntry(
+        "volumes.snapshot:snapshot", "Manage snapshots of buckets, file trees and block devices."
+    ),
     "schedule": CommandEntry(
         "volumes.schedule:schedule", "Manage snapshot schedules and their retention rules."
     ),
@@ -91,8 +91,21 @@ COMMANDS = {
 
 TOPICS = {
     "Getting started": ("demo", "dev"),
-    "Buckets and objects": ("bucket", "put", "get", "cat", "stat", "ls", "du", "cp", "mv", "rm", "import"),
-    "File trees": ("fs", "find", "mount", "umount", "share"),
+    "Buckets and objects": (
+        "bucket",
+        "put",
+        "get",
+        "cat",
+        "stat",
+        "ls",
+        "find",
+        "du",
+        "cp",
+        "mv",
+        "rm",
+        "import",
+    ),
+    "File trees": ("fs", "mount", "umount", "share"),
     "Block devices": ("block",),
     "Gateways": ("s3", "nbd", "csi"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),

@@ -215,5 +215,5 @@ def held_snapshot(handle: str) -> CsiError:
     """Build the refusal to delete a snapshot that has a hold."""
     return CsiError(
         StatusCode.FAILED_PRECONDITION,
-        f"The snapshot {handle} has a hold. Release it with `blockstore fs snapshot release`.",
+        f"The snapshot {handle} has a hold. Release it with `blockstore snapshot release`.",
     )

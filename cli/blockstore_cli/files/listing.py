@@ -9,12 +9,13 @@ import click
 import blockstore
 from blockstore.api.bucket_totals import fetch_totals
 from blockstore.api.internal import run_on_store, view_of
+from blockstore.errors import kind_words
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.objects import open_reader
-from blockstore_cli.output import ProgressLine, print_line, print_result
+from blockstore_cli.output import ProgressLine, format_table, print_line, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.dispatch import ObjectCommand
@@ -35,20 +36,29 @@ readable_option = click.option(
 @click.command(
     cls=ObjectCommand,
     context_settings=LONG_HELP_ONLY,
-    epilog=example("blockstore ls photos:2026/", "blockstore ls -r photos@before-cleaning"),
+    epilog=example(
+        "blockstore ls --all", "blockstore ls photos:2026/", "blockstore ls -r photos@before-cleaning"
+    ),
 )
 @click.argument("target", metavar="[BUCKET[@SNAPSHOT][:PREFIX]]", default="")
 @click.option("-l", "--long", "in_full", is_flag=True, help="Show the size, modification time and etag.")
 @click.option("-r", "--recursive", is_flag=True, help="List the objects in all subfolders too.")
+@click.option(
+    "-a", "--all", "all_volumes", is_flag=True, help="Without an argument, list the volumes of every kind."
+)
 @readable_option
-def ls(target: str, in_full: bool, recursive: bool, readable: bool) -> None:
-    """List objects or buckets.
+def ls(target: str, in_full: bool, recursive: bool, all_volumes: bool, readable: bool) -> None:
+    """List objects, files or volumes.
 
-    Lists the objects and folders whose names start with PREFIX. Without an argument, lists the buckets.
+    Lists the objects and folders whose names start with PREFIX, or the directory TREE:/PATH. Without an
+    argument, lists the buckets.
     """
-    if readable and not (target or in_full or recursive):
+    if readable and not (target or in_full or recursive or all_volumes):
         show_help_and_exit()
     with settings().open() as store:
+        if all_volumes and not target:
+            _list_volumes(store)
+            return
         if not target:
             names = [bucket.name for bucket in store.buckets()]
             print_result({"buckets": names}, "\n".join(names))
@@ -115,6 +125,25 @@ def du(target: str, summarize: bool, readable: bool) -> None:
     print_result(
         {"objects": n_objects, "bytes": n_bytes}, _format_total(n_objects, n_bytes, target or "all buckets")
     )
+
+
+def _list_volumes(store: blockstore.Store) -> None:
+    """Print the volumes of every kind by name, including archived ones."""
+    volumes = {
+        archive.name: (archive.kind, "", "", True)
+        for archive in store.archives()
+        if archive.state in ("archived", "recalling")
+    }
+    for view in (*store.buckets(), *store.file_trees(), *store.block_devices()):
+        volumes[view.name] = view.kind, view.policy, view.clone_of, False
+    reports, rows = [], []
+    for name, (kind, policy, clone_of, is_archived) in sorted(volumes.items()):
+        reports.append(
+            {"name": name, "kind": kind, "policy": policy, "clone_of": clone_of, "archived": is_archived}
+        )
+        rows.append((name, kind_words(kind), "archived" if is_archived else policy, clone_of))
+    table = format_table(("VOLUME", "KIND", "POLICY", "CLONE OF"), rows)
+    print_result({"volumes": reports}, table or "There are no volumes yet.")
 
 
 def show_help_and_exit() -> None:

@@ -147,10 +147,15 @@ def cat(sources: tuple[str, ...]) -> None:
     sys.stdout.buffer.flush()
 
 
-@click.command(cls=StoreCommand, epilog=example("blockstore stat docs:2026/report.pdf"))
-@click.argument("targets", metavar="BUCKET[@SNAPSHOT]:NAME...", nargs=-1, required=True)
+@click.command(
+    cls=ObjectCommand, epilog=example("blockstore stat docs:2026/report.pdf", "blockstore stat home:/docs")
+)
+@click.argument("targets", metavar="VOLUME[@SNAPSHOT]:NAME...", nargs=-1, required=True)
 def stat(targets: tuple[str, ...]) -> None:
-    """Show the size, modification time, etag and metadata of objects."""
+    """Show the size, modification time and metadata of objects or files.
+
+    A path in a file tree starts with a slash. A symbolic link is shown itself, and is not followed.
+    """
     addresses = [parse_object_address(target, name_needed=True) for target in targets]
     with settings().open() as store:
         for index, address in enumerate(addresses):

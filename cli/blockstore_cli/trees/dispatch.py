@@ -16,7 +16,7 @@ import click
 from blockstore.errors import BlockStoreError
 from blockstore_cli.settings import CliSettings, StoreCommand
 
-_TREE_PATH = re.compile(r"([a-z0-9][a-z0-9._-]*)(@[^:/]+)?:/.*", re.DOTALL)
+_TREE_PATH = re.compile(r"([a-z0-9][a-z0-9._-]*)(@[^/]+)?:/.*", re.DOTALL)
 
 
 class ObjectCommand(StoreCommand):

@@ -1,13 +1,12 @@
-"""`blockstore fs ls`, `find`, `du`, `cat`, `mkdir`, `mv` and `rm`: commands for the files in a tree."""
+"""`blockstore fs ls`, `stat`, `du`, `cat`, `mkdir`, `mv` and `rm`: commands for the files in a tree."""
 
 from __future__ import annotations
 
-import fnmatch
 import itertools
+import os
 import stat
 import sys
 from collections.abc import Iterator
-from copy import copy
 
 import click
 
@@ -16,9 +15,9 @@ from blockstore.errors import InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.trees.metadata import TreeEntry
 from blockstore_cli.files.objects import missing_names_error
-from blockstore_cli.output import ProgressLine, confirm, print_result
+from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
 from blockstore_cli.settings import example, settings
-from blockstore_cli.timestamps import ambiguous_time_error, format_timestamp, parse_times
+from blockstore_cli.timestamps import format_timestamp
 from blockstore_cli.trees.paths import (
     TreeCommand,
     TreePathArgument,
@@ -28,8 +27,6 @@ from blockstore_cli.trees.paths import (
     write_file_to_stream,
 )
 
-FILE_TYPES = {"f": stat.S_IFREG, "d": stat.S_IFDIR, "l": stat.S_IFLNK}
-
 
 @click.command(
     "ls", cls=TreeCommand, epilog=example("blockstore fs ls home:/docs", "blockstore fs ls home@monday:/docs")
@@ -38,6 +35,7 @@ FILE_TYPES = {"f": stat.S_IFREG, "d": stat.S_IFDIR, "l": stat.S_IFLNK}
 @click.option(
     "-l", "--long", "in_full", is_flag=True, help="Has no effect. Modes, owners and times are always shown."
 )
+@click.option("-a", "--all", is_flag=True, hidden=True, expose_value=False)  # Users habitually type `ls -la`.
 def ls(address: str, in_full: bool) -> None:
     """List a directory or a single file."""
     tree_path = parse_tree_path(address)
@@ -50,61 +48,39 @@ def ls(address: str, in_full: bool) -> None:
             entries = [(tree_path.path.rpartition("/")[2], stat_result)]
     for name, info in entries:
         print_result(
-            {
-                "name": name, "mode": info.st_mode, "uid": info.st_uid, "gid": info.st_gid,
-                "size": info.st_size, "links": info.st_nlink, "modified": info.st_mtime,
-            },
+            _file_to_json(name, info),
             f"{stat.filemode(info.st_mode)} {info.st_nlink:>3} {info.st_uid:>5} {info.st_gid:>5} "
             f"{format_size(info.st_size):>9}  {format_timestamp(info.st_mtime)}  {escape_name(name)}",
-        )  # fmt: skip
-
-
-@click.command(
-    "find",
-    cls=TreeCommand,
-    epilog=example(
-        "blockstore fs find home:/docs --name '*.pdf'", "blockstore fs find home@monday:/ --type d"
-    ),
-)
-@click.argument("address", metavar="TREE:/PATH")
-@click.option(
-    "--name",
-    "pattern",
-    default="*",
-    help="Match only names that fit this pattern, with the wildcards * and ?.",
-)
-@click.option(
-    "--type",
-    "kind",
-    type=click.Choice(list(FILE_TYPES)),
-    help="Match only files (f), directories (d) or symbolic links (l).",
-)
-@click.option("--newer", metavar="WHEN", help="Match only entries modified after this date and time.")
-def find(address: str, pattern: str, kind: str | None, newer: str | None) -> None:
-    """Search a directory of a file tree recursively."""
-    tree_path = parse_tree_path(address)
-    times = parse_times(newer) if newer else []
-    if newer and not times:
-        raise InvalidRequest(
-            f"{newer!r} is not a valid date and time. Use a format such as '2026-11-23 18:30'."
         )
-    if len(times) > 1:
-        raise ambiguous_time_error(newer or "", times)
-    since = times[0].timestamp() if times else float("-inf")
+
+
+@click.command("stat", cls=TreeCommand, hidden=True, epilog=example("blockstore fs stat home:/docs/a.txt"))
+@click.argument("addresses", metavar="TREE:/PATH...", nargs=-1, required=True)
+def stat_files(addresses: tuple[str, ...]) -> None:
+    """Show the size, modification time, mode and owner of files."""
+    tree_paths = [parse_tree_path(address) for address in addresses]
     with settings().open() as store:
-        for entry in _walk(open_tree(store, tree_path), tree_path.path):
-            stat_result = entry.stat()
-            is_kind = kind is None or stat.S_IFMT(stat_result.st_mode) == FILE_TYPES[kind]
-            if is_kind and stat_result.st_mtime > since and fnmatch.fnmatchcase(entry.name, pattern):
-                print_result(
-                    {
-                        "name": entry.path,
-                        "mode": stat_result.st_mode,
-                        "size": stat_result.st_size,
-                        "modified": stat_result.st_mtime,
-                    },
-                    escape_name(entry.path),
-                )
+        for index, tree_path in enumerate(tree_paths):
+            tree = open_tree(store, tree_path)
+            info = tree.stat(tree_path.path, follow_symlinks=False)
+            report = _file_to_json(tree_path.path, info) | {"inode": info.st_ino}
+            if stat.S_ISLNK(info.st_mode):
+                report["target"] = tree.readlink(tree_path.path)
+            size = format_size(info.st_size) + (f" ({info.st_size:,} bytes)" if info.st_size >= 1024 else "")
+            displayed = report | {
+                "mode": f"{stat.filemode(info.st_mode)} ({stat.S_IMODE(info.st_mode):04o})",
+                "size": f"{info.st_size:,} (entries)" if stat.S_ISDIR(info.st_mode) else size,
+                "modified": format_timestamp(info.st_mtime),
+            }
+            rows = [(title, escape_name(str(value))) for title, value in displayed.items()]
+            print_result(report, "\n" * bool(index) + format_table(("PROPERTY", "VALUE"), rows))
+
+
+def _file_to_json(name: str, info: os.stat_result) -> dict[str, object]:
+    return {
+        "name": name, "mode": info.st_mode, "uid": info.st_uid, "gid": info.st_gid,
+        "size": info.st_size, "links": info.st_nlink, "modified": info.st_mtime,
+    }  # fmt: skip
 
 
 @click.command(
@@ -138,7 +114,7 @@ def du(address: str, summarize: bool) -> None:
         sums: list[tuple[str, int, int]] = []
         for entry in entries:
             before = counted.items, counted.bytes
-            for descendant in itertools.chain([entry], _walk(tree, entry.path) if entry.is_dir() else ()):
+            for descendant in itertools.chain([entry], walk_tree(tree, entry.path) if entry.is_dir() else ()):
                 is_new = descendant.inode() not in seen
                 seen.add(descendant.inode())
                 counted.advance(1, descendant.stat().st_size if is_new and not descendant.is_dir() else 0)
@@ -156,12 +132,12 @@ def du(address: str, summarize: bool) -> None:
         )
 
 
-def _walk(tree: blockstore.FileTree, path: str) -> Iterator[TreeEntry]:
+def walk_tree(tree: blockstore.FileTree, path: str) -> Iterator[TreeEntry]:
     """Yield every entry below a directory, depth first, with parents before their children."""
     for entry in tree.scandir(path):
         yield entry
         if entry.is_dir():
-            yield from _walk(tree, entry.path)
+            yield from walk_tree(tree, entry.path)
 
 
 @click.command("cat", cls=TreeCommand, epilog=example("blockstore fs cat home:/docs/a.txt"))
@@ -265,8 +241,3 @@ def _remove_folder(tree: blockstore.FileTree, path: str) -> None:
     removed = ProgressLine("removed", 0, 0)
     tree.rmtree(path, lambda n_names: removed.advance(n_names, 0))
     removed.end()
-
-
-top_level_find = copy(find)
-"""The top-level `blockstore find`. It needs no `fs`, because buckets have no `find` command."""
-top_level_find.epilog = example("blockstore find home:/docs --name '*.pdf'")

@@ -9,10 +9,11 @@ import click
 from blockstore.api.internal import run_on_tree
 from blockstore.errors import Corrupt, InvalidRequest
 from blockstore.trees.context import supports_blocks
+from blockstore_cli.files.find import fs_find
 from blockstore_cli.output import ProgressLine, confirm, print_result
 from blockstore_cli.settings import CommandGroup, example, settings
 from blockstore_cli.trees.cp import cp
-from blockstore_cli.trees.file_commands import cat, du, find, ls, mkdir, mv, rm
+from blockstore_cli.trees.file_commands import cat, du, ls, mkdir, mv, rm, stat_files
 from blockstore_cli.trees.history import diff, log, restore
 from blockstore_cli.volumes.common_commands import add_volume_commands, create_volume, new_volume_options
 from blockstore_cli.volumes.kinds import TREE
@@ -138,7 +139,7 @@ def upgrade(name: str, yes: bool) -> None:
     )
 
 
-for command in (ls, find, du, cat, cp, mkdir, mv, rm, log, diff, restore):
+for command in (ls, stat_files, fs_find, du, cat, cp, mkdir, mv, rm, log, diff, restore):
     fs.add_command(command)
 fs.add_command(build_log_deletes("fs", "files"))
 add_volume_commands(fs, TREE)

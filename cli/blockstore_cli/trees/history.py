@@ -69,6 +69,7 @@ def log(address: str) -> None:
 
 @click.command(
     "diff",
+    hidden=True,
     cls=TreeCommand,
     epilog=example("blockstore fs diff home@monday", "blockstore fs diff home@monday:/docs home@friday"),
 )

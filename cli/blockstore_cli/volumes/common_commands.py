@@ -13,7 +13,7 @@ from blockstore.api.internal import bridge_of, resources_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import fetch_bucket_settings
 from blockstore.devices.guards import UNSERVED_ERRORS
-from blockstore.errors import AlreadyExists, Corrupt, kind_words
+from blockstore.errors import AlreadyExists, Corrupt, InvalidRequest, kind_words
 from blockstore.formatting import format_size
 from blockstore_cli.files.history import describe_restore_preview, make_progress_callback, report_restore
 from blockstore_cli.output import (
@@ -31,7 +31,7 @@ from blockstore_cli.volumes.expiry_notice import warn_of_expiry
 from blockstore_cli.volumes.kinds import (
     Volume,
     VolumeKindSpec,
-    fetch_volume_kind,
+    open_volume,
     parse_source,
     parse_volume_snapshot,
     record_of,
@@ -101,6 +101,7 @@ def add_volume_commands(group: click.Group, kind: VolumeKindSpec) -> None:
     ):
         group.add_command(build(kind))
     group.add_command(build_snapshot_group(kind))
+    group.epilog = "For snapshots, clones and rollbacks, use `blockstore snapshot`."
     if kind.kind != "block":
         group.add_command(build_set_quota(kind))
 
@@ -235,10 +236,11 @@ def _build_set_policy(kind: VolumeKindSpec) -> click.Command:
 
 
 def _build_clone(kind: VolumeKindSpec) -> click.Command:
-    """Build the `clone` command for one kind of volume."""
+    """Build the hidden alias of `snapshot clone` for one kind of volume."""
 
     @click.command(
         "clone",
+        hidden=True,
         cls=StoreCommand,
         help=(
             f"Create a writable {kind.label} from a snapshot.\n\nNo data is copied. Later changes to the "
@@ -257,10 +259,9 @@ def _build_clone(kind: VolumeKindSpec) -> click.Command:
 
 def clone(source: str, name: str, kind: VolumeKindSpec | None = None) -> None:
     """Clone a snapshot. If `kind` is None, look up the kind of the source."""
-    parent, selector = parse_source(kind.heading if kind else "NAME", source)
+    parent, selector = parse_source(kind.heading if kind else "VOLUME", source)
     with settings().open() as store:
-        kind = kind or fetch_volume_kind(store, parent)
-        volume = kind.open(store, parent)
+        kind, volume = open_volume(store, parent, kind)
         point = parse_volume_snapshot(kind, volume, selector)
         snapshot_name = point if isinstance(point, str) else record_of(volume.at(point)).name
         policy = volume.clone(snapshot_name, name).policy
@@ -296,10 +297,11 @@ def _build_flatten(kind: VolumeKindSpec) -> click.Command:
 
 
 def _build_rollback(kind: VolumeKindSpec) -> click.Command:
-    """Build the `rollback` command for one kind of volume."""
+    """Build the hidden alias of `snapshot rollback` for one kind of volume."""
 
     @click.command(
         "rollback",
+        hidden=True,
         cls=StoreCommand,
         help=(
             f"Roll a {kind.label} back to a snapshot.\n\nThe command first takes a snapshot of the "
@@ -317,11 +319,13 @@ def _build_rollback(kind: VolumeKindSpec) -> click.Command:
     return run
 
 
-def rollback(kind: VolumeKindSpec, target: str, yes: bool, force: bool = False) -> None:
+def rollback(kind: VolumeKindSpec | None, target: str, yes: bool, force: bool = False) -> None:
     """Roll a volume back to `VOLUME@SNAPSHOT` after confirmation, and report how to undo it."""
-    name, snapshot = parse_source(kind.heading, target)
+    name, snapshot = parse_source(kind.heading if kind else "VOLUME", target)
     with settings().open() as store:
-        volume = kind.open(store, name)
+        kind, volume = open_volume(store, name, kind)
+        if force and kind.kind != "block":
+            raise InvalidRequest(f"--force applies only to block devices, and {name!r} is a {kind.label}.")
         restore_point = parse_volume_snapshot(kind, volume, snapshot)
         if kind.kind == "bucket":
             result = _roll_bucket_back(cast("blockstore.Bucket", volume), restore_point, yes)
@@ -331,7 +335,7 @@ def rollback(kind: VolumeKindSpec, target: str, yes: bool, force: bool = False) 
             snapshot_name = record_of(volume.at(restore_point)).name
             result = _roll_tree_back(cast("blockstore.FileTree", volume), name, snapshot_name, yes)
     counts = f"{result.changed:,} MiB changed" if kind.kind == "block" else ""
-    report_restore(result, [kind.noun, "rollback", f"{name}@{result.safety}"], counts)
+    report_restore(result, ["snapshot", "rollback", f"{name}@{result.safety}"], counts)
 
 
 def _roll_tree_back(tree: blockstore.FileTree, name: str, snapshot: str, yes: bool) -> blockstore.Restored:

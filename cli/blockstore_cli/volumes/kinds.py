@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 import blockstore
 from blockstore.api.internal import run_on_tree
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import Archived, InvalidRequest, NotFound, archived
 from blockstore.formatting import format_size
 from blockstore.trees.context import supports_blocks
 from blockstore_cli.timestamps import parse_snapshot_or_time, parse_times
@@ -237,6 +237,20 @@ TREE = VolumeKindSpec(
 KINDS = (BUCKET, BLOCK, TREE)
 
 
-def fetch_volume_kind(store: blockstore.Store, name: str) -> VolumeKindSpec:
-    """Return the kind of the volume `name`, or `BUCKET` if there is no such volume."""
-    return next((kind for kind in KINDS if name in [view.name for view in kind.views(store)]), BUCKET)
+def open_volume(
+    store: blockstore.Store, name: str, kind: VolumeKindSpec | None = None
+) -> tuple[VolumeKindSpec, Volume]:
+    """Open a volume and return it with its kind. If `kind` is given, refuse a volume of another kind."""
+    if kind is not None:
+        return kind, kind.open(store, name)
+    try:
+        return BUCKET, store.bucket(name)
+    except Archived as error:
+        raise archived("volume", name) from error
+    except NotFound as error:
+        raise NotFound(f"volume {name!r}", "volume", name) from error
+    except InvalidRequest:
+        for other in (TREE, BLOCK):
+            if name in [view.name for view in other.views(store)]:
+                return other, other.open(store, name)
+        raise

@@ -61,11 +61,10 @@ def lost_writes(context: click.Context, target: str) -> None:
     """List the writes that never reached the other site.
 
     Run this at the site that has the snapshot diverged-N or unverified-N. It lists the changes from the last
-    state that both sites had to that snapshot, in the format of `snapshot diff`, `fs diff` or `block diff`.
+    state that both sites had to that snapshot, in the format of `snapshot diff`.
     """
     from blockstore.mirroring.operations import fetch_kept_state
-    from blockstore_cli.trees import history
-    from blockstore_cli.volumes import block, snapshot
+    from blockstore_cli.volumes.snapshot import diff
 
     name, _, chosen = target.partition("@")
     with settings().open() as store, ExitStack() as cleanup:
@@ -89,5 +88,4 @@ def lost_writes(context: click.Context, target: str) -> None:
             cleanup.callback(volume.delete_snapshot, base)
         else:
             print_notice(f"Changes in {name}@{kept} since the last state that both sites had:")
-        diff = {"bucket": snapshot.diff, "tree": history.diff, "block": block.diff}[kind]
         context.invoke(diff, since=f"{name}@{base}", until=f"{name}@{kept}")

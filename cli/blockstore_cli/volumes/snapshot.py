@@ -1,6 +1,8 @@
-"""`blockstore snapshot`: the commands of `bucket snapshot`, plus `diff`, `rollback` and `clone`."""
+"""`blockstore snapshot`: the command group for the snapshots of every kind of volume."""
 
 from __future__ import annotations
+
+import re
 
 import click
 
@@ -9,42 +11,64 @@ from blockstore_cli.address import parse_object_address
 from blockstore_cli.files.history import change_to_json, format_change
 from blockstore_cli.output import print_result
 from blockstore_cli.settings import CommandGroup, example, settings
+from blockstore_cli.trees.paths import TreeCommand
 from blockstore_cli.volumes.common_commands import clone as make_clone
 from blockstore_cli.volumes.common_commands import rollback as roll_back
-from blockstore_cli.volumes.kinds import BUCKET
+from blockstore_cli.volumes.device_guards import force_option
+from blockstore_cli.volumes.kinds import BLOCK, TREE, open_volume
 from blockstore_cli.volumes.snapshot_commands import add_snapshot_commands
 
 
 @click.group(cls=CommandGroup)
 def snapshot() -> None:
-    """Manage snapshots of buckets.
+    """Manage snapshots of buckets, file trees and block devices.
 
-    Taking a snapshot is instant, regardless of the bucket's size. To read from a snapshot, refer to it as
-    BUCKET@SNAPSHOT.
+    Taking a snapshot is instant, regardless of the volume's size. To read from a snapshot, refer to it as
+    VOLUME@SNAPSHOT.
     """
 
 
 @snapshot.command(
     "diff",
+    cls=TreeCommand,
     epilog=example(
         "blockstore snapshot diff photos@before-cleaning",
         "blockstore snapshot diff photos@monday:2026/ photos@friday",
+        "blockstore snapshot diff home@monday:/docs",
     ),
 )
-@click.argument("since", metavar="BUCKET@SNAPSHOT[:PREFIX]")
-@click.argument("until", metavar="[BUCKET@SNAPSHOT]", default="")
+@click.argument("since", metavar="VOLUME@SNAPSHOT[:PATH]")
+@click.argument("until", metavar="[VOLUME@SNAPSHOT]", default="")
 def diff(since: str, until: str) -> None:
-    """List the changes in a bucket since a snapshot.
+    """List the changes in a volume since a snapshot.
 
-    Compares the snapshot with a second snapshot, or with the current state. Each object is marked as added
-    (+), changed (~) or removed (-).
+    Compares the snapshot with a second snapshot, or with the current state. Each object or path is marked as
+    added (+), changed (~), removed (-) or, in a file tree, renamed (>). PATH limits the comparison to a name
+    prefix or a directory. For a block device, lists the ranges that were written or zeroed.
     """
-    old, new = parse_object_address(since), parse_object_address(until) if until else None
-    if not old.snapshot or (new and not new.snapshot):
+    if not all(re.match(r"[^@:]+@[^:]", text) for text in (since, until or since)):
         raise InvalidRequest(
-            "`snapshot diff` needs a snapshot in each argument. Use the form BUCKET@SNAPSHOT, such as "
+            "`snapshot diff` needs a snapshot in each argument. Use the form VOLUME@SNAPSHOT, such as "
             "photos@monday."
         )
+    context = click.get_current_context()
+    store = context.with_resource(settings().open())
+    kind, _ = open_volume(store, since.partition("@")[0])
+    settings().opened = store
+    if kind is TREE:
+        from blockstore_cli.trees import history
+
+        context.forward(history.diff)
+    elif kind is BLOCK:
+        from blockstore_cli.volumes import block
+
+        context.forward(block.diff)
+    else:
+        _diff_bucket(since, until)
+
+
+def _diff_bucket(since: str, until: str) -> None:
+    old, new = parse_object_address(since), parse_object_address(until) if until else None
     if new and (new.bucket != old.bucket or new.name not in ("", old.name)):
         raise InvalidRequest(
             f"Cannot compare {old} with {new}. Both must refer to the same bucket and prefix."
@@ -59,19 +83,23 @@ def diff(since: str, until: str) -> None:
 
 
 @snapshot.command("rollback", epilog=example("blockstore snapshot rollback photos@before-cleaning"))
-@click.argument("target", metavar="BUCKET@SNAPSHOT")
+@click.argument("target", metavar="VOLUME@SNAPSHOT")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def rollback(target: str, yes: bool) -> None:
-    """Roll a bucket back to a snapshot.
+@force_option
+def rollback(target: str, yes: bool, force: bool) -> None:
+    """Roll a volume back to a snapshot.
 
     The command first takes a snapshot of the current state, so that you can undo the rollback. The rollback
     is not atomic, so readers may see a mix of both states. You can rerun an interrupted rollback.
+
+    Do not use a file tree during its rollback. A block device that an NBD gateway is using is refused without
+    --force, and any other client that is writing to it loses write access.
     """
-    roll_back(BUCKET, target, yes)
+    roll_back(None, target, yes, force)
 
 
 @snapshot.command("clone", epilog=example("blockstore snapshot clone photos@before-cleaning experiment-42"))
-@click.argument("source", metavar="NAME@SNAPSHOT")
+@click.argument("source", metavar="VOLUME@SNAPSHOT")
 @click.argument("name", metavar="NEW")
 def clone(source: str, name: str) -> None:
     """Create a writable clone from a snapshot of any volume.
@@ -82,4 +110,4 @@ def clone(source: str, name: str) -> None:
     make_clone(source, name)
 
 
-add_snapshot_commands(snapshot, BUCKET, "snapshot")
+add_snapshot_commands(snapshot)

@@ -1,4 +1,7 @@
-"""The snapshot subcommands that all kinds of volume share: create, list, hold, release and delete."""
+"""The snapshot subcommands that all kinds of volume share: create, list, hold, release and delete.
+
+With `only_kind`, a command is the hidden alias in that kind's group, and refuses other volumes.
+"""
 
 from __future__ import annotations
 
@@ -8,12 +11,20 @@ from typing import cast
 import click
 
 import blockstore
-from blockstore.errors import NotFound, SnapshotHeld
+from blockstore.errors import InvalidRequest, NotFound, SnapshotHeld
 from blockstore.formatting import format_size
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
 from blockstore_cli.settings import CommandGroup, StoreCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
-from blockstore_cli.volumes.kinds import Snapshot, VolumeKindSpec, record_of, snapshot_to_json
+from blockstore_cli.volumes.kinds import (
+    Snapshot,
+    Volume,
+    VolumeKindSpec,
+    open_volume,
+    parse_source,
+    record_of,
+    snapshot_to_json,
+)
 
 # --- The size of the data that only one snapshot of a bucket contains.
 #
@@ -51,48 +62,71 @@ def measure_unique_bytes(
     return n_bytes
 
 
+snapshot_argument = click.argument("arguments", metavar="VOLUME@SNAPSHOT", nargs=-1, required=True)
+snapshots_argument = click.argument("arguments", metavar="VOLUME@SNAPSHOT...", nargs=-1, required=True)
 exist_ok_option = click.option(
     "--exist-ok", is_flag=True, help="Succeed if the snapshot already exists, and leave it unchanged."
 )
 
 
 def build_snapshot_group(kind: VolumeKindSpec) -> click.Group:
-    """Build the `snapshot` command group for one kind of volume."""
-    group = CommandGroup(
-        "snapshot",
-        help=(
-            f"Manage snapshots of {kind.label}s.\n\nTaking a snapshot is instant, regardless of the "
-            f"{kind.label}'s size. To read from a snapshot, refer to it as {kind.heading}@SNAPSHOT."
-        ),
-    )
-    add_snapshot_commands(group, kind, f"{kind.noun} snapshot")
+    """Build the hidden `snapshot` command group for one kind of volume."""
+    group = CommandGroup("snapshot", hidden=True, help=f"Alias of `blockstore snapshot` for {kind.label}s.")
+    add_snapshot_commands(group, kind)
     return group
 
 
-def add_snapshot_commands(group: click.Group, kind: VolumeKindSpec, command: str) -> None:
-    """Add the snapshot subcommands to `group`. `command` is the group's name as used in examples."""
+def add_snapshot_commands(group: click.Group, only_kind: VolumeKindSpec | None = None) -> None:
+    """Add the snapshot subcommands to `group`."""
+    command = f"blockstore {only_kind.noun} snapshot" if only_kind else "blockstore snapshot"
     for build in (_build_create, _build_together, _build_list, _build_hold, _build_release, _build_delete):
-        group.add_command(build(kind, f"blockstore {command}"))
+        group.add_command(build(only_kind, command))
 
 
-def _build_create(kind: VolumeKindSpec, command: str) -> click.Command:
+def _parse_snapshots(arguments: Sequence[str]) -> list[tuple[str, str]]:
+    """Parse `VOLUME@SNAPSHOT...` or `VOLUME SNAPSHOT...` into pairs of names."""
+    if len(arguments) > 1 and "@" not in arguments[0]:
+        return [(arguments[0], name) for name in arguments[1:]]
+    return [parse_source("VOLUME", argument) for argument in arguments]
+
+
+def _parse_one_snapshot(arguments: Sequence[str]) -> tuple[str, str]:
+    """Parse `VOLUME@SNAPSHOT` or `VOLUME SNAPSHOT`."""
+    first, *others = _parse_snapshots(arguments)
+    if others:
+        raise click.UsageError("This command takes only one VOLUME@SNAPSHOT.")
+    return first
+
+
+def _parse_snapshot_set(arguments: Sequence[str]) -> tuple[tuple[str, ...], str]:
+    """Parse `VOLUME@SNAPSHOT...` or `SNAPSHOT VOLUME...` into the volumes and their one snapshot name."""
+    if len(arguments) > 1 and not any("@" in argument for argument in arguments):
+        return tuple(dict.fromkeys(arguments[1:])), arguments[0]
+    volumes, names = zip(*(parse_source("VOLUME", argument) for argument in arguments), strict=True)
+    if len(set(names)) > 1:
+        raise InvalidRequest("Snapshots that are taken together must all have the same name.")
+    return tuple(dict.fromkeys(volumes)), names[0]
+
+
+def _missing_snapshot_error(kind: VolumeKindSpec, volume: str, name: str) -> NotFound:
+    return NotFound(f"snapshot {name!r} of {kind.label} {volume!r}", "snapshot", name)
+
+
+def _build_create(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
     """Build the command that takes a snapshot of one volume."""
 
-    @click.command(
-        "create",
-        cls=StoreCommand,
-        help=(
-            f"Take a snapshot of a {kind.label}.\n\nThe snapshot contains every write that was "
-            "acknowledged up to that moment, and no later writes."
-        ),
-        epilog=example(f"{command} create {kind.example_name} monday"),
-    )
-    @click.argument("volume", metavar=kind.heading)
-    @click.argument("name")
+    @click.command("create", cls=StoreCommand, epilog=example(f"{command} create photos@monday"))
+    @snapshot_argument
     @exist_ok_option
-    def run(volume: str, name: str, exist_ok: bool) -> None:
+    def run(arguments: tuple[str, ...], exist_ok: bool) -> None:
+        """Take a snapshot of a volume.
+
+        The snapshot contains every write that was acknowledged up to that moment, and no later writes.
+        """
+        volume, name = _parse_one_snapshot(arguments)
         with settings().open() as store:
-            snapshot = kind.open(store, volume).snapshot(name, exist_ok=exist_ok)
+            kind, opened = open_volume(store, volume, only_kind)
+            snapshot = opened.snapshot(name, exist_ok=exist_ok)
         print_result(
             {kind.field: volume, **snapshot_to_json(snapshot)}, f"Snapshot {volume}@{name} is ready."
         )
@@ -100,24 +134,23 @@ def _build_create(kind: VolumeKindSpec, command: str) -> click.Command:
     return run
 
 
-def _build_together(kind: VolumeKindSpec, command: str) -> click.Command:
+def _build_together(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
     """Build the command that snapshots several volumes at the same point in time."""
 
     @click.command(
-        "together",
-        cls=StoreCommand,
-        help=(
-            f"Take snapshots of several {kind.label}s at the same point in time.\n\nEach snapshot is called "
-            "NAME. Writes pause for a few milliseconds."
-        ),
-        epilog=example(f"{command} together monday {kind.example_name} {kind.example_name}-2"),
+        "together", cls=StoreCommand, epilog=example(f"{command} together photos@monday labels@monday")
     )
-    @click.argument("name")
-    @click.argument("volumes", metavar=f"{kind.heading}...", nargs=-1, required=True)
+    @snapshots_argument
     @exist_ok_option
-    def run(name: str, volumes: tuple[str, ...], exist_ok: bool) -> None:
-        volumes = tuple(dict.fromkeys(volumes))
+    def run(arguments: tuple[str, ...], exist_ok: bool) -> None:
+        """Take snapshots of several volumes at the same point in time.
+
+        The volumes must be of the same kind, and the snapshots must have the same name. Writes pause for a
+        few milliseconds.
+        """
+        volumes, name = _parse_snapshot_set(arguments)
         with settings().open() as store:
+            kind = only_kind or _fetch_common_kind(store, volumes)
             snapshots = kind.snapshot_together(store, volumes, name, exist_ok=exist_ok)
         reports = [
             {kind.field: volume, **snapshot_to_json(snapshot)}
@@ -129,34 +162,53 @@ def _build_together(kind: VolumeKindSpec, command: str) -> click.Command:
     return run
 
 
-def _build_list(kind: VolumeKindSpec, command: str) -> click.Command:
-    """Build the command that lists a volume's snapshots."""
-    lines = [f"List the snapshots of a {kind.label}, oldest first."]
-    if kind.has_unique_sizes:
-        lines = [
-            f"List the snapshots of a {kind.label}, oldest first.",
-            (
-                "The UNIQUE column shows the size of the data that exists only in that snapshot. "
-                "Deleting the snapshot frees at most that much. For a bucket with many objects, this "
-                "size is slow to calculate and is omitted unless you pass --space."
-            ),
-        ]
-    space_option = click.option(
-        "--space", is_flag=True, help="Calculate the unique size of each snapshot, even if that is slow."
-    )
+def _fetch_common_kind(store: blockstore.Store, volumes: Sequence[str]) -> VolumeKindSpec:
+    """Return the kind of the volumes. Raise InvalidRequest if their kinds differ."""
+    first, _ = open_volume(store, volumes[0])
+    for volume in volumes[1:]:
+        kind, _ = open_volume(store, volume)
+        if kind is not first:
+            raise InvalidRequest(
+                f"{volumes[0]!r} is a {first.label}, but {volume!r} is a {kind.label}. Take the snapshots of "
+                "each kind of volume separately."
+            )
+    return first
 
-    def run(volume: str, space: bool = False) -> None:
+
+def _build_list(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
+    """Build the command that lists a volume's snapshots."""
+
+    @click.command("list", cls=StoreCommand, epilog=example(f"{command} list photos"))
+    @click.argument("target", metavar="VOLUME[@SNAPSHOT]")
+    @click.option(
+        "--space",
+        is_flag=True,
+        help="Calculate the unique sizes of a bucket's snapshots, even if that is slow.",
+    )
+    def run(target: str, space: bool) -> None:
+        """List the snapshots of a volume, oldest first.
+
+        For a bucket, the UNIQUE column shows the size of the data that exists only in that snapshot. Deleting
+        the snapshot frees at most that much. With many objects, this size is slow to calculate and is omitted
+        unless you pass --space.
+        """
+        volume, name = parse_source("VOLUME", target) if "@" in target else (target, "")
         progress = ProgressLine("compared", 0, 0)
         with settings().open() as store:
-            opened = kind.open(store, volume)
-            snapshots: Sequence[Snapshot] = opened.snapshots()
+            kind, opened = open_volume(store, volume, only_kind)
+            if space and not kind.has_unique_sizes:
+                raise InvalidRequest(f"--space applies only to buckets, and {volume!r} is a {kind.label}.")
+            existing: Sequence[Snapshot] = opened.snapshots()
+            indexes = [index for index, entry in enumerate(existing) if name in ("", record_of(entry).name)]
+            if name and not indexes:
+                raise _missing_snapshot_error(kind, volume, name)
+            snapshots = [existing[index] for index in indexes]
             unique_sizes: list[int | None] = [None] * len(snapshots)
             bucket = cast("blockstore.Bucket", opened)
             if kind.has_unique_sizes and snapshots and (space or is_cheap_to_measure(bucket, len(snapshots))):
-                bucket_snapshots = bucket.snapshots()
+                bucket_snapshots = cast("Sequence[blockstore.Snapshot]", existing)
                 unique_sizes = [
-                    measure_unique_bytes(bucket, bucket_snapshots, index, progress)
-                    for index in range(len(bucket_snapshots))
+                    measure_unique_bytes(bucket, bucket_snapshots, index, progress) for index in indexes
                 ]
         progress.end()
         reports = [
@@ -168,14 +220,7 @@ def _build_list(kind: VolumeKindSpec, command: str) -> click.Command:
             {kind.field: volume, "snapshots": reports}, text or f"{kind.title} {volume} has no snapshots."
         )
 
-    callback = click.argument("volume", metavar=kind.heading)(run)
-    callback = space_option(callback) if kind.has_unique_sizes else callback
-    return click.command(
-        "list",
-        cls=StoreCommand,
-        help="\n\n".join(lines),
-        epilog=example(f"{command} list {kind.example_name}"),
-    )(callback)
+    return run
 
 
 def _build_table(
@@ -198,23 +243,24 @@ def _build_table(
     return headings, rows
 
 
-def _build_hold(kind: VolumeKindSpec, command: str) -> click.Command:
+def _build_hold(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
     """Build the command that protects a snapshot from deletion."""
 
     @click.command(
         "hold",
         cls=StoreCommand,
         help=(
-            f"Protect a snapshot from deletion.\n\nNeither the snapshot nor its {kind.label} can be deleted "
+            "Protect a snapshot from deletion.\n\nNeither the snapshot nor its volume can be deleted "
             "until you release the hold."
         ),
-        epilog=example(f"{command} hold {kind.example_name} monday"),
+        epilog=example(f"{command} hold photos@monday"),
     )
-    @click.argument("volume", metavar=kind.heading)
-    @click.argument("name")
-    def run(volume: str, name: str) -> None:
+    @snapshot_argument
+    def run(arguments: tuple[str, ...]) -> None:
+        volume, name = _parse_one_snapshot(arguments)
         with settings().open() as store:
-            kind.open(store, volume).hold_snapshot(name)
+            kind, opened = open_volume(store, volume, only_kind)
+            opened.hold_snapshot(name)
         print_result(
             {kind.field: volume, "name": name, "held": True},
             f"Snapshot {volume}@{name} is now on hold and cannot be deleted.",
@@ -223,20 +269,21 @@ def _build_hold(kind: VolumeKindSpec, command: str) -> click.Command:
     return run
 
 
-def _build_release(kind: VolumeKindSpec, command: str) -> click.Command:
+def _build_release(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
     """Build the command that releases the hold on a snapshot."""
 
     @click.command(
         "release",
         cls=StoreCommand,
         help="Release the hold on a snapshot so that it can be deleted.",
-        epilog=example(f"{command} release {kind.example_name} monday"),
+        epilog=example(f"{command} release photos@monday"),
     )
-    @click.argument("volume", metavar=kind.heading)
-    @click.argument("name")
-    def run(volume: str, name: str) -> None:
+    @snapshot_argument
+    def run(arguments: tuple[str, ...]) -> None:
+        volume, name = _parse_one_snapshot(arguments)
         with settings().open() as store:
-            kind.open(store, volume).release_snapshot(name)
+            kind, opened = open_volume(store, volume, only_kind)
+            opened.release_snapshot(name)
         print_result(
             {kind.field: volume, "name": name, "held": False},
             f"Released the hold on snapshot {volume}@{name}.",
@@ -245,50 +292,57 @@ def _build_release(kind: VolumeKindSpec, command: str) -> click.Command:
     return run
 
 
-def _build_delete(kind: VolumeKindSpec, command: str) -> click.Command:
+def _build_delete(only_kind: VolumeKindSpec | None, command: str) -> click.Command:
     """Build the command that deletes snapshots."""
 
     @click.command(
         "delete",
         cls=StoreCommand,
         help="Delete snapshots.\n\nData that exists only in these snapshots is reclaimed in the background.",
-        epilog=example(f"{command} delete {kind.example_name} monday tuesday --yes"),
+        epilog=example(f"{command} delete photos@monday photos@tuesday --yes"),
     )
-    @click.argument("volume", metavar=kind.heading)
-    @click.argument("names", metavar="NAME...", nargs=-1, required=True)
+    @snapshots_argument
     @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-    def run(volume: str, names: tuple[str, ...], yes: bool) -> None:
-        names = tuple(dict.fromkeys(names))
+    def run(arguments: tuple[str, ...], yes: bool) -> None:
+        targets = list(dict.fromkeys(_parse_snapshots(arguments)))
         with settings().open() as store:
-            opened = kind.open(store, volume)
-            records = {record.name: record for record in map(record_of, opened.snapshots())}
-            for name in names:
-                if name not in records:
-                    raise NotFound(f"snapshot {name!r} of {kind.label} {volume!r}", "snapshot", name)
-                if records[name].held:
-                    raise SnapshotHeld(f"Snapshot {name!r} of {kind.label} {volume!r}")
-            frees = (
-                _estimate_freed_bytes(cast("blockstore.Bucket", opened), names)
-                if kind.has_unique_sizes
-                else {}
-            )
-            addresses = ", ".join(f"{volume}@{name}" for name in names)
+            volumes = {volume: open_volume(store, volume, only_kind) for volume in dict(targets)}
+            frees: dict[tuple[str, str], int] = {}
+            for volume, (kind, opened) in volumes.items():
+                names = tuple(name for parent, name in targets if parent == volume)
+                _check_deletable(kind, opened, volume, names)
+                if kind.has_unique_sizes:
+                    estimates = _estimate_freed_bytes(cast("blockstore.Bucket", opened), names)
+                    frees |= {(volume, name): n_bytes for name, n_bytes in estimates.items()}
+            addresses = ", ".join(f"{volume}@{name}" for volume, name in targets)
             description = f"snapshot {addresses} and the data that exists only in it"
-            if len(names) > 1:
+            if len(targets) > 1:
                 description = f"snapshots {addresses} and the data that exists only in them"
-            confirm(
-                f"Delete {description}{f' (up to {format_size(sum(frees.values()))})' if frees else ''}", yes
-            )
-            for name in names:
+            if len(frees) == len(targets):
+                description += f" (up to {format_size(sum(frees.values()))})"
+            confirm(f"Delete {description}", yes)
+            for volume, name in targets:
+                kind, opened = volumes[volume]
                 opened.delete_snapshot(name)
-                freed = f" This frees up to {format_size(frees[name])}." if name in frees else ""
-                freed_report = {"freed_bytes_max": frees.get(name)} if kind.has_unique_sizes else {}
+                n_bytes = frees.get((volume, name))
+                freed = "" if n_bytes is None else f" This frees up to {format_size(n_bytes)}."
+                freed_report = {"freed_bytes_max": n_bytes} if kind.has_unique_sizes else {}
                 print_result(
                     {kind.field: volume, "deleted": name, **freed_report},
                     f"Deleted snapshot {volume}@{name}.{freed}",
                 )
 
     return run
+
+
+def _check_deletable(kind: VolumeKindSpec, opened: Volume, volume: str, names: Sequence[str]) -> None:
+    """Raise NotFound or SnapshotHeld unless all the snapshots can be deleted."""
+    records = {record.name: record for record in map(record_of, opened.snapshots())}
+    for name in names:
+        if name not in records:
+            raise _missing_snapshot_error(kind, volume, name)
+        if records[name].held:
+            raise SnapshotHeld(f"Snapshot {name!r} of {kind.label} {volume!r}")
 
 
 def _estimate_freed_bytes(bucket: blockstore.Bucket, names: tuple[str, ...]) -> dict[str, int]:

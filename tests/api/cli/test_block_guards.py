@@ -18,6 +18,7 @@ __all__ = ["command", "directory", "select_store", "store"]
 
 CHANGES = [
     "block rollback vm@empty",
+    "snapshot rollback vm@empty",
     "block resize vm 4K",
     "block delete vm",
     "block discard vm --offset 4K --length 4K",

@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
+from blockstore import errors
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from blockstore.errors import BlockStoreError
 from blockstore.ids import MiB
@@ -73,18 +74,21 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         assert main.run(list(line)) == code, capsys.readouterr().err
         output = capsys.readouterr()
         assert output.out == ""
-        assert len(output.err.splitlines()) == 2, output.err
-        sentence, next_step = output.err.splitlines()
+        sentence, *advice = output.err.splitlines()
         assert sentence
-        assert next_step.endswith(".")
-        refuse.next_step = next_step
         assert output.err.isprintable() or set(filter(lambda char: not char.isprintable(), output.err)) == {
             "\n"
         }
         assert main.run([*line, "--json"] if "--" not in line else ["--json", *line]) == code
         output = capsys.readouterr()
         report = json.loads(output.err)
-        assert (output.out, report["next_step"]) == ("", next_step)
+        assert output.out == ""
+        assert report["next_step"].endswith(".")
+        if advice:
+            assert advice == [report["next_step"]]
+        else:  # Only the default of a class may be omitted.
+            assert report["next_step"] == getattr(errors, report["error"]).next_step
+        refuse.next_step = report["next_step"]
         assert report["error"]
         return sentence
 
@@ -133,9 +137,9 @@ LINES: list[tuple[str, int, str]] = [
     ("bucket create c --policy ec(4,2)", 64, "replicated(1"),
     ("bucket create c --policy ec(0,0)", 64, "ec(0,0)"),
     ("bucket create c --policy raid5", 64, "'raid5'"),
-    ("snapshot create none s", 66, "bucket 'none'"),
+    ("snapshot create none s", 66, "volume 'none'"),
     ("snapshot create b s", 73, "snapshot 's'"),
-    ("snapshot list none", 66, "bucket 'none'"),
+    ("snapshot list none", 66, "volume 'none'"),
     ("snapshot delete b none --yes", 66, "snapshot 'none'"),
     ("snapshot delete b s", 64, "--yes"),
     ("node show 99", 66, "node 99"),

@@ -155,8 +155,8 @@ def test_cli_clones_and_flattens_bucket_and_device(command: CommandRunner) -> No
     assert command("bucket", "show", "photos", "--json").json()["clones"] == 1
     assert "bucket 'copy'" in command("snapshot", "clone", "photos@s", "copy", code=73).err
     assert "snapshot 'other'" in command("snapshot", "clone", "photos@other", "new", code=66).err
-    assert "bucket 'nobody'" in command("snapshot", "clone", "nobody@s", "new", code=66).err
-    assert "NAME@SNAPSHOT" in command("snapshot", "clone", "photos", "new", code=64).err
+    assert "volume 'nobody'" in command("snapshot", "clone", "nobody@s", "new", code=66).err
+    assert "VOLUME@SNAPSHOT" in command("snapshot", "clone", "photos", "new", code=64).err
     assert "'No Name'" in command("snapshot", "clone", "photos@s", "No Name", code=64).err
     assert command("bucket", "flatten", "copy", "--no-wait", "--json").json()["clone_of"] == "photos@s"
     assert "independent" in command("bucket", "flatten", "copy").out

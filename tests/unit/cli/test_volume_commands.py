@@ -343,7 +343,7 @@ def test_the_command_that_undoes_a_restore_has_the_same_credentials(say: Scripte
         ("restore b:x --at one", "restore b:x --at before-restore"),
         ("restore -r b:d --at one", "restore -r b:d --at before-restore"),
         ("restore -r b:d --at one --to e", "restore -r b:e/ --at before-restore"),
-        ("snapshot rollback b@one", "bucket rollback b@before-restore"),
+        ("snapshot rollback b@one", "snapshot rollback b@before-restore"),
     ):
         assert say.json(f"{line} --yes {store_options}") == {
             "snapshot": "one", "added": 1, "changed": 2, "removed": 3, "safety": "before-restore",
