@@ -118,7 +118,7 @@ def test_unnamed_time_zone_causes_warning(command: CommandRunner, zone: None) ->
     assert "day at 02:30 (UTC)" in result.out
     shown = command("schedule", "show", "z1")
     assert "day at 02:30 (UTC)" in shown.out
-    assert "--zone" in shown.err
+    assert "--time-zone" in shown.err
     command("schedule", "set", "z1", "daily=3", "--zone", "Europe/Berlin", "--yes")
     assert command("schedule", "show", "z1").err == ""
 

@@ -256,7 +256,7 @@ def test_stream_error_is_reported_concisely(
     result = blockstore_as_process(shell, directory)
     assert result.returncode == code, result.stderr
     assert said in result.stderr.partition("\n")[0]
-    assert len(result.stderr.splitlines()) == 2 * bool(said)  # The message and the next step.
+    assert len(result.stderr.splitlines()) == {64: 1, 74: 2}.get(code, 0)  # An I/O error has a next step.
 
 
 def test_closed_standard_descriptors_do_not_corrupt_store(command: CommandRunner, directory: Path) -> None:

@@ -143,6 +143,10 @@ def commands_in(names: str) -> Iterator[str]:
         yield f"{noun} {verb}".strip()
         if noun == "snapshot" and verb not in ("clone", "diff", "rollback"):
             yield from (f"{kind} snapshot {verb}" for kind in VOLUMES)
+        elif noun == "snapshot" and verb != "diff":
+            yield from (f"{kind} {verb}" for kind in VOLUMES)
+        elif names == "`snapshot diff` of a device":
+            yield "block diff"
 
 
 def documented() -> dict[str, set[str]]:
