@@ -20,6 +20,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from types import TracebackType
 from typing import Any, BinaryIO, Self, TypeVar, cast
 
@@ -33,6 +34,7 @@ from blockstore.objects.part_writer import RunUpload, UploadTarget
 from blockstore.objects.with_block import WithBlock
 from blockstore.objects.write_buffer import ObjectWriteBuffer, PutWriteBuffer
 from blockstore.public import public
+from blockstore.runtime.machine.exit_hooks import call_at_exit, cancel_call_at_exit
 from blockstore.runtime.machine.fork_safety import no_forks
 from blockstore.runtime.machine.process_id import process_id
 from blockstore.runtime.result_buffer import BytesAssembler
@@ -157,7 +159,12 @@ def open_writer(
 ) -> ObjectWriter | TextObjectWriter:
     """Return a binary or text writer, depending on the mode of `draft`."""
     file, mode = ObjectWriter(draft, put, UploadTarget(draft.name, run_upload)), draft.mode
-    return TextObjectWriter(file, mode.encoding, mode.errors, mode.newline) if mode.is_text else file
+    if not mode.is_text:
+        return file
+    # An unclosed file that continues an object is reported only if it has seen a change.
+    return TextObjectWriter(
+        file, mode.encoding, mode.errors, mode.newline, write_through=not draft.is_changed
+    )
 
 
 @public("blockstore")
@@ -186,8 +193,8 @@ class ObjectWriter(io.BufferedIOBase):
         self._fork_guard = ForkGuard(draft.name, draft.file)
         self.name = draft.name
         self.info: ObjectInfo | None = None
-        # The finalizer also runs at exit.
-        self._unclosed_finalizer = weakref.finalize(self, _log_unclosed_file, draft, process_id())
+        self._report_unclosed = partial(_log_unclosed_file, draft, process_id())
+        call_at_exit(self._report_unclosed)
 
     @property
     def closed(self) -> bool:
@@ -299,7 +306,7 @@ class ObjectWriter(io.BufferedIOBase):
 
     def discard(self) -> None:
         """Close the file without storing anything, and delete the parts that it has uploaded."""
-        self._unclosed_finalizer.detach()
+        cancel_call_at_exit(self._report_unclosed)
         self._block.is_close_deferred = False
         try:
             self._draft.file.close()
@@ -331,7 +338,8 @@ class ObjectWriter(io.BufferedIOBase):
                 source=self,
                 stacklevel=2,
             )
-            self._unclosed_finalizer()
+            if cancel_call_at_exit(self._report_unclosed):
+                self._report_unclosed()
             self._draft.parts = None  # A finalizer must not wait for the store. The parts expire.
             self.discard()
 

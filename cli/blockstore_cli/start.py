@@ -34,6 +34,8 @@ def _skip_teardown(outcome: list[object]) -> None:
     Python has joined the threads and run the other exit handlers by now.
     """
     if outcome == [0]:
+        if hooks := sys.modules.get("blockstore.runtime.machine.exit_hooks"):
+            hooks.run_exit_hooks()
         sys.stdout.flush()
         sys.stderr.flush()
         os._exit(0)
