@@ -82,6 +82,7 @@ def open(
             default is a quarter of the machine's memory, up to 1 GiB. If another process serves the store,
             its budget applies until this process takes over. It cannot be specified for a cluster.
         timeout: How many seconds to wait for the cluster, or for another process that has the store open.
+            A process that is still opening the store gets up to 60 seconds, unless `timeout` is below 5.
 
     Raises:
         NotAStore: The directory contains no store and `create` is false.

@@ -10,7 +10,6 @@ these reference, so that an unclosed store can be garbage-collected.
 
 from __future__ import annotations
 
-import atexit
 import threading
 import time
 import warnings
@@ -37,6 +36,7 @@ from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import VolumeId
 from blockstore.models.write_scheduler import WakeEvent
+from blockstore.runtime.machine.exit_hooks import call_at_exit, cancel_call_at_exit
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork
 from blockstore.runtime.machine.green_threads import check_real_threads
 from blockstore.runtime.net import blocking_caller
@@ -106,7 +106,7 @@ class _SharedStore:
         except BaseException:
             self.close()
             raise
-        atexit.register(self.close)
+        call_at_exit(self.close)
         # Later searches happen inside a call, for example in a worker, so they get a call's timeout.
         self._timeout = max(self._timeout, OPERATION_SECONDS)
 
@@ -149,7 +149,7 @@ class _SharedStore:
 
     def close(self) -> None:
         """Close the store in this process. If this process serves it, calls in other threads fail."""
-        atexit.unregister(self.close)
+        cancel_call_at_exit(self.close)
         cancel_close_on_fork(self)
         self._is_closed = True
         if self._connection is not None and self._standby_thread is not None:
@@ -160,7 +160,7 @@ class _SharedStore:
 
     def close_nowait(self) -> None:
         """Close without waiting for threads. The caller guarantees that no operation is in flight."""
-        atexit.unregister(self.close)
+        cancel_call_at_exit(self.close)
         cancel_close_on_fork(self)
         self._is_closed = True
         if self._connection is not None:
@@ -193,9 +193,7 @@ class _SharedStore:
                 if self._directory.is_read_only:
                     self._bridge = self._open_read_only()
                 else:
-                    deadline = self.now() + self._timeout
-                    connect = partial(self._connect, deadline)
-                    blocking_caller.run(serve_or_connect(self._directory, self, connect, deadline))
+                    blocking_caller.run(serve_or_connect(self._directory, self, self._connect, self._timeout))
                 self._directory.identify()
             return bridge
 

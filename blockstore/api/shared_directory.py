@@ -21,7 +21,7 @@ from blockstore.codec.frame import FrameWire
 from blockstore.codec.messages import Hello
 from blockstore.daemon.setup.node_directory import READER, NodeDirectory, NodeFile
 from blockstore.errors import BlockStoreError, ConnectionLost, NotAStore, NotFound, StoreLocked
-from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder
+from blockstore.runtime.disk.directory_lock import DirectoryLock, find_holder, is_holder_starting
 from blockstore.runtime.file_creation import create_directory
 from blockstore.runtime.interfaces import Address
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_socket_on_fork, no_forks
@@ -86,6 +86,7 @@ class SharedDirectory:
         # The first codec of a process is slow to build, and a server drops connections that stay silent.
         self._wire = FrameWire()
         self._search_started = time.monotonic()  # When the search for a server began.
+        self._was_missing = False  # Whether the last attempt began before the store existed.
 
     @property
     def as_cluster(self) -> ClusterLocation:
@@ -116,7 +117,8 @@ class SharedDirectory:
         Raises:
             StoreLocked: The server did not respond by the deadline. It may be suspended.
         """
-        if self._needs_creation:
+        self._was_missing = self._needs_creation
+        if self._was_missing:
             return None
         address = self._address
         try:
@@ -170,7 +172,9 @@ class SharedDirectory:
             raise StoreLocked(str(self._node.path), 0)
         if not self.is_read_only:
             create_directory(self._node.control, exist_ok=True)  # Recreate it if it was lost.
-            return DirectoryLock.take(self._node.control)
+            lock = DirectoryLock.take(self._node.control)
+            lock.set_starting(True)
+            return lock
         with suppress(NotFound):
             return DirectoryLock.share(self._node.control)
         return None
@@ -195,6 +199,10 @@ class SharedDirectory:
         """Return the delay before the next attempt, which is a tenth of the search time, within bounds."""
         elapsed = time.monotonic() - self._search_started
         return min(max(elapsed / 10, POLL_SECONDS_MIN), POLL_SECONDS_MAX)
+
+    def is_server_starting(self) -> bool:
+        """Return True if the last attempt failed because another process is creating or opening the store."""
+        return self._was_missing or is_holder_starting(self._node.control)
 
     def locked_error(self) -> StoreLocked:
         """Return the error for a search that found no server and could not acquire the lock."""

@@ -53,9 +53,8 @@ async def open_shared(directory: SharedDirectory, timeout: TimeLimit) -> AsyncGe
     """
     async with AsyncExitStack() as stack:
         opener = _Opener(directory, stack)
-        deadline = opener.now() + seconds(timeout, CONNECT_SECONDS)
-        connect = partial(opener.connect, deadline)
-        await serve_or_connect(directory, opener, connect, deadline, (StoreLocked, Unavailable))
+        limit = seconds(timeout, CONNECT_SECONDS)
+        await serve_or_connect(directory, opener, opener.connect, limit, (StoreLocked, Unavailable))
         directory.identify()
         yield opener.opened
 

@@ -30,6 +30,15 @@ PREPARE_SECONDS = 1.0
 """A process that stays a client for this long imports the daemon, which saves 0.25 s at takeover. Most
 commands exit sooner and never pay for the import."""
 
+STARTING_SECONDS_MAX = 60.0
+"""How long a search may last because another process is still starting."""
+
+STARTED_SECONDS = 5.0
+"""How long a server gets to respond after it was last seen starting.
+
+This equals the default timeout. A shorter timeout is never extended, because its caller wants to fail early.
+"""
+
 T = TypeVar("T")
 
 
@@ -38,6 +47,7 @@ class SearchedDirectory(Protocol):
 
     def restart_search(self) -> None: ...
     def pause(self) -> float: ...
+    def is_server_starting(self) -> bool: ...
     def locked_error(self) -> StoreLocked: ...
 
 
@@ -75,29 +85,41 @@ class TakeoverDriver(Protocol):
         """Import the modules that `serve` needs."""
 
 
+class _SearchDeadline:
+    """The end of a search, which a starting server postpones."""
+
+    def __init__(self, now: float, timeout_seconds: float) -> None:
+        self.at = now + timeout_seconds
+        self._latest = now + STARTING_SECONDS_MAX if timeout_seconds >= STARTED_SECONDS else self.at
+
+    def postpone(self, now: float) -> None:
+        self.at = max(self.at, min(now + STARTED_SECONDS, self._latest))
+
+
 async def serve_or_connect(
     directory: SearchedDirectory,
     driver: TakeoverDriver,
-    connect: Callable[[], Awaitable[None]],
-    deadline: float,
+    connect: Callable[[float], Awaitable[None]],
+    timeout_seconds: float,
     retry_on: tuple[type[BlockStoreError], ...] = (StoreLocked,),
 ) -> None:
     """Serve the store, or become a client of the process that serves it.
 
     Args:
-        connect: Opens a client session with the server that the driver found. It raises `Unavailable` if that
-            server has since exited or stopped.
+        connect: Opens a client session with the server that the driver found, by the given deadline. It
+            raises `Unavailable` if that server has since exited or stopped.
         retry_on: The errors of `find_server` and `serve` after which the search continues.
 
     Raises:
         StoreLocked: No server responded and the lock was not released by the deadline.
     """
+    deadline = _SearchDeadline(driver.now(), timeout_seconds)
     while await _find_server_or_serve(directory, driver, deadline, retry_on):
         try:
-            await connect()
+            await connect(deadline.at)
             return
         except Unavailable:
-            await _pause(directory, driver, deadline)
+            await _pause(directory, driver, deadline.at)
 
 
 async def reach_server(
@@ -131,6 +153,7 @@ async def stand_by(directory: SearchedDirectory, driver: TakeoverDriver, *, is_d
     Raises:
         BlockStoreError: The takeover failed, for example because the directory was removed.
     """
+    never = _SearchDeadline(driver.now(), math.inf)
     prepare_at = None if is_daemon_imported else driver.now() + PREPARE_SECONDS
     while not driver.is_closed:
         if prepare_at is not None:
@@ -142,14 +165,14 @@ async def stand_by(directory: SearchedDirectory, driver: TakeoverDriver, *, is_d
         if driver.is_closed:
             return
         directory.restart_search()
-        if not await _find_server_or_serve(directory, driver, math.inf, (StoreLocked,)):
+        if not await _find_server_or_serve(directory, driver, never, (StoreLocked,)):
             return
 
 
 async def _find_server_or_serve(
     directory: SearchedDirectory,
     driver: TakeoverDriver,
-    deadline: float,
+    deadline: _SearchDeadline,
     retry_on: tuple[type[BlockStoreError], ...],
 ) -> bool:
     """Return True if another process serves the store. Otherwise serve it and return False."""
@@ -157,15 +180,17 @@ async def _find_server_or_serve(
     while True:
         silent_at = driver.now() + silence_seconds
         try:
-            if await driver.find_server(min(deadline, silent_at)):
+            if await driver.find_server(min(deadline.at, silent_at)):
                 return True
             await driver.serve()
             return False
         except retry_on:
+            if directory.is_server_starting():
+                deadline.postpone(driver.now())
             # A standby has no deadline and must notice a close soon. Its sessions do not wait for it.
-            if silent_at <= driver.now() and deadline < math.inf:
+            if silent_at <= driver.now() and deadline.at < math.inf:
                 silence_seconds *= 2
-            await _pause(directory, driver, deadline)
+            await _pause(directory, driver, deadline.at)
 
 
 async def _pause(directory: SearchedDirectory, driver: TakeoverDriver, deadline: float) -> None:

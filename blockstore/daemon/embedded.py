@@ -17,6 +17,7 @@ from pathlib import Path
 
 import trio
 
+from blockstore.codec.feature_level import LEVEL_WITH_SYNC_MARKERS
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.transactions.decommission import add_disk
@@ -24,7 +25,9 @@ from blockstore.control.transactions.disk_removal import MissingDisk, record_pre
 from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.default_memory import read_embedded_budget
 from blockstore.daemon.disks.replacement import replace_empty_disks
+from blockstore.daemon.disks.startup_sync import sync_node_files
 from blockstore.daemon.embedded_backend import EmbeddedBackend
+from blockstore.daemon.embedded_logging import silence_routine_warnings
 from blockstore.daemon.node import StartFlags, StorageNode, open_node
 from blockstore.daemon.schedulers.archives import ArchiveScheduler
 from blockstore.daemon.schedulers.backups import BackupScheduler
@@ -137,14 +140,18 @@ async def run_embedded(
 
     Raises `NotAStore`, `StoreLocked` or `UnknownFormat` if the store cannot be opened.
     """
+    silence_routine_warnings()
     paths = [Path(directory) for directory in directories]
     first = NodeDirectory(paths[0])
     if lock is None and not read_only:
         if not first.exists():
             await trio.to_thread.run_sync(_create_store, first, paths)
         lock = DirectoryLock.take(first.control)
+        lock.set_starting(True)
     with lock or nullcontext():
         stored = first.read_embedded()
+        if not read_only:
+            await trio.to_thread.run_sync(sync_node_files, first)
         node_file = find_disks(first, stored, paths, accept_empty_disks=accept_empty_disks)
         if node_file != stored and not read_only:
             first.write(node_file)
@@ -177,12 +184,21 @@ async def run_embedded(
                 background.start_soon(node.guard.wrap("mirrors", mirrors.run, BACKUP_DELAY_SECONDS))
             try:
                 async with backend.share():
+                    if lock is not None and not read_only:
+                        lock.set_starting(False)
                     yield backend.program, backend.address
             finally:  # Also run after an error, because the application may fail on every run.
                 await background.close()
                 if not read_only:
                     node.disk_set.expect_clean_close(node.control.last_known_views.common_level())
                     await node.shorten_journals(is_alone=not backend.has_clients)
+                    backend.writes_sync_markers = _may_write_sync_markers(node)
+
+
+def _may_write_sync_markers(node: StorageNode) -> bool:
+    """Return True if the feature level allows markers and no disk has had an I/O error."""
+    level = node.control.last_known_views.common_level()
+    return level >= LEVEL_WITH_SYNC_MARKERS and not any(store.suspect for store in node.disks.values())
 
 
 def _has_blank_disk(first: NodeDirectory, node_file: NodeFile) -> bool:

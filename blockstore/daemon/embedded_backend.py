@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 import trio
 
@@ -15,6 +16,7 @@ from blockstore.codec.messages import Hello
 from blockstore.control.state.views import NO_ADDRESS_OVERRIDES
 from blockstore.daemon.backends import AuthCallbacks, NodeBus
 from blockstore.daemon.base_backend import BaseBackend
+from blockstore.daemon.disks.startup_sync import StartupSync
 from blockstore.daemon.setup.node_directory import CONTROL, READER, NodeDirectory, NodeFile
 from blockstore.errors import AddressInUse, PermissionDenied, StoreLocked
 from blockstore.metrics import Metric
@@ -72,6 +74,8 @@ class EmbeddedBackend(BaseBackend):
         self._handler: Handler | None = None
         self.has_clients = False
         """True if other processes were connected when `share` ended. They fail over to the next server."""
+        self.writes_sync_markers = False
+        """Set before a clean close, so that each disk that closes prepares its next open."""
 
     @property
     def program(self) -> TrioCaller:
@@ -104,7 +108,15 @@ class EmbeddedBackend(BaseBackend):
                     raise
                 await trio.sleep(_POLL_SECONDS)
         async with open_real_disk(path, lock) as disk:
-            yield disk
+            startup_sync = StartupSync()
+            disk.sync_strategy = startup_sync.sync
+            try:
+                yield disk
+            finally:
+                if self.writes_sync_markers:
+                    disk.stop()  # No write may be in flight while the files are listed.
+                    with trio.CancelScope(shield=True):
+                        await disk.offload(partial(startup_sync.write_marker, disk))
 
     @asynccontextmanager
     async def open_network(self, admission: AuthCallbacks) -> AsyncGenerator[Network]:

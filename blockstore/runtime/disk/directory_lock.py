@@ -2,13 +2,18 @@
 
 It uses `flock(2)` on the file `lock`. The lock belongs to the open file, so it is released however the
 process exits, and one process cannot take the write lock twice. A stopped process keeps its lock.
+
+A holder shows that it is still starting with an open file description lock (fcntl(2)) on one byte of the same
+file. Other processes can test that lock without taking it, also from another container.
 """
 
 from __future__ import annotations
 
 import fcntl
 import os
+import struct
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -18,6 +23,9 @@ from blockstore.runtime.file_creation import open_or_create
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork, no_forks
 
 LOCK_NAME = "lock"
+
+_STARTING_OFFSET = 4096
+_RANGE_LOCK = struct.Struct("hhqqi0q")  # struct flock
 
 
 class DirectoryLock:
@@ -72,6 +80,10 @@ class DirectoryLock:
         handle._fd = -1
         return handle
 
+    def set_starting(self, is_starting: bool) -> None:
+        """Show or stop showing other processes that the holder will soon serve them."""
+        _request_starting_lock(self._fd, "F_OFD_SETLK", fcntl.F_WRLCK if is_starting else fcntl.F_UNLCK)
+
     def release(self) -> None:
         """Release the lock. Repeated calls do nothing."""
         cancel_close_on_fork(self)
@@ -98,6 +110,27 @@ def find_holder(directory: Path) -> int:
         return _find_holder(fd)
     finally:
         os.close(fd)
+
+
+def is_holder_starting(directory: Path) -> bool:
+    """Return True if a live process holds the lock and has announced that it is starting."""
+    try:
+        fd = _open(directory, os.O_RDONLY)
+    except BlockStoreError:
+        return False
+    try:
+        return _request_starting_lock(fd, "F_OFD_GETLK", fcntl.F_RDLCK) != fcntl.F_UNLCK
+    finally:
+        os.close(fd)
+
+
+def _request_starting_lock(fd: int, command: str, kind: int) -> int:
+    """Run an fcntl command and return the resulting lock type, or F_UNLCK if the system lacks such locks."""
+    if hasattr(fcntl, command):
+        request = _RANGE_LOCK.pack(kind, os.SEEK_SET, _STARTING_OFFSET, 1, 0)
+        with suppress(OSError):
+            return int(_RANGE_LOCK.unpack(fcntl.fcntl(fd, getattr(fcntl, command), request))[0])
+    return fcntl.F_UNLCK
 
 
 def _open(directory: Path, flags: int, open_file: Callable[[Path, int], int] = os.open) -> int:

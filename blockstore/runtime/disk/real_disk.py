@@ -16,7 +16,6 @@ what is in flight (`node/disk/fragment_store.py` responds with Busy).
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import os
 import threading
@@ -45,6 +44,7 @@ from blockstore.runtime.disk.cached_reads import read_cached
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.fallocate import allocate, trim
+from blockstore.runtime.disk.file_sync import sync_file_system
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET, NoSpaceTracker
 from blockstore.runtime.disk.presence import DirectoryPresence
 from blockstore.runtime.disk_latency import LatencySamples
@@ -106,16 +106,6 @@ async def inspect_real_disk(path: Path) -> AsyncGenerator[RealDisk]:
         disk.stop()
 
 
-def _sync_file_system(fd: int) -> None:
-    """Call `syncfs(2)`, which Python lacks, to sync thousands of files with one call."""
-    library = ctypes.CDLL(None, use_errno=True)
-    if not hasattr(library, "syncfs"):  # not Linux
-        os.sync()
-    elif library.syncfs(fd) != 0:
-        error_number = ctypes.get_errno()
-        raise OSError(error_number, os.strerror(error_number))
-
-
 def translate_os_error(error: OSError, location: str) -> BlockStoreError:
     """Convert an OSError from I/O on an open store to the corresponding BlockStoreError."""
     if error.errno == errno.EFBIG:
@@ -143,6 +133,7 @@ class RealDisk:
         name = f"disk {directory.name}"
         self.ready = ThreadPool(RealFile.serve, N_WRITERS, f"{name} writer")
         self.direct = DirectIo()
+        self.sync_strategy: Callable[[RealDisk], None] = lambda disk: sync_file_system(disk._directory)
         self.sync_times, self.read_times = LatencySamples(time.monotonic), LatencySamples(time.monotonic)
         self.metadata_times = LatencySamples(time.monotonic)
         self._no_space = NoSpaceTracker()
@@ -382,13 +373,9 @@ class RealDisk:
             _sync_directory(full.parent)
 
     def sync_all(self) -> None:
-        """Sync the entire file system that contains the directory."""
+        """Make the directory's contents durable with `sync_strategy`."""
         with self._translating(self._path):
-            fd = os.open(self._directory, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                _sync_file_system(fd)
-            finally:
-                os.close(fd)
+            self.sync_strategy(self)
 
     def submit_remove(self, name: str, on_done: OnDone) -> None:
         """Queue a durable deletion and report its result to `on_done`."""

@@ -2,7 +2,7 @@
 
 The type comes from the kernel's mount table, and only types known to be unsafe cause a warning. It is logged,
 because under `python -W error` the `warnings` module would crash an embedded node. To suppress it, silence
-the logger `blockstore.file_system_type`.
+the logger `blockstore.file_system`.
 """
 
 from __future__ import annotations

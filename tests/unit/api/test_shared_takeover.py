@@ -14,7 +14,7 @@ class ScriptedDriver:
 
     def __init__(self, *steps):
         self.steps = list(steps)
-        self.time = 0.0
+        self.time = self.starts_until = 0.0
         self.is_closed = False
 
     async def _step(self, call):
@@ -38,7 +38,8 @@ class ScriptedDriver:
     def serve(self):
         return self._step("serve")
 
-    def connect(self):
+    def connect(self, deadline):
+        assert deadline > self.time
         return self._step("connect")
 
     def wait_for_disconnect(self, timeout_seconds):
@@ -52,6 +53,9 @@ class ScriptedDriver:
 
     def pause(self):
         return 1.0
+
+    def is_server_starting(self):
+        return self.time < self.starts_until
 
     def locked_error(self):
         return StoreLocked("store", 42)
@@ -71,6 +75,24 @@ def test_opening_ends_as_server_or_client(steps):
     driver = ScriptedDriver(*steps)
     run(serve_or_connect(driver, driver, driver.connect, 5.0))
     assert not driver.steps
+
+
+def test_opening_waits_for_a_starting_server():
+    driver = ScriptedDriver(*[("find", False), ("serve", LOCKED)] * 22, ("find", True), ("connect", None))
+    driver.starts_until = 20
+    run(serve_or_connect(driver, driver, driver.connect, 5.0))
+    assert not driver.steps
+
+
+@pytest.mark.parametrize(
+    ("timeout", "starts_until", "fails_at"), [(5, 0, 5), (5, 10.5, 15), (5, 99, 60), (80, 99, 80), (2, 99, 2)]
+)
+def test_wait_for_a_starting_server_is_bounded(timeout, starts_until, fails_at):
+    driver = ScriptedDriver(*[("find", False), ("serve", LOCKED)] * 100)
+    driver.starts_until = starts_until
+    with pytest.raises(StoreLocked):
+        run(serve_or_connect(driver, driver, driver.connect, timeout))
+    assert driver.time == fails_at
 
 
 def test_opening_fails_at_the_deadline():

@@ -1,0 +1,104 @@
+"""Syncing the files of one directory tree without waiting for other programs' writes. All functions block."""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import os
+import stat
+from collections.abc import Collection, Iterable
+from pathlib import Path
+from typing import NamedTuple
+
+N_SYNCS_MAX = 256
+"""The most files that are synced one by one. Each sync can cost a flush of the device's cache."""
+
+_CANNOT_SYNC = (errno.EACCES, errno.EPERM, errno.ENOENT, errno.EINVAL, errno.EROFS)
+
+
+class FileStamp(NamedTuple):
+    """The identity of a file's content. No copy or restore can preserve the inode's change time."""
+
+    name: str
+    inode: int
+    size_bytes: int
+    changed_ns: int
+
+
+class TreeListing(NamedTuple):
+    """The subdirectories and the sorted files below a directory, with relative names."""
+
+    directories: list[str]
+    files: list[FileStamp]
+
+    def find_newest(self) -> list[FileStamp]:
+        """Return the files that can change again within one clock tick, and so without a new stamp."""
+        newest_ns = max((file.changed_ns for file in self.files), default=0)
+        return [file for file in self.files if file.changed_ns == newest_ns]
+
+
+def read_listing(root: Path, ignored: Collection[str] = ()) -> TreeListing | None:
+    """List a tree. Return None if part of it is unreadable, or is neither a file nor a directory."""
+    listing, pending = TreeListing([], []), [""]
+    try:
+        while pending:
+            prefix = pending.pop()
+            for name in (prefix + entry for entry in os.listdir(root / prefix)):
+                if name in ignored:
+                    continue
+                status = os.lstat(f"{root}/{name}")
+                if stat.S_ISDIR(status.st_mode):
+                    listing.directories.append(name)
+                    pending.append(f"{name}/")
+                elif stat.S_ISREG(status.st_mode):
+                    listing.files.append(FileStamp(name, status.st_ino, status.st_size, status.st_ctime_ns))
+                else:
+                    return None
+    except OSError:
+        return None
+    listing.files.sort()
+    return listing
+
+
+def try_sync_files(root: Path, files: Collection[FileStamp], directories: Collection[str]) -> bool:
+    """Sync these entries of `root`, and the directories that lead to it, which a copy or move has changed.
+
+    Return False if they are too many, or if one cannot be synced on its own. An I/O error is raised.
+    """
+    if len(files) + len(directories) > N_SYNCS_MAX:
+        return False
+    root = root.resolve()
+    device = root.stat().st_dev
+    parents = [parent for parent in root.parents if parent.stat().st_dev == device]
+    names = [*(file.name for file in files), *directories]
+    return try_sync_paths([*(root / name for name in names), root, *parents])
+
+
+def try_sync_paths(paths: Iterable[Path]) -> bool:
+    """Sync files or directories. Return False if one cannot be synced on its own, and raise an I/O error."""
+    try:
+        for path in paths:
+            fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            try:
+                os.fsync(fd)
+            finally:
+                os.close(fd)
+    except OSError as error:
+        if error.errno not in _CANNOT_SYNC:
+            raise  # The kernel reports a failed writeback only once, so a second attempt would hide it.
+        return False
+    return True
+
+
+def sync_file_system(directory: Path) -> None:
+    """Call `syncfs(2)`, which Python lacks, to sync thousands of files with one call."""
+    library = ctypes.CDLL(None, use_errno=True)
+    fd = os.open(directory, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        if not hasattr(library, "syncfs"):  # not Linux
+            os.sync()
+        elif library.syncfs(fd) != 0:
+            error_number = ctypes.get_errno()
+            raise OSError(error_number, os.strerror(error_number))
+    finally:
+        os.close(fd)
