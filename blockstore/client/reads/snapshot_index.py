@@ -18,7 +18,9 @@ import errno
 import hashlib
 import mmap
 import os
+import re
 import secrets
+import stat
 import tempfile
 import threading
 import weakref
@@ -37,7 +39,13 @@ from blockstore.codec.files.run_positions import (
     entry_at,
     peek_entry_count,
 )
-from blockstore.codec.files.snapshot_index_file import SnapshotIndexTail, decode_snapshot_index, encode_tail
+from blockstore.codec.files.snapshot_index_file import (
+    FOOTER_BYTES,
+    MAGIC,
+    SnapshotIndexTail,
+    decode_snapshot_index,
+    encode_tail,
+)
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, Placement
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
 from blockstore.ids import ChunkId, GiB, MiB, VolumeId
@@ -59,6 +67,7 @@ DIRECTORY_BYTES_MAX = 4 * GiB
 BLOCKS_BYTES_MAX = 8 * MiB
 MOVED_KEYS_MAX = 50_000
 SUFFIX = ".map"
+PART_PREFIX = "blockstore-index-"
 PART_SUFFIX = ".part"
 ABANDONED_SECONDS = 3_600.0
 
@@ -274,7 +283,7 @@ class SnapshotIndexBuilder:
             if directory.is_file():
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(directory))
             create_directories(directory, 0o700)
-            self._part = directory / f"{secrets.token_hex(8)}{PART_SUFFIX}"
+            self._part = directory / f"{PART_PREFIX}{secrets.token_hex(8)}{PART_SUFFIX}"
             self._file = open(create_file(self._part, os.O_WRONLY, 0o666), "wb")  # noqa: SIM115 - `finish` does
 
     def add(self, page: KeyPage) -> None:
@@ -398,15 +407,19 @@ def _evict_files(directory: Path, newest: Path) -> None:
     """Evict the least recently used index files, and partial files that have been idle for an hour.
 
     Files in use stay readable because they are memory-mapped. Idle partial files come from killed processes.
+    The directory may also hold the user's files, which are never deleted.
     """
     candidates: list[tuple[float, int, Path]] = []
     for path in directory.iterdir():
         with suppress(OSError):  # Another process may be evicting files too.
-            stat_result = path.stat()
-            if path.suffix == SUFFIX and path != newest:
+            stat_result = path.lstat()
+            if not stat.S_ISREG(stat_result.st_mode):
+                continue
+            if path != newest and _is_index_file(path):
                 candidates.append((stat_result.st_mtime, stat_result.st_size, path))
             elif (
                 path.suffix == PART_SUFFIX
+                and re.fullmatch(PART_PREFIX + "[0-9a-f]{16}", path.stem)
                 and stat_result.st_mtime < newest.stat().st_mtime - ABANDONED_SECONDS
             ):
                 path.unlink()
@@ -415,6 +428,15 @@ def _evict_files(directory: Path, newest: Path) -> None:
         bytes_left -= size
         if bytes_left < 0:
             path.unlink(missing_ok=True)
+
+
+def _is_index_file(path: Path) -> bool:
+    """Return True if the file has both the name and the footer of an index. May raise `OSError`."""
+    if path.suffix != SUFFIX or not re.fullmatch("[0-9a-f]{32}", path.stem):
+        return False
+    with path.open("rb") as file:
+        file.seek(-FOOTER_BYTES, os.SEEK_END)
+        return file.read(len(MAGIC)) == MAGIC
 
 
 def _encode_entry(entry: Entry) -> bytes:

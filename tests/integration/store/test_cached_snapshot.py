@@ -18,7 +18,7 @@ import pytest
 import blockstore
 from blockstore import aio
 from blockstore.client.reads import snapshot_index
-from blockstore.client.reads.snapshot_index import ABANDONED_SECONDS, PART_SUFFIX, SUFFIX
+from blockstore.client.reads.snapshot_index import ABANDONED_SECONDS, PART_PREFIX, PART_SUFFIX, SUFFIX
 from blockstore.client.session import VolumeSession
 from blockstore.codec.files.run_file import StoredVersion
 from blockstore.codec.messages import Placement
@@ -214,8 +214,22 @@ def test_cache_directory_size_is_bounded(
     assert second.get(NAMES[100]) == content(NAMES[100])
 
 
+def test_eviction_spares_the_files_of_the_user(
+    snapshot: blockstore.Snapshot, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    snapshot.cached(tmp_path, prefix="train/00")
+    saved = next(tmp_path.iterdir()).rename(tmp_path / "saved.map")
+    paths = [tmp_path / name for name in ("film.part", "0" * 16 + ".part", "app.js.map", "0" * 32 + ".map")]
+    for path in paths:
+        path.write_bytes(b"mine" * 100)
+        os.utime(path, (0, 0))
+    monkeypatch.setattr(snapshot_index, "DIRECTORY_BYTES_MAX", 0)
+    snapshot.cached(tmp_path, prefix="train/01")
+    assert {saved, *paths} < set(tmp_path.iterdir())
+
+
 def test_only_old_temporary_files_are_removed(snapshot: blockstore.Snapshot, tmp_path: Path) -> None:
-    left, written = tmp_path / f"left{PART_SUFFIX}", tmp_path / f"written{PART_SUFFIX}"
+    left, written = (tmp_path / f"{PART_PREFIX}{digit * 16}{PART_SUFFIX}" for digit in "01")
     for path in (left, written):
         path.touch()
     long_ago = time.time() - ABANDONED_SECONDS - 60
