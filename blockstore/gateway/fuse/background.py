@@ -10,7 +10,7 @@ from contextlib import suppress
 import trio
 
 from blockstore.codec.messages import Watch, WatchResponse
-from blockstore.errors import BlockStoreError, NoSpace
+from blockstore.errors import BlockStoreError, NoSpace, ReadOnlyVolume
 from blockstore.gateway.fuse.cache.nodes import FuseNode
 from blockstore.gateway.fuse.cache.tree_access import (
     TIMEOUT_SECONDS,
@@ -245,6 +245,8 @@ class MountBackgroundTasks:
                 try:
                     await file.flush()
                 except (OSError, BlockStoreError) as error:
+                    if isinstance(error, ReadOnlyVolume):
+                        self._state.note_demotion()
                     file.dirty_since = now  # close() will report the error
                     if file.n_open or isinstance(error, UNREACHABLE_ERRORS):
                         continue

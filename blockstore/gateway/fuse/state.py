@@ -112,11 +112,14 @@ class MountState:
         `export` is the state directory of a mount whose node IDs outlive this process.
         """
         self.tree, self.is_alone, self.is_fixed = tree, is_alone, is_fixed
+        self.is_demoted = False
+        """Whether the owner has refused a change as read-only, and has not renewed the locks since."""
         self.export = export
         self.permissions = MountPermissions()
         self.has_local_locks = is_alone
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)
+        self.access.on_demotion = self.note_demotion
         self.access.batches.on_stored = self._resolve_versions
         self.nodes = _create_node_table(self.access, export)
         self.page_drops = PageDrops()
@@ -343,15 +346,25 @@ class MountState:
             self.drop_file(file)
 
     def note_demotion(self) -> None:
-        """Make the mount read-only for good, because the tree is no longer the primary."""
-        if not self.is_fixed:
+        """Make the mount read-only, because the tree is no longer the primary."""
+        if not self.is_fixed and not self.is_demoted:
             log.warning("became_read_only tree=%s", self.tree.name)
-        self.is_fixed = True
+        self.is_demoted = True
+
+    def note_promotion(self) -> None:
+        """Accept changes again, because the owner has renewed the mount's lock."""
+        log.warning("became_writable tree=%s", self.tree.name)
+        self.is_demoted = False
+
+    def check_not_demoted(self) -> None:
+        """Raise EROFS if a change to an open file could not be stored."""
+        if self.is_demoted:
+            refuse(errno.EROFS)
 
     def writable(self, number: int) -> FuseNode:
         """Return the node with this ID, or raise EROFS if it is read-only."""
         node = self.nodes.find(number)
-        if self.is_fixed or node.access.at or node.is_snapshot_list:
+        if self.is_fixed or self.is_demoted or node.access.at or node.is_snapshot_list:
             refuse(errno.EROFS)
         self.access.batches.check()
         return node

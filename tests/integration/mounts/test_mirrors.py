@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 
 import pytest
@@ -67,6 +67,33 @@ def test_demotion_fails_buffered_writes_and_makes_the_mount_read_only(store, sto
     wait_until(lambda: path.read_bytes() == b"stored")
     assert tree.read("/file") == b"stored"
     assert mounted.end() == 0
+
+
+@pytest.mark.parametrize("options", [(), ("--alone", "--stored-by-fsync")])
+def test_open_files_refuse_writes_until_the_tree_is_writable_again(store, store_path, mount, options) -> None:
+    name = f"reinstated{len(options)}"
+    tree = store.create_file_tree(name)
+    tree.write("/file", b"stored")
+    mounted = mount(store_path, name, *options)
+    with (mounted.directory / "file").open("r+b", buffering=0) as file:
+        volume_pair.run(store_path, volume_pair.demote, name)
+        with raises_erofs():
+            os.link(file.name, mounted.directory / "link")
+        with raises_erofs():
+            file.write(b"refused")
+        with raises_erofs():
+            os.posix_fallocate(file.fileno(), 0, 100)
+        store.cancel_demotion(name)
+
+        def try_write() -> bool:
+            with suppress(OSError):
+                return file.write(b"S") == 1
+            return False
+
+        wait_until(try_write)
+    (mounted.directory / "new").write_bytes(b"new")
+    assert mounted.end() == 0
+    assert (tree.read("/file"), tree.read("/new")) == (b"Stored", b"new")
 
 
 def test_unmounting_reports_acknowledged_changes_that_a_demotion_discarded(

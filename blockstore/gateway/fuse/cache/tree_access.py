@@ -114,6 +114,8 @@ class TreeAccess:
         """Waits until this mount's lock changes in progress have finished."""
         self.locate: Callable[[InodeHandle], Awaitable[bytes | None]] | None = None
         """Finds the key of a file that another client has renamed. Without `--export`, it must be open."""
+        self.on_demotion: Callable[[], None] = lambda: None
+        """Called when the owner refuses a commit because the tree is read-only."""
         self.stored_by_fsync = stored_by_fsync
         self.batches = BatchDriver(
             self._commit_batch, self._fetch_stored, self._has_lock, self.inode_cache.directory_entries
@@ -504,6 +506,9 @@ class TreeAccess:
                         (key, VersionedInode(decode_inode(mutation.meta or b"", "an inode"), sequence))
                     )
             return sequence
+        except ReadOnlyVolume:
+            self.on_demotion()
+            raise
         except PreconditionFailed:
             return 0
         except NotFound as error:

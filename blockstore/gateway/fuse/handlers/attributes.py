@@ -194,7 +194,7 @@ class AttributeHandlers:
             tree=state.tree.name,
             snapshot=record.name if record else "",
             identity=f"{identity} {record.sequence} {record.created!r}" if record else identity,
-            is_read_only=state.is_fixed,
+            is_read_only=state.is_fixed or state.is_demoted,
             is_exported=state.export is not None,
             stored_by_fsync=state.access.stored_by_fsync,
             is_root=node.ino == ROOT,

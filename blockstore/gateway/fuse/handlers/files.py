@@ -94,6 +94,8 @@ class FileHandlers:
 
     def write_now(self, r: FuseRequest) -> bytes | None:
         """Buffer a WRITE and return the reply, or return None if the write has to wait."""
+        if self._state.is_demoted:
+            return None  # `_write` refuses it, and records the loss of mapped pages
         number, start, n_bytes, _, _, flags, _ = p.WRITE_IN.unpack_from(r.body)
         handle = self._state.handles[number]
         assert isinstance(handle, FuseFileHandle)
@@ -363,6 +365,7 @@ class FileHandlers:
         number, start, n_bytes, write_flags, *_ = p.WRITE_IN.unpack_from(r.body)
         file = self._state.handle(number).file
         try:
+            self._state.check_not_demoted()
             return await self._accept_write(r)
         except (OSError, BlockStoreError) as error:
             if write_flags & p.WRITE_CACHE:

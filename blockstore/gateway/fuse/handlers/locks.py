@@ -412,8 +412,11 @@ class LockHandlers:
         while True:
             await trio.sleep(RENEW_SECONDS)
             with suppress(OSError, BlockStoreError):  # the mount is fenced, or the owner is unreachable
+                was_demoted = self._state.is_demoted  # a renewal that began earlier proves nothing
                 try:
                     await self._renew_all()
+                    if was_demoted and not self._state.is_fixed:
+                        self._state.note_promotion()
                 except ReadOnlyVolume:
                     self._state.note_demotion()
 

@@ -45,6 +45,7 @@ async def allocate(
     file, end = mounted.handle(number).file, start + length
     if mode & ~(KEEP_SIZE | PUNCH_HOLE | ZERO_RANGE):
         refuse(errno.EOPNOTSUPP)
+    mounted.check_not_demoted()
     if file.is_shared:
         await file.revalidate()
     if not mode & PUNCH_HOLE and end > file.inode.size:

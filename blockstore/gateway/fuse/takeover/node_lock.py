@@ -63,6 +63,7 @@ class NodeLock:
                     lock = await self._take()
                 except ReadOnlyVolume:
                     self._state.note_demotion()
+                    self._state.is_fixed = True  # without the lock, a promotion must not allow writes
             [connection] = self._records.find_all(ConnectionRecord)
             if lock is None:  # a later server must not write either, even if the tree is promoted again
                 self._records.put(replace(connection, is_fixed=True))
