@@ -39,6 +39,18 @@ _DAY_OR_VERSION = re.compile(r"[0-9]{2}\.(0[1-9]|1[0-2])|[0-9]\.[0-9]{2}")
 """Without a date, `20.12` may be a day and `1.20` the name of a snapshot."""
 _YEAR_FIRST = re.compile(r"([0-9]{4})([-/.])([0-9]{1,2})\2([0-9]{1,2})(?![0-9])")
 _UTC = re.compile(r"(?<![A-Za-z])(UTC|GMT)$", re.IGNORECASE)
+_TWELVE_HOURS = re.compile(r"(?<![^ ,])([0-9]{1,2})((?:[:.][0-9]{2}){0,2}) ?([ap])m(?![^ ])", re.IGNORECASE)
+_MONTHS = (
+    "january", "february", "march", "april", "may", "june",
+    "july", "august", "september", "october", "november", "december",
+)  # fmt: skip
+_WEEKDAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_CLOCK = r"(?P<clock>[0-9]{1,2}[:.][0-9:.]+)(?: (?P<zone>[a-z]+|[+-][0-9:]+))?"
+_NAMED_MONTH_FORMS = [
+    rf"(?:(?P<weekday>[a-z]{{3,}}) )?{day} {rest}"
+    for day in (r"(?P<month>[a-z]{3,}) (?P<day>[0-9]{1,2})", r"(?P<day>[0-9]{1,2}) (?P<month>[a-z]{3,})")
+    for rest in (rf"(?P<year>[0-9]{{4}})(?: {_CLOCK})?", rf"{_CLOCK} (?P<year>[0-9]{{4}})")
+]
 
 
 def format_timestamp(seconds: float) -> str:
@@ -57,11 +69,16 @@ def parse_times(text: str) -> Sequence[datetime]:
     Besides ISO 8601, the accepted forms include `5:13` (its most recent occurrence), `yesterday`, `yesterday
     17:30`, `22.12.2026 5:13`, `2h ago`, `2026/12/20` and `2026-12-20 18:30 UTC`. A dot may separate hours and
     minutes, as in schedules. Listings omit fractions of a second, so a time in whole seconds means the end of
-    that second.
+    that second. `today` (its start), `5pm`, `Dec 27, 2026` and the English output of `date` are accepted too.
     """
     try:
-        text = " ".join(text.split())
-        parsed = _parse_ago(text) or _parse_informal(text.lower()) or _parse_iso(_to_iso(text))
+        text = _TWELVE_HOURS.sub(_to_24_hours, " ".join(text.split()))
+        parsed = (
+            _parse_ago(text)
+            or _parse_informal(text.lower())
+            or _parse_named_month(text.lower())
+            or _parse_iso(_to_iso(text))
+        )
     except (ValueError, OverflowError):
         return ()
     return (
@@ -69,6 +86,40 @@ def parse_times(text: str) -> Sequence[datetime]:
         if parsed.tzinfo or _is_unambiguous(parsed)
         else (parsed.replace(fold=0), parsed.replace(fold=1))
     )
+
+
+def _to_24_hours(match: re.Match[str]) -> str:
+    """Rewrite a time such as `5pm` as `17:00`. Raise ValueError if the hour is out of range."""
+    hour = int(match[1])
+    if not 1 <= hour <= 12:
+        raise ValueError(f"not a 12-hour time: {match[0]!r}")
+    return f"{hour % 12 + 12 * (match[3] in 'pP'):02}{match[2].replace('.', ':') or ':00'}"
+
+
+def _parse_named_month(text: str) -> datetime | None:
+    """Parse text such as `dec 27, 2026` or `sun dec 27 17:00:00 cet 2026`, or return None for other forms.
+
+    Raise ValueError if the weekday is wrong. Abbreviations of time zones are ambiguous, so only UTC and the
+    one that applied locally at that time are accepted.
+    """
+    text = text.replace(", ", " ")
+    match = next(filter(None, (re.fullmatch(form, text) for form in _NAMED_MONTH_FORMS)), None)
+    if match is None:
+        return None
+    month = [name.startswith(match["month"]) for name in _MONTHS].index(True) + 1
+    zone = _UTC.sub("Z", match["zone"] or "").upper()
+    is_local_name = zone.isalpha() and zone != "Z"
+    day = f"{match['year']}-{month:02}-{match['day']:0>2}"
+    parsed = _parse_iso(f"{day} {match['clock'] or '00:00'}{'' if is_local_name else zone}")
+    if not _WEEKDAYS[parsed.weekday()].startswith(match["weekday"] or ""):
+        raise ValueError(f"wrong weekday: {text!r}")
+    if not is_local_name:
+        return parsed
+    readings = {parsed.replace(fold=fold).astimezone() for fold in (0, 1)}
+    named = [reading for reading in readings if (reading.tzname() or "").upper() == zone]
+    if not named:
+        raise ValueError(f"not the local time zone: {text!r}")
+    return named[0] if len(named) == 1 else parsed
 
 
 def _parse_ago(text: str) -> datetime | None:
@@ -110,7 +161,7 @@ def _parse_informal(text: str) -> datetime | None:
     if match is None or _DAY_OR_VERSION.fullmatch(text):
         return None
     day, hour = match["day"] or "", match["hour"]
-    if hour is None and day in ("", "today"):
+    if hour is None and day in ("", "today") and text != "today":
         return None
     if day == "yesterday" and hour is None:
         return now.astimezone() - timedelta(days=1)

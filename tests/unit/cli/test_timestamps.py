@@ -80,7 +80,24 @@ def test_times_as_people_type_them() -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["", "lunch", "today", "31.2.2026", "2026-10-25 25:00", "yesterday 25:00", "ago", "9 ago"]
+    "text",
+    [
+        "",
+        "lunch",
+        "13pm",
+        "0am",
+        "Feb 30, 2026",
+        "Dex 1, 2026",
+        "Dec 27",
+        "Mon Dec 27 2026",
+        "Sun Dec 27 17:00:00 EST 2026",
+        "Sun Dec 27 17:00:00 CEST 2026",
+        "31.2.2026",
+        "2026-10-25 25:00",
+        "yesterday 25:00",
+        "ago",
+        "9 ago",
+    ],
 )
 def test_invalid_time_parses_to_nothing(text: str) -> None:
     assert not parse_times(text)
@@ -99,3 +116,27 @@ def test_ambiguous_time_is_rejected_only_if_snapshots_differ() -> None:
     assert chosen(format_timestamp(SECOND), FIRST, SECOND + 0.5).timestamp() > SECOND + 0.5
     # Either reading finds the first.
     assert chosen("2026-10-25 02:45", FIRST, SECOND + 7_200).timestamp() > FIRST
+
+
+@pytest.mark.parametrize(
+    ("text", "equivalent"),
+    [
+        ("today", "today 0:00"),
+        ("yesterday 5pm", "yesterday 17:00"),
+        ("2026-12-27 12am", "2026-12-27 00:00"),
+        ("27.12.2026 12:30 PM", "2026-12-27 12:30"),
+        ("Dec 27, 2026", "2026-12-27"),
+        ("7 December 2026, 5pm", "2026-12-07 17:00"),
+        ("Oct 25, 2026 2:30", "2026-10-25 02:30"),
+        ("Mon Dec  7 17:00:01 UTC 2026", "2026-12-07 17:00:01Z"),
+        ("Sun Dec 27 05:00:01 PM CET 2026", "2026-12-27 17:00:01"),
+        ("Sun 27 Dec 2026 05:00:01 PM CET", "2026-12-27 17:00:01"),
+        ("Sun 27 Dec 17:00:01 -03 2026", "2026-12-27 20:00:01Z"),
+        ("Sun, 27 Dec 2026 17:00:01 +0530", "2026-12-27 11:30:01Z"),
+        ("Sun Oct 25 02:30:07 CEST 2026", "2026-10-25 00:30:07Z"),
+        ("Sun Oct 25 02:30:07 CET 2026", "2026-10-25 01:30:07Z"),
+    ],
+)
+def test_month_names_and_twelve_hour_times(text: str, equivalent: str) -> None:
+    expected = [parsed.timestamp() for parsed in parse_times(equivalent)]
+    assert [parsed.timestamp() for parsed in parse_times(text)] == expected != []
