@@ -38,6 +38,7 @@ from blockstore_cli.volumes.device_guards import (
     report_fence,
     warn_of_takeover,
 )
+from blockstore_cli.volumes.image_formats import peek_header, warn_of_image_format
 from blockstore_cli.volumes.kinds import BLOCK
 
 PLAUSIBLE_SIZE_MIN = 4 * KiB
@@ -286,6 +287,7 @@ def write(name: str, source: str, offset: int, force: bool) -> None:
             )
         device = open_unclaimed(store, view_of(reader), force)
         report_fence(device)
+        warn_of_image_format(peek_header(path), source)
         progress = ProgressLine("written", 1, n_bytes)
         if path is None:
             n_bytes = copy_from_stream(device, sys.stdin.buffer, offset)
