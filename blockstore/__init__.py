@@ -87,7 +87,7 @@ if TYPE_CHECKING:
     from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
-    from blockstore.models.object_history import Change, ObjectVersion, Restored
+    from blockstore.models.object_history import Change, MissingRestoreResult, ObjectVersion, Restored
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
@@ -125,6 +125,7 @@ _EXPORT_MODULES = {
     "ExpiryUndone": "blockstore.expiry.results",
     "Change": "blockstore.models.object_history",
     "ObjectVersion": "blockstore.models.object_history",
+    "MissingRestoreResult": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
     "MirrorCheck": "blockstore.mirroring.site_results",
@@ -217,6 +218,12 @@ __all__ = [
     "InvalidRequest",
     "MachineMargins",
     "MachineStatus",
+    "MirrorCheck",
+    "MirrorFinding",
+    "MirrorStatus",
+    "MirrorSync",
+    "MirroredSite",
+    "MissingRestoreResult",
     "NoSpace",
     "NodeStatus",
     "NodeView",
@@ -227,6 +234,7 @@ __all__ = [
     "ObjectReader",
     "ObjectVersion",
     "ObjectWriter",
+    "Peer",
     "PermissionDenied",
     "PreconditionFailed",
     "Protection",
@@ -239,12 +247,6 @@ __all__ = [
     "Samples",
     "ScheduleView",
     "Sharing",
-    "Peer",
-    "MirrorStatus",
-    "MirrorSync",
-    "MirrorCheck",
-    "MirroredSite",
-    "MirrorFinding",
     "SiteResult",
     "Snapshot",
     "SnapshotHeld",

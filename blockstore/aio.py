@@ -48,7 +48,7 @@ from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
 from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
-from blockstore.models.object_history import Change, ObjectVersion, Restored
+from blockstore.models.object_history import Change, MissingRestoreResult, ObjectVersion, Restored
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import Listing
@@ -79,12 +79,19 @@ __all__ = [
     "FileTree",
     "InvalidRequest",
     "Listing",
+    "MirrorCheck",
+    "MirrorFinding",
+    "MirrorStatus",
+    "MirrorSync",
+    "MirroredSite",
+    "MissingRestoreResult",
     "NoSpace",
     "NotAStore",
     "NotFound",
     "ObjectInfo",
     "ObjectReader",
     "ObjectVersion",
+    "Peer",
     "PermissionDenied",
     "PreconditionFailed",
     "QuorumLost",
@@ -94,12 +101,6 @@ __all__ = [
     "ReadOnlyVolume",
     "Restored",
     "Sharing",
-    "Peer",
-    "MirrorStatus",
-    "MirrorSync",
-    "MirrorCheck",
-    "MirroredSite",
-    "MirrorFinding",
     "SiteResult",
     "Snapshot",
     "SnapshotHeld",

@@ -51,7 +51,7 @@ from blockstore.models.bucket import (
     etag_of,
     key_of,
 )
-from blockstore.models.object_history import ObjectVersion, Restored
+from blockstore.models.object_history import MissingRestoreResult, ObjectVersion, Restored
 from blockstore.objects import write_buffer
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.async_source import AsyncData, AsyncPieces, is_async_data
@@ -62,7 +62,7 @@ from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import open_writer
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import ReadMethods
-from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore
+from blockstore.objects.restoring import ObjectRestorePlan, OnChanges, plan_restore, restore, restore_missing
 from blockstore.objects.streaming import put_pieces
 from blockstore.objects.write_buffer import ObjectWriteBuffer
 from blockstore.public import public
@@ -553,6 +553,33 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         plan = plan_restore(names, prefix, to)
         return await restore(
             self._session, self._wall, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout
+        )
+
+    async def restore_missing(
+        self,
+        names: str | Iterable[str] | None = None,
+        *,
+        at: SnapshotSelector,
+        prefix: str | None = None,
+        to: str | None = None,
+        dry_run: bool = False,
+        on_changes: OnChanges | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> MissingRestoreResult:
+        """Restore only the objects that do not exist now. The arguments are those of `restore`.
+
+        No object is overwritten or deleted, even if other clients write during the restore, so no safety
+        snapshot is taken. If the call is interrupted, repeat it to finish.
+
+        Returns:
+            The number of restored objects, and the names that were not restored.
+
+        Raises:
+            NotFound: The snapshot does not exist, or a named object exists neither now nor in the snapshot.
+        """
+        plan = plan_restore(names, prefix, to)
+        return await restore_missing(
+            self._session, plan, at, dry_run=dry_run, on_changes=on_changes, timeout=timeout
         )
 
     async def rollback(

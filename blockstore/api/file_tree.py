@@ -19,7 +19,7 @@ from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
 from blockstore.config import OPERATION_SECONDS
-from blockstore.models.object_history import Restored
+from blockstore.models.object_history import MissingRestoreResult, Restored
 from blockstore.models.tree import AnyPath, path_text
 from blockstore.models.tree_acls import effective_xattrs
 from blockstore.models.tree_rules import SUPERUSER, PosixUser
@@ -579,6 +579,7 @@ class FileTree(QuotaVolume["FileTree"]):
         on_restored: OnRestored = ignore_progress,
         *,
         replace: bool = False,
+        dry_run: bool = False,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> int:
         """Restore a file or a directory with its contents from a snapshot.
@@ -593,6 +594,7 @@ class FileTree(QuotaVolume["FileTree"]):
             on_restored: A progress callback that receives a count of restored entries.
             replace: Replace the destination if it exists. Its old contents then remain only in existing
                 snapshots.
+            dry_run: Check the paths and count the entries without restoring them.
 
         Returns:
             The number of restored entries.
@@ -606,8 +608,37 @@ class FileTree(QuotaVolume["FileTree"]):
         check_writable(self._context)
         source = await self.at(snapshot, timeout=timeout)
         restoring = PathRestore(self._context, source._context, on_restored, timeout)
-        await restoring.restore(path, path if to is None else path_text(to), replace=replace)
+        await restoring.restore(path, path if to is None else path_text(to), replace=replace, dry_run=dry_run)
         return restoring.n_names
+
+    async def restore_missing(
+        self,
+        path: AnyPath,
+        snapshot: SnapshotSelector,
+        to: AnyPath | None = None,
+        on_restored: OnRestored = ignore_progress,
+        *,
+        dry_run: bool = False,
+        timeout: TimeLimit = OPERATION_SECONDS,
+    ) -> MissingRestoreResult:
+        """Restore only the files and directories that do not exist now. The arguments are those of `restore`.
+
+        Nothing is overwritten or deleted, even if other clients write during the restore. Each missing file
+        or directory appears atomically. If the call is interrupted, repeat it to finish. Hard links are
+        preserved only within a directory that was missing.
+
+        Returns:
+            The number of restored entries, and the paths that were not restored.
+
+        Raises:
+            FileNotFoundError: The snapshot does not contain `path`, or the parent of `to` does not exist.
+        """
+        from blockstore.trees.restore_missing import MissingPathRestore
+
+        check_writable(self._context)
+        source = await self.at(snapshot, timeout=timeout)
+        restoring = MissingPathRestore(self._context, source._context, on_restored, timeout, dry_run=dry_run)
+        return await restoring.restore(path_text(path), path_text(path if to is None else to))
 
     async def diff(
         self,

@@ -75,6 +75,25 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
     safety: str
 
 
+@public("blockstore")
+class MissingRestoreResult(msgspec.Struct, frozen=True, gc=False):
+    """The result of `restore_missing`. For a dry run, it describes what would happen.
+
+    Attributes:
+        snapshot: The name of the snapshot.
+        added: The number of objects, or files and directories, that were restored.
+        differing: The names that exist in another version, which was left unchanged. Files are compared by
+            size and modification time.
+        blocked: The names that could not be restored, because another client created them during the restore
+            or because another type of file is in the way.
+    """
+
+    snapshot: str
+    added: int
+    differing: tuple[str, ...]
+    blocked: tuple[str, ...]
+
+
 def change_of(change: KeyChange) -> Change:
     """Convert a key change to an object change."""
     old, new = _info(change.key, change.old), _info(change.key, change.new)

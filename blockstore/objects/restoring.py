@@ -4,12 +4,14 @@ A restore first takes a safety snapshot of the current state. It then restores t
 snapshot and the requested one, in atomic records of up to `RESTORE_KEYS_MAX` keys. Readers may see a partial
 result. Repeating an interrupted restore finishes it, and restoring the same objects from the safety snapshot
 undoes it.
+
+A restore of missing objects creates each name on condition that it is absent, and needs no safety snapshot.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from itertools import compress
 from typing import NamedTuple
@@ -26,14 +28,18 @@ from blockstore.client.history import (
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import (
+    ABSENT,
+    ChangeKeys,
     Entry,
+    KeyMutation,
     Restore,
     SnapshotRecord,
 )
 from blockstore.config import RESTORE_KEY_BYTES_MAX, RESTORE_KEYS_MAX
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.models.bucket import describe_object, info_of, is_missing_object, key_of, name_of, prefix_key
-from blockstore.models.object_history import Change, Restored, change_between, change_of
+from blockstore.models.object_history import Change, MissingRestoreResult, Restored, change_between, change_of
+from blockstore.objects.copying import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.objects.reading import KeyPageCursor
 
 OnChanges = Callable[[Sequence[Change]], None]
@@ -117,6 +123,49 @@ async def restore(
             if on_changes is not None:
                 on_changes([step.change for step in page])
     return Restored(snapshot.name, counts["added"], counts["changed"], counts["removed"], safety)
+
+
+async def restore_missing(
+    session: VolumeSession,
+    plan: ObjectRestorePlan,
+    at: SnapshotSelector,
+    *,
+    dry_run: bool,
+    on_changes: OnChanges | None,
+    timeout: TimeLimit,
+) -> MissingRestoreResult:
+    """Execute only the additions of a restore plan. `timeout` applies to each request."""
+    await session.cluster.require_level(LEVEL_WITH_KEY_MUTATIONS, "restores of missing objects", timeout)
+    snapshot = choose_snapshot(session.name, await fetch_snapshots(session, timeout), at)
+    n_added, differing, blocked = 0, list[str](), list[str]()
+    async with aclosing(_pages(session, plan, 0, snapshot, timeout)) as pages:
+        async for page in pages:
+            differing += [step.change.name for step in page if step.change.kind == "changed"]
+            for batch in _batches([step for step in page if step.change.kind == "added"]):
+                taken = set[str]() if dry_run else await _add_absent(session, batch, snapshot, timeout)
+                added = [step.change for step in batch if step.change.name not in taken]
+                n_added += len(added)
+                blocked += sorted(taken)
+                if added and on_changes is not None:
+                    on_changes(added)
+    return MissingRestoreResult(snapshot.name, n_added, tuple(differing), tuple(blocked))
+
+
+async def _add_absent(
+    session: VolumeSession, steps: Sequence[_Step], snapshot: SnapshotRecord, timeout: TimeLimit
+) -> set[str]:
+    """Apply the steps whose targets are absent, and return the other names, which are found by bisection."""
+    mutations = tuple(
+        KeyMutation(step.target, expected=ABSENT, source=step.key, at=snapshot.sequence) for step in steps
+    )
+    with suppress(PreconditionFailed):
+        await session.request(ChangeKeys(mutations), timeout)
+        return set()
+    if len(steps) == 1:
+        return {steps[0].change.name}
+    middle = len(steps) // 2
+    taken = await _add_absent(session, steps[:middle], snapshot, timeout)
+    return taken | await _add_absent(session, steps[middle:], snapshot, timeout)
 
 
 async def _is_needed(

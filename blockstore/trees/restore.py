@@ -13,7 +13,7 @@ import time
 from collections.abc import Sequence
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT, SET, Entry, KeyMutation, ListKeys
+from blockstore.codec.messages import ABSENT, SET, KeyMutation, ListKeys
 from blockstore.errors import NotFound
 from blockstore.models.tree import (
     CTIME,
@@ -39,6 +39,26 @@ from blockstore.trees.storage import copy_parts
 ENTRIES_PER_REQUEST = 200
 HIDDEN_PREFIX = ".restoring-"
 
+SnapshotEntry = tuple[bytes, Inode, bytes]
+"""A name, its inode, and the key at which that is stored."""
+
+
+async def fetch_entry_page(
+    snapshot: TreeContext, directory: Inode, start: bytes, timeout: TimeLimit
+) -> tuple[list[SnapshotEntry], bytes | None]:
+    """Fetch a page of a directory, and the start of the next page, if any.
+
+    The inode of a subdirectory or hard link is only a reference (`is_elsewhere`).
+    """
+    prefix = directory_prefix(directory.ino)
+    request = ListKeys(prefix=prefix, at=snapshot.at, start=start, limit=ENTRIES_PER_REQUEST)
+    page = await snapshot.session.fetch_page(request, timeout)
+    entries = [
+        (entry.key[len(prefix) :], decode_inode(entry.meta, "a directory entry"), entry.key)
+        for entry in page.entries
+    ]
+    return entries, page.next if page.more else None
+
 
 class PathRestore:
     """One restore from a snapshot into the live state of the same tree."""
@@ -52,8 +72,8 @@ class PathRestore:
         self._hard_link_paths: dict[int, str] = {}  # The first restored path of each hard-linked inode.
         self.n_names = 0
 
-    async def restore(self, path: str, target: str, *, replace: bool) -> None:
-        """Restore the snapshot's `path` at `target`.
+    async def restore(self, path: str, target: str, *, replace: bool, dry_run: bool = False) -> None:
+        """Restore the snapshot's `path` at `target`, or with `dry_run` only count its names.
 
         Raises:
             FileExistsError: The target exists and `replace` is false, or the target is the root.
@@ -66,12 +86,17 @@ class PathRestore:
         if not may_replace and await self._exists(target):
             raise FileExistsError(17, os.strerror(17), target)
         parent = os.path.dirname(target.rstrip("/")) or "/"
+        if dry_run:
+            await self._preview(spot.inode, parent, recreate=target == path)
+            return
         folder = await self._prepare_parent(parent, recreate=target == path)
         hidden = f"{parent.rstrip('/')}/{HIDDEN_PREFIX}{live.session.cluster.rng.getrandbits(64):016x}"
         if spot.inode.is_directory:
             await self._restore_directory(spot.inode, hidden)
         else:
-            await self._files(folder.ino, [(os.path.basename(hidden).encode(), spot.inode, spot.inode_key)])
+            await self.restore_files(
+                folder.ino, [(os.path.basename(hidden).encode(), spot.inode, spot.inode_key)]
+            )
         try:
             await rename(live, hidden, target, timeout, replace=False)
         except FileExistsError:
@@ -80,6 +105,39 @@ class PathRestore:
                 raise
             await exchange(live, hidden, target, timeout)
             await remove_path(live, hidden, timeout)
+
+    async def _preview(self, inode: Inode, parent: str, *, recreate: bool) -> None:
+        """Check the target directory, and count the names that a restore would create."""
+        while recreate and not await path_exists(self._live, parent, self._timeout):
+            if await self._exists(parent):  # A broken symbolic link is in the way.
+                refuse(errno.EEXIST, parent)
+            parent = os.path.dirname(parent.rstrip("/")) or "/"
+            self.n_names += 1
+        await self._prepare_parent(parent, recreate=False)
+        self.n_names += 1
+        pending = [(inode, b"")] if inode.is_directory else []
+        while pending:
+            directory, start = pending.pop()
+            entries, next_start = await fetch_entry_page(self._snapshot, directory, start, self._timeout)
+            self.n_names += len(entries)
+            if next_start is not None:
+                pending.append((directory, next_start))
+            for entry in entries:
+                _, child, _ = await self._resolve(entry)
+                if child.is_directory:
+                    pending.append((child, b""))
+
+    async def _resolve(self, entry: SnapshotEntry) -> SnapshotEntry:
+        """Fetch the inode of an entry that only refers to it."""
+        name, inode, _ = entry
+        if not inode.is_elsewhere:
+            return entry
+        storage_key = inode_key(inode.ino)
+        [looked] = await self._live.session.look_up_many(
+            [storage_key], [(0, 0)], self._at, self._timeout, 1, want_meta=True
+        )
+        assert looked is not None, "a snapshot has what it names"
+        return name, decode_inode(looked.meta, os.fsdecode(name)), storage_key
 
     async def _exists(self, path: str) -> bool:
         """Return True if `path` exists in the live tree, even as a broken symbolic link."""
@@ -126,15 +184,10 @@ class PathRestore:
         live, timeout = self._live, self._timeout
         created = await self._create_directory(inode, target)
         self._count(1)
-        prefix, start = directory_prefix(inode.ino), b""
-        while True:
-            page = await live.session.fetch_page(
-                ListKeys(prefix=prefix, at=self._at, start=start, limit=ENTRIES_PER_REQUEST), timeout
-            )
-            await self._restore_page(page.entries, prefix, created.ino, target)
-            if not page.more:
-                break
-            start = page.next
+        start: bytes | None = b""
+        while start is not None:
+            entries, start = await fetch_entry_page(self._snapshot, inode, start, timeout)
+            await self._restore_page(entries, created.ino, target)
         await set_attributes(
             live,
             target,
@@ -145,36 +198,28 @@ class PathRestore:
             ns=(inode.atime, inode.mtime),
         )
 
-    async def _restore_page(self, entries: Sequence[Entry], prefix: bytes, folder: int, target: str) -> None:
+    async def _restore_page(self, entries: Sequence[SnapshotEntry], folder: int, target: str) -> None:
         """Restore one page of directory entries: files, then hard links, then subdirectories."""
-        files: list[tuple[bytes, Inode, bytes]] = []
+        files: list[SnapshotEntry] = []
         links: list[tuple[str, str]] = []
         folders: list[tuple[Inode, str]] = []
         for entry in entries:
-            name = entry.key[len(prefix) :]
+            name, inode, storage_key = await self._resolve(entry)
             path = f"{target}/{os.fsdecode(name)}"
-            inode, storage_key = decode_inode(entry.meta, path), entry.key
-            if inode.is_elsewhere:
-                storage_key = inode_key(inode.ino)
-                [looked] = await self._live.session.look_up_many(
-                    [storage_key], [(0, 0)], self._at, self._timeout, 1, want_meta=True
-                )
-                assert looked is not None, "a snapshot has what it names"
-                inode = decode_inode(looked.meta, path)
             if inode.is_directory:
                 folders.append((inode, path))
             elif self._hard_link_paths.setdefault(inode.ino, path) != path:
                 links.append((self._hard_link_paths[inode.ino], path))
             else:
                 files.append((name, inode, storage_key))
-        await self._files(folder, files)
+        await self.restore_files(folder, files)
         for first, path in links:
             await make_hard_link(self._live, first, path, self._timeout)
             self._count(1)
         for inode, path in folders:  # Last, because subdirectories may hold hard links to these files.
             await self._restore_directory(inode, path)
 
-    async def _files(self, folder: int, files: Sequence[tuple[bytes, Inode, bytes]]) -> None:
+    async def restore_files(self, folder: int, files: Sequence[SnapshotEntry]) -> None:
         """Restore files in one commit, after copying the span keys of large files by reference."""
         if not files:
             return

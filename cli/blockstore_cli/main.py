@@ -69,7 +69,7 @@ COMMANDS = {
     "schedule": CommandEntry(
         "volumes.schedule:schedule", "Manage snapshot schedules and their retention rules."
     ),
-    "log": CommandEntry("files.history:log", "List the versions of an object, newest first."),
+    "log": CommandEntry("files.history:log", "List the versions of an object or folder, newest first."),
     "restore": CommandEntry("files.history:restore", "Restore objects from a snapshot."),
     "backup": CommandEntry("backup.commands:backup", "Create, verify and restore encrypted backups."),
     "archive": CommandEntry(

@@ -9,7 +9,8 @@ from typing import Any
 import click
 
 import blockstore
-from blockstore.errors import InvalidRequest, NotFound
+from blockstore.client.history import SnapshotSelector
+from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
 from blockstore.sync.bucket_prefix import as_folder
 from blockstore.trees.history import PathVersion
@@ -19,33 +20,80 @@ from blockstore_cli.address import (
     parse_object_address,
     parse_writable_address,
 )
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
+from blockstore_cli.files.folder_history import FolderVersion, fetch_folder_history
+from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import CliSettings, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_snapshot_or_time
 from blockstore_cli.trees.dispatch import ObjectCommand
 
 
-@click.command(cls=ObjectCommand, epilog=example("blockstore log docs:2026/report.pdf"))
+@click.command(
+    cls=ObjectCommand, epilog=example("blockstore log docs:2026/report.pdf", "blockstore log docs:2026/")
+)
 @click.argument("target", metavar="BUCKET:NAME")
 def log(target: str) -> None:
-    """List the versions of an object, newest first.
+    """List the versions of an object or folder, newest first.
 
     The list contains the current version and the versions in snapshots. A version that was written and
     replaced between two snapshots is not retained.
+
+    If objects were deleted from a folder, the command names the newest snapshot that has any of them and
+    prints the command that restores them.
     """
-    address = parse_object_address(target, name_needed=True)
+    address = parse_object_address(target, name_needed=":" not in target)
     if address.snapshot:
         raise InvalidRequest(
             "This command searches all snapshots, so it does not take a snapshot name. Omit "
             f"@{address.snapshot}."
         )
     with settings().open() as store:
-        versions = store.bucket(address.bucket).log(address.name)
+        versions, folder_versions = _fetch_versions(store.bucket(address.bucket), address.name)
     rows = [(*_format_version(version), format_seen_in(version)) for version in versions]
     text = format_table(("MODIFIED", "SIZE", "ETAG", "SEEN IN"), rows, right="SIZE")
-    print_result(
-        {"name": address.name, "versions": [_version_to_json(version) for version in versions]}, text
+    report = {"name": address.name, "versions": [_version_to_json(version) for version in versions]}
+    if not folder_versions:
+        print_result(report, text)
+        return
+    snapshot = next((version.last_snapshot for version in folder_versions if version.n_missing), "")
+    folder = ObjectAddress(address.bucket, as_folder(address.name))
+    print_log(
+        {**report, "folder_versions": [_folder_version_to_json(version) for version in folder_versions]},
+        "\n\n".join(filter(None, (text, _format_folder_versions(folder_versions)))),
+        snapshot,
+        ["restore", "-r", "--missing", str(folder)],
     )
+
+
+def _fetch_versions(
+    bucket: blockstore.Bucket, name: str
+) -> tuple[Sequence[blockstore.ObjectVersion], Sequence[FolderVersion]]:
+    """Return the versions of the object and of the folder. Without a slash, an object takes precedence."""
+    try:
+        versions = bucket.log(name) if name else ()
+    except NotFound:
+        if folder_versions := fetch_folder_history(bucket, as_folder(name)):
+            return (), folder_versions
+        raise
+    return versions, fetch_folder_history(bucket, name) if name == as_folder(name) else ()
+
+
+def print_log(report: dict[str, Any], text: str, snapshot: str, restore_words: Sequence[str]) -> None:
+    """Print a log and, unless `snapshot` is empty, the command that restores deleted names from it."""
+    if not snapshot:
+        print_result(report, text)
+        return
+    command = format_undo_command([*restore_words, "--at", snapshot])
+    print_result({**report, "snapshot": snapshot, "restore": command}, text)
+    if not settings().json:
+        print_notice(
+            f"@{snapshot} is the newest snapshot with data that is missing now. To restore that data, run:\n"
+            f"  {escape_name(command)}"
+        )
+
+
+missing_option = click.option(
+    "--missing", is_flag=True, help="Restore only what does not exist now. Never overwrite or delete."
+)
 
 
 @click.command(
@@ -53,6 +101,7 @@ def log(target: str) -> None:
     epilog=example(
         "blockstore restore docs:2026/report.pdf --at monday",
         "blockstore restore -r docs:2026/ --at '2026-11-23 18:30' --to found/",
+        "blockstore restore -r --missing docs:2026/ --at monday",
     ),
 )
 @click.argument("target", metavar="BUCKET:NAME")
@@ -72,13 +121,19 @@ def log(target: str) -> None:
     metavar="NAME",
     help="Restore to this name instead. With -r or a trailing slash, NAME is a folder.",
 )
+@missing_option
 @click.option("--dry-run", is_flag=True, help="Show what would be restored, without changing anything.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
-def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool, yes: bool) -> None:
+def restore(
+    target: str, at: str, recursive: bool, to: str | None, missing: bool, dry_run: bool, yes: bool
+) -> None:
     """Restore objects from a snapshot.
 
     Objects that match BUCKET:NAME but are not in the snapshot are deleted. The command first takes a
     snapshot of the current state and prints a command that undoes the restore.
+
+    With --missing, the command only adds objects, so it neither asks nor takes a snapshot. It lists the names
+    that it did not restore.
     """
     address = parse_writable_address(target, name_needed=not recursive)
     if to is not None:
@@ -89,11 +144,16 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
         if (
             recursive
             and address.name
-            and _is_single_object(bucket, bucket.at(restore_point), address, deletes=to is None)
+            and _is_single_object(
+                bucket, bucket.at(restore_point), address, deletes=to is None and not missing
+            )
         ):
             recursive = False
             to = None if to is None else to + object_basename(address.name)
         names, prefix = (None, as_folder(address.name)) if recursive else (address.name, None)
+        if missing:
+            _restore_missing(bucket, names, prefix, restore_point, to, dry_run=dry_run)
+            return
         compared = ProgressLine("compared", 0, 0)
         show = make_change_printer(settings()) if dry_run else make_progress_callback(compared)
         preview = bucket.restore(names, prefix=prefix, at=restore_point, to=to, dry_run=True, on_changes=show)
@@ -117,6 +177,50 @@ def restore(target: str, at: str, recursive: bool, to: str | None, dry_run: bool
     undo = ObjectAddress(address.bucket, address.name if to is None else to)
     options = ["-r"] if recursive else []
     report_restore(result, ["restore", *options, str(undo), "--at", result.safety])
+
+
+def _restore_missing(
+    bucket: blockstore.Bucket,
+    name: str | None,
+    prefix: str | None,
+    at: SnapshotSelector,
+    to: str | None,
+    *,
+    dry_run: bool,
+) -> None:
+    from blockstore_cli.volumes.expiry_notice import warn_of_expiry
+
+    progress = ProgressLine("restored", 0, 0)
+    show = make_change_printer(settings()) if dry_run else make_progress_callback(progress)
+    result = bucket.restore_missing(name, prefix=prefix, at=at, to=to, dry_run=dry_run, on_changes=show)
+    progress.end()
+    if result.added:
+        warn_of_expiry(bucket, (name or prefix or "") if to is None else to, is_prefix=name is None)
+    report_missing_restore(result, "object", dry_run=dry_run)
+
+
+def report_missing_restore(result: blockstore.MissingRestoreResult, noun: str, *, dry_run: bool) -> None:
+    """Print the result of `restore --missing`, and exit with an error if a name was blocked."""
+    if not settings().json:
+        for name in result.differing:
+            print_notice(f"left unchanged: {escape_name(name)}: another version exists")
+        for name in result.blocked:
+            print_notice(f"not restored: {escape_name(name)}: something else is in the way")
+    text = (
+        f"{'Would restore' if dry_run else 'Restored'} {result.added:,} missing "
+        f"{noun}{'s' * (result.added != 1)} from @{result.snapshot}."
+    )
+    if result.blocked:
+        text += f" {len(result.blocked):,} can be restored only under another name."
+    report = {
+        "snapshot": result.snapshot,
+        "added": result.added,
+        "differing": result.differing,
+        "blocked": result.blocked,
+    }
+    print_result(report, text + " Nothing was changed." * dry_run)
+    if result.blocked:
+        click.get_current_context().exit(AlreadyExists.exit_code)
 
 
 def _is_single_object(
@@ -237,7 +341,7 @@ def _format_version(version: blockstore.ObjectVersion) -> tuple[str, str, str]:
     return before, "deleted", "-"
 
 
-def format_seen_in(version: blockstore.ObjectVersion | PathVersion) -> str:
+def format_seen_in(version: blockstore.ObjectVersion | PathVersion | FolderVersion) -> str:
     """Describe which snapshots contain the version, and whether it is current."""
     first, last, n_snapshots = version.first_snapshot, version.last_snapshot, version.n_snapshots
     parts = ["now"] if version.is_current else []
@@ -249,8 +353,30 @@ def format_seen_in(version: blockstore.ObjectVersion | PathVersion) -> str:
 
 
 def _version_to_json(version: blockstore.ObjectVersion) -> dict[str, Any]:
+    return {"object": object_to_json(version.info) if version.info else None, **seen_in_to_json(version)}
+
+
+def _format_folder_versions(versions: Sequence[FolderVersion]) -> str:
+    rows = [
+        (
+            f"{version.n_objects:,}",
+            format_size(version.n_bytes),
+            f"{version.n_missing:,}",
+            format_seen_in(version),
+        )
+        for version in versions
+    ]
+    return format_table(("OBJECTS", "SIZE", "MISSING NOW", "SEEN IN"), rows, right="OBJECTS,SIZE,MISSING NOW")
+
+
+def _folder_version_to_json(version: FolderVersion) -> dict[str, Any]:
+    counts = {"objects": version.n_objects, "bytes": version.n_bytes, "missing": version.n_missing}
+    return counts | seen_in_to_json(version)
+
+
+def seen_in_to_json(version: blockstore.ObjectVersion | PathVersion | FolderVersion) -> dict[str, Any]:
+    """Return the JSON fields that say which snapshots contain the version."""
     return {
-        "object": object_to_json(version.info) if version.info else None,
         "current": version.is_current,
         "snapshots": version.n_snapshots,
         "first_snapshot": version.first_snapshot,

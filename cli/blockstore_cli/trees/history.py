@@ -4,16 +4,27 @@ from __future__ import annotations
 
 import itertools
 import os
+import stat
 import time
 from collections import Counter
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import click
 
 import blockstore
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound
 from blockstore.formatting import escape_name, format_size
-from blockstore_cli.files.history import format_seen_in, format_undo_command
+from blockstore.trees.history import PathVersion
+from blockstore_cli.files.history import (
+    format_seen_in,
+    format_undo_command,
+    missing_option,
+    print_log,
+    report_missing_restore,
+    seen_in_to_json,
+)
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
@@ -33,7 +44,8 @@ CHANGE_SYMBOLS = {"added": "+", "changed": "~", "removed": "-", "renamed": ">"}
 def log(address: str) -> None:
     """List the versions of a file or directory, newest first.
 
-    Earlier versions come from snapshots. Use `blockstore fs restore` to restore one.
+    Earlier versions come from snapshots. Use `blockstore fs restore` to restore one. If the path or an entry
+    of the directory was deleted, the command prints the command that restores it.
     """
     tree_path = parse_tree_path(address)
     if tree_path.snapshot:
@@ -41,7 +53,9 @@ def log(address: str) -> None:
             "This command searches all snapshots. Use the form TREE:/PATH without @SNAPSHOT."
         )
     with settings().open() as store:
-        versions = store.file_tree(tree_path.tree).log(tree_path.path)
+        tree = store.file_tree(tree_path.tree)
+        versions = tree.log(tree_path.path)
+        snapshot = _fetch_snapshot_with_missing(tree, tree_path.path, versions)
     rows = [
         (format_timestamp(version.stat.st_mtime), format_size(version.stat.st_size), format_seen_in(version))
         if version.stat
@@ -53,18 +67,32 @@ def log(address: str) -> None:
             "size": version.stat.st_size if version.stat else None,
             "mode": version.stat.st_mode if version.stat else None,
             "modified": version.stat.st_mtime if version.stat else None,
-            "current": version.is_current,
-            "snapshots": version.n_snapshots,
-            "first_snapshot": version.first_snapshot,
-            "last_snapshot": version.last_snapshot,
-            "first_taken": version.first_taken,
+            **seen_in_to_json(version),
         }
         for version in versions
     ]
-    print_result(
+    print_log(
         {"name": tree_path.path, "versions": reports},
         format_table(("MODIFIED", "SIZE", "SEEN IN"), rows, right="SIZE"),
+        snapshot,
+        ["fs", "restore", "--missing", str(tree_path)],
     )
+
+
+def _fetch_snapshot_with_missing(
+    tree: blockstore.FileTree, path: str, versions: Sequence[PathVersion]
+) -> str:
+    """Return the newest snapshot that has the deleted path or a deleted entry of it, or ""."""
+    current, *earlier = versions
+    if current.stat is None:
+        return earlier[0].last_snapshot
+    if earlier and stat.S_ISDIR(current.stat.st_mode):
+        names = set(tree.listdir(path))
+        for version in earlier:
+            is_directory = version.stat is not None and stat.S_ISDIR(version.stat.st_mode)
+            if is_directory and not names.issuperset(tree.at(version.last_snapshot).listdir(path)):
+                return version.last_snapshot
+    return ""
 
 
 @click.command(
@@ -137,14 +165,25 @@ def _size_of(stat_result: os.stat_result | None) -> int | None:
     ),
 )
 @click.option("--replace", is_flag=True, help="Replace the target if it exists.")
+@missing_option
+@click.option("-r", "--recursive", is_flag=True, hidden=True, expose_value=False)  # As for a bucket.
+@click.option("--dry-run", is_flag=True, help="Show what would be restored, without changing anything.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation before replacing.")
-def restore(source: str, target: str, at: str, replace: bool, yes: bool) -> None:
+def restore(
+    source: str, target: str, at: str, replace: bool, missing: bool, dry_run: bool, yes: bool
+) -> None:
     """Restore a file or directory from a snapshot.
 
     No file data is copied. If the target exists, the command fails unless you pass --replace. With --replace,
     it first takes a snapshot of the current state and prints a command that undoes the restore.
+
+    With --missing, the command adds what the target lacks, and lists the paths that it did not restore.
     """
+    if missing and replace:
+        raise InvalidRequest("--missing never replaces anything. Pass either --missing or --replace.")
     source_path = parse_tree_path(source)
+    if at and source_path.snapshot not in ("", at):
+        raise InvalidRequest(f"Pass either @{source_path.snapshot} or --at, but not both.")
     if at and not source_path.snapshot:
         source_path = source_path._replace(snapshot=at)
     target_path = (
@@ -160,27 +199,32 @@ def restore(source: str, target: str, at: str, replace: bool, yes: bool) -> None
         tree = store.file_tree(source_path.tree)
         snapshot = tree.at(parse_tree_snapshot(tree, source_path.snapshot)).record
         assert snapshot is not None
+        arguments = source_path.path, snapshot.name, target_path.path, partial(restored.advance, n_bytes=0)
+        if missing:
+            result = tree.restore_missing(*arguments, dry_run=dry_run)
+            restored.end()
+            report_missing_restore(result, "item", dry_run=dry_run)
+            return
         undo_snapshot = ""
-        if replace and _lexists(tree, target_path.path):
+        replaces = replace and _lexists(tree, target_path.path)
+        if replaces and not dry_run:
             tree.at(snapshot.name).stat(source_path.path, follow_symlinks=False)
             confirm(f"Replace {target_path} with {source_path.path} from snapshot @{snapshot.name}", yes)
             undo_snapshot = _take_undo_snapshot(tree)
         try:
-            n_names = tree.restore(
-                source_path.path,
-                snapshot.name,
-                target_path.path,
-                lambda n_names: restored.advance(n_names, 0),
-                replace=bool(undo_snapshot),
-            )
+            n_names = tree.restore(*arguments, replace=replaces, dry_run=dry_run)
         except FileExistsError as error:
             raise target_exists_error(target_path.path) from error
     restored.end()
     report = {"name": str(target_path), "names": n_names, "snapshot": snapshot.name}
     text = (
-        f"Restored {target_path} ({n_names:,} item{'s' * (n_names != 1)}) from snapshot @{snapshot.name}, "
+        f"{'Would restore' if dry_run else 'Restored'} {target_path} "
+        f"({n_names:,} item{'s' * (n_names != 1)}) from snapshot @{snapshot.name}, "
         f"taken {format_timestamp(snapshot.created)}."
     )
+    if dry_run:
+        report["replaces"] = replaces
+        text += " This would replace the target and everything in it." * replaces + " Nothing was changed."
     if undo_snapshot:
         undo = format_undo_command(
             ["fs", "restore", "--replace", str(target_path._replace(snapshot=undo_snapshot))]
