@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
@@ -41,26 +41,45 @@ class DirectoryRestore:
             else:
                 yield item
 
-    def run(self) -> None:
+    def list_replaced(self) -> Iterator[Path]:
+        """Yield the existing files that `run` would replace."""
+        existing = (
+            item
+            for item in self._selection.list_objects()
+            if not unsafe_path_reason(self._components_of(item)) and _is_replaceable(self._path_of(item))
+        )
+        for item in self._find_differing(existing, lambda item: None):
+            yield self._path_of(item)
+
+    def run(self, on_replacing: Callable[[Path], None] = lambda path: None) -> None:
         """Write the files that are missing or differ from the backup."""
-
-        def path_of(item: BackedUpObject) -> Path:
-            return self._target.joinpath(*self._components_of(item))
-
         with TargetDirectory(self._target) as directory:
-            differing = find_differing(
-                self.list_files(),
-                lambda item: item.item if _has_size_and_mtime(path_of(item), item) else None,
-                lambda ranges: [_read_range(path_of(item), start, end) for item, start, end in ranges],
-                self._selection.repository,
-                lambda item: self._on_progress(1, item.size),
-            )
-            self._write_files(differing, directory)
+            differing = self._find_differing(self.list_files(), lambda item: self._on_progress(1, item.size))
+            self._write_files(differing, directory, on_replacing)
+
+    def _find_differing(
+        self, items: Iterator[BackedUpObject], on_equal: Callable[[BackedUpObject], None]
+    ) -> Iterator[BackedUpObject]:
+        return find_differing(
+            items,
+            lambda item: item.item if _has_size_and_mtime(self._path_of(item), item) else None,
+            lambda ranges: [_read_range(self._path_of(item), start, end) for item, start, end in ranges],
+            self._selection.repository,
+            on_equal,
+        )
+
+    def _path_of(self, item: BackedUpObject) -> Path:
+        return self._target.joinpath(*self._components_of(item))
 
     def _components_of(self, item: BackedUpObject) -> tuple[str, ...]:
         return tuple(item.name[self._folder_length :].split("/"))
 
-    def _write_files(self, items: Iterator[BackedUpObject], directory: TargetDirectory) -> None:
+    def _write_files(
+        self,
+        items: Iterator[BackedUpObject],
+        directory: TargetDirectory,
+        on_replacing: Callable[[Path], None],
+    ) -> None:
         """Restore objects as local files, adding invalid or corrupt ones to `problems`."""
         waiting: list[BackedUpObject] = []
 
@@ -73,6 +92,8 @@ class DirectoryRestore:
             parts = read_values(queue_items(), self._selection.repository, pool)
             for part in parts:
                 item = waiting.pop(0)
+                if _is_replaceable(path := self._path_of(item)):
+                    on_replacing(path)
                 try:
                     self._write_file(item, part, parts, directory)
                 except (InvalidRequest, Corrupt) as error:
@@ -100,6 +121,13 @@ class DirectoryRestore:
             part = next(parts)
         if failure is not None:
             raise failure
+
+
+def _is_replaceable(path: Path) -> bool:
+    """Return True if the path exists and is not a directory."""
+    with suppress(OSError):
+        return not stat.S_ISDIR(path.lstat().st_mode)
+    return False
 
 
 def _has_size_and_mtime(path: Path, item: BackedUpObject) -> bool:

@@ -36,6 +36,7 @@ from blockstore_cli.backup.holds_and_keys import key as key_group
 from blockstore_cli.backup.rebuild import rebuild
 from blockstore_cli.backup.restore import (
     at_option,
+    choose_selector,
     choose_version,
     cluster_option,
     repository_argument,
@@ -50,6 +51,7 @@ from blockstore_cli.backup.unlock import (
     unlock_repository,
 )
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
+from blockstore_cli.renamed_option import RenamedOption
 from blockstore_cli.settings import CommandGroup, LocalCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp
 
@@ -189,7 +191,7 @@ def list_versions(repository: str, what: str, at: str, cluster: str, key_file: P
         _list_versions(files, what, cluster)
         return
     address = parse_object_address(what)
-    selected = choose_version(files, address.bucket, at, cluster)
+    selected = choose_version(files, address.bucket, choose_selector(address, at), cluster)
     for entry in list_backed_up_objects(files, selected.version, address.name):
         print_result(
             {"name": entry.name, "size": entry.size, "modified": entry.modified, "metadata": entry.metadata},
@@ -308,7 +310,10 @@ def verify(repository: str, read_data: bool, key_file: Path | None) -> None:
     ),
 )
 @click.option(
-    "--zone",
+    "--time-zone",
+    "zone",
+    cls=RenamedOption,
+    old_name="--zone",
     default="",
     help="Time zone for the rules, such as Europe/Berlin. Defaults to the local time zone.",
 )

@@ -14,6 +14,7 @@ from blockstore.api.blocking import Store
 from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
 from blockstore.backup.rebuild.plan import RebuildPlan, plan_rebuild
+from blockstore.backup.rebuild.redundancy import suggest_safer_policy
 from blockstore.backup.rebuild.run import VolumeRebuilder, record_successor, restore_snapshot_schedules
 from blockstore.backup.rebuild.settings import restore_settings
 from blockstore.backup.repository import Repository
@@ -27,6 +28,7 @@ from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, unlock_repository
 from blockstore_cli.cluster.access_key import format_scope
+from blockstore_cli.files.history import format_undo_command
 from blockstore_cli.output import format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import ambiguous_time_error, format_timestamp, parse_times
@@ -129,10 +131,11 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         record_successor(store, files, plan, print_notice)
         _, has_all_archives = attach_and_report(store, files)
         other_archives, archive_lines = _describe_other_archives(store, plan)
+        low_redundancy = _warn_of_low_redundancy(store, plan)
     for backup in full.backups:
         print_notice(
             "The backup schedule was not restored. To recreate it, run: blockstore backup schedule "
-            f"{shlex.quote(backup.of)} {backup.keep} --at {backup.at} --zone {backup.zone}"
+            f"{shlex.quote(backup.of)} {backup.keep} --at {backup.at} --time-zone {backup.zone}"
         )
     credential_reports, lines = report_credentials(plan, existing_credentials)
     if missing:
@@ -171,6 +174,7 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
             "disabled_settings": restored_settings.disabled,
             "unconfirmed_rules": restored_settings.unconfirmed,
             "unrestored_settings": restored_settings.failed,
+            "low_redundancy": low_redundancy,
         },
         "\n".join(lines),
     )
@@ -178,6 +182,21 @@ def rebuild(repository: str, at: str, cluster: str, yes: bool, force: bool, key_
         click.get_current_context().exit(Corrupt.exit_code)
     if restored_settings.failed:
         click.get_current_context().exit(restored_settings.exit_code)
+
+
+def _warn_of_low_redundancy(store: Store, plan: RebuildPlan) -> list[dict[str, str]]:
+    """Warn of each rebuilt volume that is less redundant than the default, and return the JSON entries."""
+    nodes, reports = store.status().nodes, list[dict[str, str]]()
+    for view in fetch_volume_views(store):
+        if view.name in plan.volumes and (safer := suggest_safer_policy(view.policy, nodes)):
+            noun = "fs" if view.kind == "tree" else view.kind
+            command = format_undo_command([noun, "set-policy", view.name, safer])
+            reports.append({"name": view.name, "policy": view.policy, "command": command})
+            print_notice(
+                f"Warning: {view.name} has the storage policy {view.policy}, which survives fewer failures "
+                f"than this store's default. To fix that, run:\n  {command}"
+            )
+    return reports
 
 
 def _describe_other_archives(store: Store, plan: RebuildPlan) -> tuple[list[dict[str, object]], list[str]]:

@@ -31,6 +31,7 @@ from blockstore_cli.address import (
     parse_writable_address,
     resolve_destination,
 )
+from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
 from blockstore_cli.backup.restore_device import restore_device
 from blockstore_cli.backup.restore_tree import restore_tree
 from blockstore_cli.backup.unlock import key_option, unlock_repository
@@ -98,6 +99,9 @@ def restore(
     for standard output. Restoring to a local path does not need a store. Data that already matches is not
     rewritten, so running the command again resumes an interrupted restore.
 
+    BUCKET@VERSION:[NAME] is an alternative to --at. Before it replaces local files, the command asks at a
+    terminal. Without a terminal, it replaces them and prints their names.
+
     Restoring a folder to its original location deletes objects that were added after the backup. The command
     first saves the current state in a snapshot.
 
@@ -113,6 +117,7 @@ def restore(
             f"{source!r} needs a colon. Use '{source}:' to restore the whole volume, or append an object "
             "name."
         )
+    at = choose_selector(address, at)
     if target != "-" and not is_object_address(target):
         key = {str(key_file): "the key file that is in use"} if key_file else {}
         protect_own_files({repository: "the backup repository that is being read", **key})
@@ -127,6 +132,17 @@ def restore(
             f"{', '.join(skipped)}."
         )
         click.get_current_context().exit(Corrupt.exit_code)
+
+
+def choose_selector(address: ObjectAddress, at: str) -> str:
+    """Return the version name or time from either `@VERSION` or --at."""
+    if not address.snapshot:
+        return at
+    if at not in ("", address.snapshot):
+        raise InvalidRequest(f"Pass either @{address.snapshot} or --at, but not both.")
+    if parse_times(f"{address.snapshot}:{address.name[:2]}"):
+        raise InvalidRequest(f"{str(address)!r} is ambiguous. Pass a time that contains a colon with --at.")
+    return address.snapshot
 
 
 def _find_damaged_newer_versions(repository: Repository, selected: VersionFile, at: str) -> list[str]:
@@ -177,7 +193,7 @@ def _restore_version(
     elif is_object_address(target):
         restore_to_bucket(selection, selected, address.bucket, target, dry_run, yes)
     else:
-        _restore_to_directory(selection, Path(target), dry_run)
+        _restore_to_directory(selection, Path(target), dry_run, yes)
 
 
 def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -> VersionFile:
@@ -205,10 +221,11 @@ def choose_version(repository: Repository, bucket: str, at: str, cluster: str) -
 # --- Restoring to a directory
 
 
-def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: bool) -> None:
+def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: bool, yes: bool) -> None:
     """Restore objects as files under `target`, and report those that were skipped."""
     progress = ProgressLine("restored", *selection.totals())
     job = DirectoryRestore(selection, target, progress.advance)
+    confirm_replacing(job.list_replaced(), yes=yes, dry_run=dry_run)
     if dry_run:
         for item in job.list_files():
             print_result(
@@ -216,7 +233,7 @@ def _restore_to_directory(selection: ObjectSelection, target: Path, dry_run: boo
             )
             progress.advance(1, item.size)
     else:
-        job.run()
+        job.run(report_replacing)
     progress.end()
     _report_and_exit(
         job.problems, f"{'Would restore' if dry_run else 'Restored'} {progress.summary()}", progress

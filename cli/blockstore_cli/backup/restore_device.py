@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import stat
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -26,6 +28,7 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.errors import Corrupt
 from blockstore.formatting import format_size
 from blockstore_cli.address import is_object_address, parse_writable_address
+from blockstore_cli.backup.replaced_files import confirm_replacing, report_replacing
 from blockstore_cli.output import ProgressLine, confirm, print_notice, print_result
 from blockstore_cli.settings import settings
 from blockstore_cli.timestamps import format_timestamp
@@ -44,6 +47,10 @@ def restore_device(
     version = selected.version
     with ThreadPoolExecutor(3) as pool:
         n_bytes = read_device_size(repository, version, pool)
+        if target != "-" and not is_object_address(target) and _holds_data(target):
+            confirm_replacing([Path(target)], yes=yes, dry_run=dry_run)
+            if not dry_run:
+                report_replacing(Path(target))
         if dry_run:
             print_result(
                 {"size_bytes": n_bytes},
@@ -70,6 +77,15 @@ def restore_device(
         f"of which {format_size(progress.bytes)} were written.",
     )
     _report_holes(holes)
+
+
+def _holds_data(path: str) -> bool:
+    """Return True if the path leads to a disk or to a file that is not empty."""
+    try:
+        status = os.stat(path)
+    except OSError:
+        return False
+    return stat.S_ISBLK(status.st_mode) or (stat.S_ISREG(status.st_mode) and status.st_size > 0)
 
 
 def _report_holes(holes: list[UnreadableRange]) -> None:

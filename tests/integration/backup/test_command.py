@@ -255,6 +255,16 @@ def test_daily_retention_uses_the_given_time_zone(
         bucket.put("a", value)
         command("backup", "run", repository, "zoned")
     for zone, retained in (("UTC", [["daily"], ["newest"]]), ("Etc/GMT-8", [["daily"], ["daily", "newest"]])):
-        line = ("backup", "prune", repository, "--keep", "daily=2", "--zone", zone, "--dry-run", "--json")
+        line = (
+            "backup",
+            "prune",
+            repository,
+            "--keep",
+            "daily=2",
+            "--time-zone",
+            zone,
+            "--dry-run",
+            "--json",
+        )
         assert [sorted(entry["kept"]) for entry in command(*line).lines()[:2]] == retained
     assert "'Berlin'" in command("backup", "prune", repository, "--zone", "Berlin", code=64).err

@@ -93,7 +93,7 @@ def test_rebuild_creates_a_missing_store(
     command("backup", "schedule", repository, "daily=7", "--at", "02:30", "--zone", "UTC", "--store", old)
     command("backup", "run", repository, "--store", old)
     output = command("backup", "rebuild", repository, "--store", new)
-    assert f"blockstore backup schedule {repository} daily=7 --at 02:30 --zone UTC" in output.err
+    assert f"blockstore backup schedule {repository} daily=7 --at 02:30 --time-zone UTC" in output.err
     with blockstore.open(new, create=False) as store:
         assert store.bucket("photos").get("x") == b"1"
 

@@ -1,0 +1,81 @@
+"""Restores that replace local files, select a version with `@`, or leave too little redundancy."""
+
+from __future__ import annotations
+
+import io
+import shlex
+import sys
+
+import pytest
+
+import blockstore
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.integration.processes.test_confirmations import Terminal
+from tests.support.command_line import command
+
+__all__ = ["command"]
+
+
+@pytest.fixture(autouse=True)
+def repository(command, tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("BLOCKSTORE_BACKUP_PASSPHRASE", "correct horse")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    monkeypatch.chdir(tmp_path)
+    with blockstore.open("old") as store:
+        store.create_bucket("b").put("x", b"first")
+        store.create_block_device("vm", 4_096).write(0, b"first")
+        store.create_file_tree("t")
+        command("backup", "init", "./repo")
+        command("backup", "run", "./repo", "--store", "old")
+
+
+def test_replacing_local_files_asks_at_a_terminal_and_otherwise_notifies(command, tmp_path, monkeypatch):
+    for source, target, name in (("b:", "out", "out/x"), ("vm:", "vm.img", "vm.img")):
+        line, path = ("backup", "restore", "./repo", source, target), tmp_path / name
+        monkeypatch.setattr(sys, "stdin", Terminal(""))
+        assert name not in command(*line).err
+        for stdin, options, code, content in (
+            (Terminal("n\n"), (), 1, b"local"),
+            (Terminal(""), ("--dry-run",), 0, b"local"),
+            (Terminal("y\n"), (), 0, b"first"),
+            (Terminal(""), ("--yes",), 0, b"first"),
+            (io.StringIO(), (), 0, b"first"),
+        ):
+            path.write_bytes(b"local")
+            monkeypatch.setattr(sys, "stdin", stdin)
+            assert name in command(*line, *options, code=code).err
+            assert path.read_bytes()[:5] == content
+    monkeypatch.setattr(sys, "stdin", Terminal(""))
+    assert "out/x" not in command("backup", "restore", "./repo", "b:", "out").err
+
+
+def test_version_in_the_address_is_used(command) -> None:
+    rebuilt = command("backup", "rebuild", "./repo", "--store", "new", "--json").lines()[-1]
+    assert rebuilt["low_redundancy"] == []
+    first = rebuilt["versions"]["b"]
+    with blockstore.open("new") as store:
+        store.bucket("b").put("x", b"second")
+        command("backup", "run", "./repo", "--store", "new")
+    line = ("backup", "restore", "./repo")
+    assert command(*line, "b:x", "-").out == "second"
+    assert command(*line, f"b@{first}:x", "-").out == "first"
+    command(*line, "b@typo:x", "-", code=66)
+    command("backup", "list", "./repo", "b@typo:", code=66)
+    command(*line, f"b@{first}:x", "-", "--at", "today", code=64)
+    command(*line, "b@2099-01-01 18:30:x", "-", code=64)
+
+
+def test_rebuild_prints_commands_that_restore_the_default_redundancy(command, tmp_path) -> None:
+    with LocalCluster.create(tmp_path / "cluster", 3) as cluster:
+        wait_until_settled(cluster)
+        where = ["--store", cluster.location, "--credentials", cluster.credentials]
+        output = command("backup", "rebuild", "./repo", "--json", *where)
+        for entry in output.lines()[-1]["low_redundancy"]:
+            assert entry["command"] in output.err
+            command(*shlex.split(entry["command"])[1:], "--no-wait")
+        with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
+            default = store.create_bucket("fresh").policy
+            assert [view.policy for view in store.status().volumes] == [default] * 4
+        again = command("backup", "rebuild", "./repo", "--json", "--yes", *where)
+        assert again.lines()[-1]["low_redundancy"] == []
