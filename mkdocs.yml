@@ -73,6 +73,7 @@ nav:
       - guides/s3.md
       - guides/s3-access.md
       - guides/s3-browsers.md
+      - guides/migration.md
       - guides/minio.md
       - guides/web-ui.md
   - Operations:

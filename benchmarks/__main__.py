@@ -41,6 +41,7 @@ SECTIONS = {
     "backups": "builtin:measure_backups",
     "expiry": "expiry:measure",
     "mirror": "mirror:measure",
+    "migrate": "migrate:measure",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
     "start": "command_start:measure",

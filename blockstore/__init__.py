@@ -83,6 +83,7 @@ if TYPE_CHECKING:
     )
     from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
     from blockstore.expiry.rules import Expiry
+    from blockstore.migration.results import MigratedVolume, Migration
     from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
     from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.models.block import RangeChange
@@ -128,6 +129,8 @@ _EXPORT_MODULES = {
     "MissingRestoreResult": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
+    "MigratedVolume": "blockstore.migration.results",
+    "Migration": "blockstore.migration.results",
     "MirrorCheck": "blockstore.mirroring.site_results",
     "MirroredSite": "blockstore.mirroring.site_results",
     "MirrorFinding": "blockstore.mirroring.site_results",
@@ -224,6 +227,8 @@ __all__ = [
     "MirrorSync",
     "MirroredSite",
     "MissingRestoreResult",
+    "MigratedVolume",
+    "Migration",
     "NoSpace",
     "NodeStatus",
     "NodeView",

@@ -44,6 +44,7 @@ from blockstore.errors import (
 )
 from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.expiry.rules import Expiry
+from blockstore.migration.results import MigratedVolume, Migration
 from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
 from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.models.block import RangeChange
@@ -101,6 +102,8 @@ __all__ = [
     "ReadOnlyVolume",
     "Restored",
     "Sharing",
+    "MigratedVolume",
+    "Migration",
     "SiteResult",
     "Snapshot",
     "SnapshotHeld",

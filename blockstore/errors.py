@@ -186,9 +186,12 @@ class ReadOnlyVolume(PermissionDenied):
         return str(self.fields[0])
 
 
-def read_only_volume(role: str) -> ReadOnlyVolume:
+def read_only_volume(role: str, *, is_migration: bool = False) -> ReadOnlyVolume:
     """Build the error for a write to a volume with this role."""
     reason = {"mirror": "is a mirror", "frozen": "is being archived"}.get(role, f"was {role}")
+    if is_migration and role != "frozen":
+        side = "target of an unfinished" if role == "mirror" else "source of a"
+        reason = f"is the {side} migration (see `blockstore migrate --status`)"
     return ReadOnlyVolume(f"The volume is read-only, because it {reason}.", "read-only", role)
 
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Self
 from blockstore.api.store_methods.administration import AdministrationMethods
 from blockstore.api.store_methods.audit import AuditMethods
 from blockstore.api.store_methods.base import StoreResources
+from blockstore.api.store_methods.migration import MigrationMethods
 from blockstore.api.store_methods.mirrors import MirrorMethods
 from blockstore.api.store_methods.rotation import RotationMethods
 from blockstore.api.store_methods.snapshots import SnapshotMethods
@@ -25,6 +26,7 @@ class Store(
     AuditMethods,
     RotationMethods,
     MirrorMethods,
+    MigrationMethods,
     NeedsAsyncWith,
 ):
     """An embedded store or a connection to a cluster.

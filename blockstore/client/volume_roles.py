@@ -24,9 +24,9 @@ async def fetch_role(session: OwnerSession, timeout: TimeLimit) -> RoleState:
     return await session.request(FetchRole(), timeout)
 
 
-async def enable_mirroring(session: OwnerSession, timeout: TimeLimit) -> RoleState:
-    """Make the volume the primary of a new lineage, unless it already belongs to one."""
-    lineage = 1 + session.cluster.rng.getrandbits(62)
+async def enable_mirroring(session: OwnerSession, timeout: TimeLimit, lineage: int = 0) -> RoleState:
+    """Make the volume the primary of `lineage` or of a new one, unless it already belongs to one."""
+    lineage = lineage or 1 + session.cluster.rng.getrandbits(62)
     return await _change_role(session, ChangeRole("enable", lineage=lineage), timeout)
 
 

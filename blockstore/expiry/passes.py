@@ -76,7 +76,7 @@ async def run_pass(
     """
     role = await fetch_role(session, timeout)
     if role.is_read_only:
-        raise read_only_volume(role.role)
+        raise read_only_volume(role.role, is_migration=role.is_migration)
     data = await fetch_setting(session, EXPIRY_SETTING, timeout)
     if not is_confirmed(data, await fetch_expiry_state(session, timeout)):
         error = PreconditionFailed(f"The expiry rules of bucket {session.name!r} are not confirmed.")

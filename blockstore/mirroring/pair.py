@@ -181,6 +181,11 @@ def check_forcible(name: str, local: RoleState) -> None:
 
 def check_source(name: str, peer: RoleState) -> None:
     """Refuse to start a new mirror of a volume that does not lead its own pair."""
+    if peer.is_migration:
+        raise _refuse(
+            f"The peer's volume {name!r} cannot be mirrored, because it takes part in a migration.",
+            "Mirror it from its new store afterward, or run `blockstore migrate --cancel` at the peer.",
+        )
     if peer.role not in (NO_ROLE, PRIMARY, DEMOTED):
         raise _refuse(
             f"The peer's volume {name!r} cannot be mirrored, because its role is {peer.role}.",

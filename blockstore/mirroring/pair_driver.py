@@ -66,7 +66,7 @@ async def form_pair(
         AlreadyExists: The local volume has unrelated data or snapshots. It was not changed.
     """
     local, peer = await fetch_role(local_session, timeout), await fetch_role(peer_session, timeout)
-    if local.lineage and local.lineage == peer.lineage:
+    if local.lineage and local.lineage == peer.lineage and not peer.is_migration:
         if peer.role != MIRROR:
             await partner_driver.register(peer_session, peer, local_session, timeout, replaces=True)
         return

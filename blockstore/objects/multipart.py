@@ -35,6 +35,8 @@ from blockstore.ids import GiB, VolumeId
 from blockstore.models.bucket import decode_meta, encode_meta, is_missing_object, key_of
 from blockstore.models.multipart import (
     SEPARATOR,
+    UPLOADS,
+    FileUploadKeys,
     UploadKeys,
     decode_upload,
     encode_upload,
@@ -417,3 +419,17 @@ class MultipartUploads:
 def _part(entry: Entry) -> UploadedPart:
     """Convert the entry of a part's key to an `UploadedPart`."""
     return UploadedPart(number_of(entry.key), entry.size, entry.crc, entry.sequence, *decode_meta(entry.meta))
+
+
+async def count_uploads(session: VolumeSession, volume: VolumeId, timeout: TimeLimit) -> int:
+    """Count a bucket's unfinished multipart uploads and uploads of open files. Other volumes have none."""
+    n_uploads = 0
+    for prefix in (UPLOADS, FileUploadKeys.uploads_prefix) if session.kind == "bucket" else ():
+        start = b""
+        while True:
+            page = await session.fetch_page(ListKeys(prefix=uploads_of(volume, prefix), start=start), timeout)
+            n_uploads += len(page.entries)
+            if not page.more:
+                break
+            start = page.next
+    return n_uploads

@@ -82,6 +82,7 @@ COMMANDS = {
     "mirror": CommandEntry(
         "volumes.mirror:mirror", "Mirror volumes to a second cluster, and switch between the sites."
     ),
+    "migrate": CommandEntry("volumes.migrate:migrate", "Move volumes to another store."),
     "credential": CommandEntry("cluster.credential:credential", "Manage credentials and S3 access keys."),
     "bench": CommandEntry("bench.command:bench", "Measure performance on a temporary local cluster."),
     "doctor": CommandEntry("doctor:doctor", "Diagnose problems with this machine and the store."),
@@ -110,7 +111,7 @@ TOPICS = {
     "Gateways": ("s3", "nbd", "csi"),
     "Snapshots and backups": ("snapshot", "log", "restore", "schedule", "backup", "archive"),
     "Cluster administration": ("cluster", "df", "node", "plan", "credential", "durability"),
-    "Mirroring": ("peer", "mirror"),
+    "Mirroring and migration": ("peer", "mirror", "migrate"),
     "Tools": ("doctor", "bench", "completion"),
 }
 """The sections of `blockstore --help` and of the command reference."""

@@ -34,7 +34,7 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.run import BackupRun
 from blockstore.backup.snapshot_reader import OnProgress
 from blockstore.backup.verify import record_damage_in
-from blockstore.backup.volume import PAGE_KEYS, BackupVolume
+from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
@@ -47,7 +47,7 @@ from blockstore.codec.files.backup_file import (
     SavedSetting,
     VersionRecord,
 )
-from blockstore.codec.messages import ArchiveView, ListKeys, SnapshotRecord
+from blockstore.codec.messages import ArchiveView, SnapshotRecord
 from blockstore.codec.wire.role_messages import DEMOTED, MIRROR
 from blockstore.config import OPERATION_SECONDS
 from blockstore.devices.guards import check_unclaimed
@@ -61,7 +61,7 @@ from blockstore.errors import (
     UnknownFormat,
     data_of,
 )
-from blockstore.models.multipart import UPLOADS, FileUploadKeys, uploads_of
+from blockstore.objects.multipart import count_uploads
 
 T = TypeVar("T")
 
@@ -123,20 +123,7 @@ def _fetch_named_snapshots(volume: BackupVolume) -> list[SnapshotRecord]:
 
 def count_unfinished_uploads(volume: BackupVolume) -> int:
     """Count the multipart uploads and the uploads of open files, which an archive does not store."""
-
-    async def count(session: VolumeSession) -> int:
-        n_uploads = 0
-        for prefix in (UPLOADS, FileUploadKeys.uploads_prefix):
-            op = ListKeys(prefix=uploads_of(volume.view.volume, prefix), limit=PAGE_KEYS)
-            while True:
-                page = await session.fetch_page(op, OPERATION_SECONDS)
-                n_uploads += len(page.entries)
-                if not page.more:
-                    break
-                op = replace(op, start=page.next)
-        return n_uploads
-
-    return volume.run(count) if volume.view.kind == "bucket" else 0
+    return volume.run(lambda session: count_uploads(session, volume.view.volume, OPERATION_SECONDS))
 
 
 def create_archive(

@@ -24,6 +24,9 @@ FORCE_GAP: Final = 1 << 32
 MIRRORED_SEQUENCE_MAX: Final = (1 << 42) - FORCE_GAP
 """Inode numbers are sequences times 2^20, and must stay below 2^62."""
 
+MIGRATION_LINEAGE_MIN: Final = (1 << 62) + 1
+"""Lineages from this one on belong to migrations, and lower ones to mirrors. Level 6."""
+
 
 class RoleState(WireStruct, frozen=True, tag=204):
     """A volume's role. The checkpoint manifest stores the same structure."""
@@ -46,6 +49,11 @@ class RoleState(WireStruct, frozen=True, tag=204):
     def is_read_only(self) -> bool:
         """Whether the owner refuses ordinary writes."""
         return self.published > 0
+
+    @property
+    def is_migration(self) -> bool:
+        """Whether the volume is the source or the target of a migration."""
+        return self.lineage >= MIGRATION_LINEAGE_MIN
 
     @property
     def forced_until(self) -> int:

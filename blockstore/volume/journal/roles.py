@@ -202,7 +202,7 @@ def find_refusal(state: RoleState, record: JournalRecord) -> ReadOnlyVolume | No
         keys = tuple(change.key for change in record.changes)
     if state.role == MIRROR and all(key.startswith(STAGED) for key in keys):
         return None
-    return read_only_volume(state.role)
+    return read_only_volume(state.role, is_migration=state.is_migration)
 
 
 def _require_role(state: RoleState, action: str, *roles: str) -> None:

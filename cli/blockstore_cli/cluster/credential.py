@@ -206,6 +206,15 @@ def _format_state(view: blockstore.CredentialView) -> str:
     return f"valid until {format_timestamp(view.ends)}" if view.state == "valid" and view.ends else view.state
 
 
+@credential.command("secret", epilog=example("blockstore credential secret photos-app"))
+@click.argument("name")
+def secret(name: str) -> None:
+    """Print the secret of an S3 access key."""
+    with settings().open() as store:
+        key = store.access_key(name)
+    print_result({"name": name, "secret": key.secret}, key.secret)
+
+
 @credential.command("revoke", epilog=example("blockstore credential revoke trainer --yes"))
 @click.argument("name")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

@@ -32,7 +32,7 @@ LAYERS = (
     "models",
     "daemon.setup", "daemon",
     "client",
-    "admin", "devices", "objects", "trees", "expiry", "mirroring",
+    "admin", "devices", "objects", "trees", "expiry", "mirroring", "migration",
     "api.volumes",  # The synchronizer copies between public volumes.
     "sync", "datasets",
     "api",
@@ -58,6 +58,7 @@ FACADES_NAME = {
     "datasets",
     "devices",
     "expiry",
+    "migration",
     "mirroring",
     "objects",
     "trees",
@@ -101,6 +102,7 @@ PURE_MODULES = {
     "gateway/s3/buckets": "cors_rules lifecycle_rules",
     "gateway/s3/multipart": "checksums",
     "gateway/web": "presigning viewer",
+    "migration": "reconciliation results stages",
     "mirroring": """
         continuity cycle pair partner plan readiness retention settings site site_results snapshots status
         window
