@@ -8,6 +8,7 @@ file system is synced. docs/design/embedded.md lists the crash points. All funct
 from __future__ import annotations
 
 import logging
+import time
 from array import array
 from pathlib import Path
 
@@ -21,6 +22,9 @@ from blockstore.runtime.disk.real_disk import translate_os_error
 from blockstore.runtime.interfaces import DiskIo
 
 log = logging.getLogger("blockstore.daemon")
+
+CLOSING_SECONDS_MAX = 3.0
+"""The time that a close spends on syncing files before it gives up the marker."""
 
 _IGNORED = (LOCK_NAME, MARKER, "lost+found")
 
@@ -74,8 +78,12 @@ class StartupSync:
         durable = set(self._durable)
         # Writes are already durable, but preallocations, holes and other programs' changes are not.
         changed = [file for file in listing.files if hash(file) not in durable]
+        deadline = time.monotonic() + CLOSING_SECONDS_MAX
         try:
-            if file_sync.try_sync_files(root, changed, listing.directories):
+            for file in changed:
+                if time.monotonic() > deadline or not file_sync.try_sync_paths([root / file.name]):
+                    return
+            if file_sync.try_sync_files(root, (), listing.directories):
                 disk.replace_file(MARKER, encode_sync_marker(listing.files))
         except (OSError, BlockStoreError) as error:
             log.info("sync_marker_not_written directory=%s why=%s", root, error)

@@ -22,6 +22,7 @@ FILE_SYSTEM = "the file system"
 def synced(monkeypatch):
     """Record each synced path, or `FILE_SYSTEM`, in place of the sync."""
     paths = []
+    monkeypatch.setattr("blockstore.daemon.disks.startup_sync.CLOSING_SECONDS_MAX", float("inf"))
     monkeypatch.setattr(os, "fsync", lambda fd: paths.append(Path(os.readlink(f"/proc/self/fd/{fd}"))))
     for module in (file_sync, real_disk):
         monkeypatch.setattr(module, "sync_file_system", lambda _: paths.append(FILE_SYSTEM))
@@ -122,3 +123,11 @@ def test_failed_sync_at_close_leaves_no_marker(large, monkeypatch, code):
         file.write_bytes(b"new")
         monkeypatch.setattr(os, "fsync", fail)
     assert not (large / "disk-1" / MARKER).exists()
+
+
+def test_run_that_creates_many_files_leaves_a_marker(small, synced):
+    with blockstore.open(small):
+        for n in range(2 * file_sync.N_SYNCS_MAX):
+            (small / f"disk-1/extra-{n}").write_bytes(b"new")
+    assert (small / "disk-1" / MARKER).exists()
+    assert FILE_SYSTEM not in synced
