@@ -15,7 +15,7 @@ from blockstore_cli.output import confirm, print_notice
 
 def confirm_replacing(paths: Iterable[Path], *, yes: bool, dry_run: bool) -> None:
     """List the files in a dry run, and ask at a terminal. In other cases, `paths` is not consumed."""
-    if not dry_run and (yes or not sys.stdin.isatty()):
+    if not dry_run and (yes or not sys.stdin.isatty() or not sys.stderr.isatty()):
         return
     n_files = 0
     for path in paths:

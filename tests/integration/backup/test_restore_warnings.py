@@ -31,6 +31,7 @@ def repository(command, tmp_path, monkeypatch) -> None:
 
 
 def test_replacing_local_files_asks_at_a_terminal_and_otherwise_notifies(command, tmp_path, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     for source, target, name in (("b:", "out", "out/x"), ("vm:", "vm.img", "vm.img")):
         line, path = ("backup", "restore", "./repo", source, target), tmp_path / name
         monkeypatch.setattr(sys, "stdin", Terminal(""))
@@ -48,6 +49,9 @@ def test_replacing_local_files_asks_at_a_terminal_and_otherwise_notifies(command
             assert path.read_bytes()[:5] == content
     monkeypatch.setattr(sys, "stdin", Terminal(""))
     assert "out/x" not in command("backup", "restore", "./repo", "b:", "out").err
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: False)  # A program captures the output.
+    (tmp_path / "out/x").write_bytes(b"local")
+    assert "out/x" in command("backup", "restore", "./repo", "b:", "out").err
 
 
 def test_version_in_the_address_is_used(command) -> None:
