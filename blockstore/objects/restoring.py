@@ -267,9 +267,9 @@ async def _fetch_snapshot_entry(
         if not is_missing_object(error):
             raise
         description = describe_object(session.name, name_of(key))
-        raise NotFound(
-            f"{description}, {preposition} snapshot {snapshot.name!r}", "object", name_of(key)
-        ) from None
+        missing = NotFound(f"{description}, {preposition} snapshot {snapshot.name!r}", "object", name_of(key))
+        missing.next_step = "Check the name. To restore a folder, pass -r (`prefix=` in Python)."
+        raise missing from None
 
 
 async def _prefix_to_target(

@@ -63,6 +63,8 @@ class MissingPathRestore:
                 self._blocked.append(target)
                 return []
         if original.is_directory and existing.is_directory:
+            if _access_of(original) != _access_of(existing):  # It may expose the restored files.
+                self._differing.append(target)
             names = await self._merge_directory(original, existing, target)
             return [(os.path.join(path, name), os.path.join(target, name)) for name in names]
         self._note_existing(target, original, existing)
@@ -134,3 +136,7 @@ class MissingPathRestore:
             self._blocked.append(path)
         elif (original.size, original.mtime) != (existing.size, existing.mtime):
             self._differing.append(path)
+
+
+def _access_of(directory: Inode) -> tuple[object, ...]:
+    return directory.mode, directory.uid, directory.gid, directory.xattrs

@@ -203,7 +203,7 @@ def report_missing_restore(result: blockstore.MissingRestoreResult, noun: str, *
     """Print the result of `restore --missing`, and exit with an error if a name was blocked."""
     if not settings().json:
         for name in result.differing:
-            print_notice(f"left unchanged: {escape_name(name)}: another version exists")
+            print_notice(f"left unchanged: {escape_name(name)}: its content or permissions differ")
         for name in result.blocked:
             print_notice(f"not restored: {escape_name(name)}: something else is in the way")
     text = (

@@ -151,3 +151,11 @@ def test_dry_run_predicts_a_tree_restore(command, tree, monkeypatch) -> None:
     assert (len(tree.snapshots()), list(tree.diff("s"))) == (1, [])
     tree.rename("/d", "/moved")
     assert tree.restore("/d/sub", "s", dry_run=True) == tree.restore("/d/sub", "s") == 3
+
+
+def test_recreated_directory_with_other_permissions_is_reported(tree) -> None:
+    tree.rmtree("/d/sub")
+    tree.mkdir("/d/sub")
+    tree.chmod("/d/sub", 0o777)
+    result = tree.restore_missing("/d", "s")
+    assert (result.added, result.differing) == (1, ("/d/sub",))

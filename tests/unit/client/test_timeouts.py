@@ -60,7 +60,7 @@ async def test_call_to_unresponsive_store_times_out(fake, opened, bucket, kind, 
         else:
             fake.paused.add(node)
     target = {"Store": opened[1], "Bucket": bucket, "Snapshot": snapshot}[kind]
-    if name == "restore":
+    if name in ("restore", "restore_missing"):
         arguments = {**arguments, "names": "x"}
     for timeout in (0, 0.4, 7.0):
         began = trio.current_time()
