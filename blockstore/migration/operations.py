@@ -47,11 +47,11 @@ async def migrate(source: ClusterSession, target: ClusterSession, options: Migra
             raise InvalidRequest("Open the source and the target with the same API.")
         return await run_inside(target.reconnect(), lambda there: _migrate(here, there, options))
 
+    await _check_stores(source, target)
     return await run_under_trio(source, run)
 
 
 async def _migrate(here: ClusterSession, there: ClusterSession, options: MigrationOptions) -> Migration:
-    await _check_stores(here, there)
     views = await _fetch_volumes(here, options.names)
     moves = [VolumeMove(here, there, view, options.progress) for view in views]
     for move in moves:
@@ -170,13 +170,14 @@ async def cancel(cluster: ClusterSession, names: Sequence[str] | None) -> list[s
     """Make the sources that have not handed over ordinary volumes again, and return their names."""
     states = await fetch_states(cluster, names)
     sources = [session for session, state in states.items() if state in ("copying", "finishing")]
-    for session, state in states.items() if names or not sources else ():
-        if state == "moved":
+    for session, state in states.items():
+        if state == "moved":  # Its target may still be read-only, which only finishing can change.
             raise refuse(
                 f"Cannot cancel the migration of {session.name!r}, because the target has taken over.",
-                "If `--finish` was interrupted, repeat it. To go back, migrate in the opposite direction.",
+                "Nothing was changed. If `--finish` was interrupted, repeat it. To go back, migrate in the "
+                "opposite direction. To cancel only other volumes, name them.",
             )
-        if state == "receiving":
+        if state == "receiving" and (names or not sources):
             raise refuse(
                 f"{session.name!r} is the target of a migration.",
                 "Cancel it at the source. You can then delete the copy here.",

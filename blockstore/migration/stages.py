@@ -81,6 +81,8 @@ def _find_stage_after_handover(name: str, source: RoleState, target: MigrationSi
     if source.partner == target.id:
         if role.lineage == source.lineage and has_arrived(role):
             return Stage.PROMOTE
+        if role.is_migration and role.is_handed_over:
+            raise refuse(f"{name!r} has moved on from the target.", "Use the store to which it moved last.")
         if role.promoted_at >= source.published:
             return Stage.DONE
         if (role.role, role.lineage, role.published) == (MIRROR, source.lineage, source.published):
@@ -125,8 +127,11 @@ def describe_role(role: RoleState) -> str | None:
 
 def unrelated_volume(name: str) -> AlreadyExists:
     """Return the refusal of a target volume that only has the same name."""
-    error = AlreadyExists(f"volume {name!r} at the target that is not a copy of this one", "volume", name)
-    error.next_step = "It was not changed. Delete it there if you do not need it, or name the other volumes."
+    error = AlreadyExists(f"volume {name!r} at the target that is not paired with this one", "volume", name)
+    error.next_step = (
+        "It was not changed. Choose another target, or name the other volumes. Delete it there only if you "
+        "need neither its data nor its snapshots."
+    )
     return error
 
 

@@ -87,6 +87,18 @@ def went_back(sign: str) -> PreconditionFailed:
     return error
 
 
+def went_back_in_migration(name: str, sign: str) -> PreconditionFailed:
+    """Return the same refusal for a migration, which has no promotion by force."""
+    error = PreconditionFailed(
+        f"The source seems to be an older copy of the store, so {name!r} was not copied. Evidence: {sign}."
+    )
+    error.next_step = (
+        f"The target may have newer writes. To keep them, run `blockstore mirror detach {name}` there. To "
+        "continue from the source, delete the volume's copy at the target, and migrate again."
+    )
+    return error
+
+
 def kept_name(published: int) -> str:
     """Return the name of the snapshot that keeps a state which the source is not known to continue."""
     return f"unverified-{published:x}"

@@ -43,6 +43,8 @@ async def protect_published(
         sign = continuity.find_snapshot_sign(theirs, ours, source_role.promoted_at)
         if not sign and not is_kept:  # A resumed cycle need not list again.
             sign = await _fetch_sequence_sign(source, source_role, mirror, published)
+        if sign and source_role.is_migration:
+            raise continuity.went_back_in_migration(mirror.name, sign)
         if sign:
             raise continuity.went_back(sign)
     if is_kept:

@@ -57,7 +57,7 @@ class MigrationMethods(StoreBase):
         The target is not contacted, and keeps its read-only copies.
 
         Raises:
-            PreconditionFailed: The target has taken over a named volume, or all of them.
+            PreconditionFailed: The target has taken over one of the volumes.
         """
         from blockstore.migration import operations
 

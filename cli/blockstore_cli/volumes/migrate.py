@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
+import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import asdict
 
 import click
@@ -61,15 +63,15 @@ def migrate(
     makes the source read-only, copies the rest, compares both sides and makes the target writable. The source
     is never deleted.
     """
-    if finish + cancel + status > 1 or (dry_run and (cancel or create)):
-        raise click.UsageError(
-            "Choose one of --finish, --cancel and --status. --dry-run excludes --cancel and --create."
-        )
+    if finish + cancel + status > 1 or (dry_run and cancel):
+        raise click.UsageError("Choose one of --finish, --cancel and --status. --dry-run excludes --cancel.")
     if cancel or status:
         _show_states(volumes, cancels=cancel)
         return
     if not to:
         raise click.UsageError("Specify the target with --to.")
+    if settings().read_only:
+        raise click.UsageError("A migration takes snapshots of its source, so --read-only is not possible.")
     location = resolve(to, to_credentials or settings().credentials or None)
     line = ProgressLine("", 0, 0)
 
@@ -77,11 +79,12 @@ def migrate(
         line.verb = f"{activity.capitalize()} {name}: {format_size(n_bytes)}, keys:"
         line.advance(n_keys - line.items, 0)
 
-    with settings().open() as source:
+    with settings().open() as source, ExitStack() as stack:
         if finish and not dry_run:
             selection = ", ".join(volumes) or "all volumes"
             confirm(f"Make {selection} read-only in {settings().location()} and writable in {location}", yes)
-        with _open_target(location, create) as target:
+        stand_in = stack.enter_context(tempfile.TemporaryDirectory()) if create and dry_run else None
+        with _open_target(location, create, stand_in) as target:
             try:
                 result = source.migrate(
                     target,
@@ -106,7 +109,10 @@ def migrate(
     print_result(report, "\n".join(_describe(result, commands, dry_run)))
 
 
-def _open_target(location: ClusterLocation | EmbeddedLocation, create: bool) -> blockstore.Store:
+def _open_target(
+    location: ClusterLocation | EmbeddedLocation, create: bool, stand_in: str | None
+) -> blockstore.Store:
+    """Open the target. A dry run creates a missing store in the directory `stand_in` instead."""
     if isinstance(location, ClusterLocation):
         try:
             return blockstore.connect(str(location), credentials=location.credentials)
@@ -119,8 +125,10 @@ def _open_target(location: ClusterLocation | EmbeddedLocation, create: bool) -> 
     ):
         raise InvalidRequest(f"{path} lies inside the source, and would be deleted with it. Choose another.")
     try:
-        return blockstore.open(path, create=create)
+        return blockstore.open(path, create=create and not stand_in)
     except NotAStore as error:
+        if stand_in:
+            return blockstore.open(stand_in)
         if not create:
             error.next_step = "Pass --create to start a store there. A cluster's address begins with tcp://."
         raise

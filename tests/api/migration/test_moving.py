@@ -41,14 +41,21 @@ def test_every_kind_moves_there_and_back(source, target) -> None:
             old.bucket("photos").put("lost", b"")
 
 
-def test_repeated_finish_leaves_later_writes_alone(source, target) -> None:
+def test_repeated_finish_leaves_later_writes_alone(source, target, tmp_path) -> None:
     source.create_bucket("data").put("key", b"old")
     source.migrate(target, finish=True)
     target.bucket("data").put("key", b"new")
     assert source.migrate(target, finish=True).volumes[0].state == "moved"
     assert target.bucket("data").get("key") == b"new"
+    source.create_bucket("later")
+    source.migrate(target)
     with pytest.raises(blockstore.PreconditionFailed):
         source.cancel_migration()
+    assert source.cancel_migration(["later"]) == ["later"]
+    with blockstore.open(tmp_path / "third") as third:
+        target.migrate(third, ["data"], finish=True)
+    with pytest.raises(blockstore.PreconditionFailed):
+        source.migrate(target, ["data"], finish=True)
 
 
 def test_snapshot_names_and_holds_are_reconciled(source, target, monkeypatch) -> None:
@@ -124,6 +131,8 @@ def test_command_and_its_access_key_commands(source, tmp_path, command) -> None:
     move = *base, "--to", tmp_path / "new store"
     assert command.run(*move).code
     assert command.run(*base, "--to", tmp_path / "source" / "inner", "--create").code
+    assert command.run(*move, "--create", "--read-only").code
+    assert command(*move, "--create", "--dry-run").json()["volumes"][0]["state"] == "new"
     assert not (tmp_path / "new store").exists()
     assert command(*move, "--create").json()["volumes"][0]["policy"].startswith("replicated(1")
     assert command.run(*move, "--finish").code

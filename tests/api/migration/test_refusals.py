@@ -11,6 +11,7 @@ from blockstore.migration import operations
 from blockstore.migration.stages_driver import VolumeMove
 from blockstore.mirroring import pair, transfer
 from tests.support.equal_checksums import checksummed
+from tests.support.sparse_copies import copy_store
 
 
 @pytest.mark.parametrize("origin", ["empty", "filled", "other kind", "other migration", "detached"])
@@ -128,3 +129,21 @@ def test_volume_created_during_the_finish_is_reported(source, target) -> None:
             target, finish=True, progress=lambda *_: source.create_bucket("newcomer", exist_ok=True)
         )
     assert [volume.state for volume in source.migrate(target, finish=True).volumes] == ["moved", "moved"]
+
+
+def test_read_only_and_outdated_sources_are_refused(target, tmp_path) -> None:
+    for value in (b"old", b"new"):
+        with blockstore.open(tmp_path / "data") as store:
+            store.create_bucket("data", exist_ok=True).put("key", value)
+            store.migrate(target)
+        if value == b"old":
+            copy_store(tmp_path / "data", tmp_path / "copy")
+    with (
+        blockstore.open(tmp_path / "data", read_only=True) as store,
+        pytest.raises(blockstore.PermissionDenied),
+    ):
+        store.migrate(target)
+    with blockstore.open(tmp_path / "copy") as store, pytest.raises(blockstore.PreconditionFailed):
+        store.migrate(target, finish=True)
+    target.detach("data")
+    assert target.bucket("data").get("key") == b"new"

@@ -169,7 +169,12 @@ def test_blocking_method_forwards_every_option(kind, method, monkeypatch):
     )  # fmt: skip
     parameters = inspect.signature(getattr(kind, method)).parameters
     passed = {name: non_default_value(name, item) for name, item in parameters.items() if name != "self"}
-    getattr(instance, method)(**passed)
+    if method == "migrate":  # The target is unwrapped too.
+        target = Bridge()
+        passed["to"] = target.store
+        instance.migrate(**passed | {"to": blockstore.Store(target)})
+    else:
+        getattr(instance, method)(**passed)
     [(called, arrived)] = bridge.calls
     arrived.pop("new_wake", None)
     assert (called, arrived) == (method, passed)
