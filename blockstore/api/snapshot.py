@@ -7,8 +7,9 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from os import PathLike
 
+from blockstore.client.reads.index_fetch import OnProgress, fetch_snapshot_index
 from blockstore.client.reads.snapshot_index import SnapshotIndex
-from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, OnProgress, fetch_snapshot_index
+from blockstore.client.reads.snapshot_reader import CachedSnapshotReader
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord

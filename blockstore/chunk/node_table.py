@@ -21,6 +21,9 @@ Among equally loaded nodes a client always prefers the same one. The requests of
 nodes, and only one replica occupies a page cache.
 """
 
+SPREAD_BYTES_MAX = 255 * LOAD_GRANULARITY_BYTES
+"""The most that a node must catch up when reads are spread, for example after it was offline."""
+
 SUSPECT_SECONDS = 1.0
 """Ten heartbeats, after which the control plane has detected a dead node and a slow disk has had a break."""
 
@@ -29,13 +32,22 @@ PROBE_SECONDS_MIN = 0.01
 
 
 class _Node:
-    __slots__ = ("address", "live", "load_bytes", "local", "probe_at", "probe_seconds", "suspect_until")
+    __slots__ = (
+        "address",
+        "live",
+        "load_bytes",
+        "local",
+        "probe_at",
+        "probe_seconds",
+        "read_bytes",
+        "suspect_until",
+    )
 
     def __init__(self) -> None:
         self.address = Address("", 0)
         self.live = False
         self.local = False
-        self.load_bytes = 0
+        self.load_bytes = self.read_bytes = 0
         self.suspect_until = 0.0
         self.probe_at = math.inf  # finite only if the node is avoided for being late
         self.probe_seconds = PROBE_SECONDS_MIN
@@ -69,6 +81,10 @@ class NodeTable:
         self._nodes: dict[NodeId, _Node] = {}
         self._by_disk: dict[DiskId, _Node] = {}
         self._seed: int | None = None  # per-client seed that breaks ties between nodes
+        self._read_bytes_min = 0
+        self.spreads_reads = False
+        """Among equally loaded nodes, prefer the one that has sent least. An owner has a replica of all its
+        small values, so a fixed preference would let it send everything."""
 
     # --- state from the control plane
 
@@ -146,6 +162,9 @@ class NodeTable:
         node = self._by_disk.get(disk)
         if node is not None:
             node.load_bytes = max(0, node.load_bytes + n_bytes)
+            if self.spreads_reads and n_bytes > 0:
+                node.read_bytes = max(node.read_bytes, self._read_bytes_min) + n_bytes
+                self._read_bytes_min = max(self._read_bytes_min, node.read_bytes - SPREAD_BYTES_MAX)
 
     def sort_by_preference(
         self, members: Iterable[tuple[int, DiskId]], now: float, rng: random.Random
@@ -177,6 +196,9 @@ class NodeTable:
         rank = (
             disk * _SPREAD ^ seed
         ) * _SPREAD & 0xFFFF_FFFF | node.load_bytes // LOAD_GRANULARITY_BYTES << 32
+        if self.spreads_reads:
+            lead = max(0, node.read_bytes - self._read_bytes_min) // LOAD_GRANULARITY_BYTES
+            rank = rank & ~0xFF00_0000 | lead << 24
         if not node.local:
             rank |= _REMOTE_PENALTY
         return rank if node.live and node.suspect_until <= now else rank | _UNHEALTHY_PENALTY

@@ -11,7 +11,8 @@ from collections.abc import Iterable
 from operator import index
 from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
-from blockstore.client.reads.snapshot_reader import PAGE_KEYS, VersionSource
+from blockstore.client.reads.index_fetch import PAGE_KEYS
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.config import OPERATION_SECONDS

@@ -7,7 +7,7 @@ import pytest
 PAGE_SIZES = {
     "devices.diff.SPANS_PER_DIFF": 1,  # fewer spans than a page of changes can name
     "client.history.PAGE_CHANGES": 5,
-    "client.reads.snapshot_reader.PAGE_KEYS": 3,
+    "client.reads.index_fetch.PAGE_KEYS": 3,
     "client.reads.batch_read.LOOKUP_KEYS_MAX": 3,
     # Affects only embedded stores, where it can produce empty pages.
     "volume.lsm.versioned_map.CHANGES_EXAMINED_MAX": 4,

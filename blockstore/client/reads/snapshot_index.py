@@ -2,7 +2,8 @@
 
 A snapshot is immutable, so its index can be cached for the snapshot's lifetime and read without the owner.
 Only locations change, through packing or repair. A read at an old location fails, the client fetches the new
-location from the owner once, and the index records it.
+location from the owner once, and the index records it. If that happens often, or a block is damaged, the
+index is fetched again (`index_fetch.py`).
 
 The index is one sorted run in the owner's format, held in memory or in a file. A lookup decodes one block (20
 us). Memory use is the run (unless it is in a file), `BLOCKS_BYTES_MAX`, and up to `MOVED_KEYS_MAX` updated
@@ -45,11 +46,13 @@ from blockstore.codec.files.snapshot_index_file import (
     SnapshotIndexTail,
     decode_snapshot_index,
     encode_tail,
+    list_checksums,
 )
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, Placement
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest
 from blockstore.ids import ChunkId, GiB, MiB, VolumeId
 from blockstore.runtime.file_creation import create_directories, create_file
+from blockstore.runtime.machine.process_id import process_id
 from blockstore.volume.lsm.block_cache import BlockCache, HeldBlocks
 from blockstore.volume.lsm.run_builder import RunBuilder
 from blockstore.volume.lsm.sorted_run import BlocksMissing, SortedRun
@@ -66,6 +69,12 @@ DIRECTORY_BYTES_MAX = 4 * GiB
 
 BLOCKS_BYTES_MAX = 8 * MiB
 MOVED_KEYS_MAX = 50_000
+STALE_SHARE = 0.01
+"""The share of recent reads, and of all keys, that must have needed the owner before a refetch.
+
+The second condition keeps the refetches from costing the owner much more than the lookups that they save.
+"""
+STALE_READS_MIN = 16
 SUFFIX = ".map"
 PART_PREFIX = "blockstore-index-"
 PART_SUFFIX = ".part"
@@ -129,12 +138,12 @@ class IndexPositions:
 
 
 class SnapshotIndex:
-    """The index of the keys in a snapshot that start with one prefix."""
+    """The index of the keys in a snapshot that start with one prefix, or that lie in one range."""
 
     def __init__(self, image: mmap.mmap | bytes, path: Path | None = None, fd: int | None = None) -> None:
         """Decode the index file content `image`, which was loaded from `path` if that is given.
 
-        `fd` is the descriptor of a temporary file with this content. The index closes it.
+        `fd` is the descriptor of a file with this content. The index closes it.
 
         Raises `Corrupt` or `UnknownFormat` if the content is invalid.
         """
@@ -153,9 +162,14 @@ class SnapshotIndex:
         self._vacated: set[ChunkId] = set()  # Chunks that values have moved out of.
         self._lock = threading.Lock()
         self._positions: IndexPositions | None = None
+        self._replacement: SnapshotIndex | None = None
+        self._refetcher = 0  # The process that refetches the index. A forked child has its own turn.
+        self._n_reads = self._n_stale = 0  # Estimates, which need no lock.
 
     def __reduce__(self) -> tuple[Callable[..., SnapshotIndex], tuple[object, ...]]:
         """Pickle the index by its path, by its descriptor for a process being spawned, or by its content."""
+        if self._replacement is not None:
+            return self._replacement.__reduce__()
         if self._path is not None:
             return open_index, (self._path,)
         if self._fd is not None:
@@ -183,12 +197,58 @@ class SnapshotIndex:
     def check(self) -> None:
         """Verify every block, or raise `Corrupt`. This takes about 0.1 s per million objects."""
         run = self._run
-        for _ in run.bodies(0, run.n_blocks, self.image):
-            pass
+        for first in range(0, run.n_blocks, 512):
+            last = min(run.n_blocks, first + 512)
+            for _ in run.bodies(first, last, self._read_blocks(first, last)):
+                pass
 
     def covers(self, prefix: bytes) -> bool:
         """Return True if the index includes every key that starts with `prefix`."""
-        return prefix.startswith(self.tail.prefix)
+        tail = self.tail
+        if tail.end:
+            return tail.prefix <= prefix < tail.end and not tail.end.startswith(prefix)
+        return prefix.startswith(tail.prefix)
+
+    @property
+    def current(self) -> SnapshotIndex:
+        """The latest index of the same keys, which readers use for lookups."""
+        return self if self._replacement is None else self._replacement
+
+    def count_reads(self, n_reads: int, n_stale: int) -> None:
+        """Count reads, and those that needed the owner because the index is stale or damaged."""
+        self._n_reads += n_reads
+        self._n_stale += n_stale
+        if self._n_stale <= STALE_SHARE * self._n_reads:
+            self._n_reads = self._n_stale = 0
+
+    def claim_refetch(self) -> bool:
+        """Return True if the caller must fetch the index again, and then call `end_refetch`."""
+        if self._n_stale < max(STALE_READS_MIN, STALE_SHARE * len(self)) or not self.tail.checksums:
+            return False
+        with self._lock:
+            previous, self._refetcher = self._refetcher, process_id()
+            return previous != self._refetcher
+
+    def end_refetch(self, replacement: SnapshotIndex | None) -> None:
+        """Use the new index, if there is one, and start counting again."""
+        if replacement is not None:
+            self._replacement = replacement
+        self._n_reads = self._n_stale = self._refetcher = 0
+
+    def new_builder(self) -> SnapshotIndexBuilder:
+        """Return a builder for the same keys, in the same directory."""
+        tail, directory = self.tail, self._path and self._path.parent
+        identity = tail.cluster, tail.volume, tail.sequence, tail.prefix
+        return SnapshotIndexBuilder(*identity, directory, tail.created, may_spill=True, end=tail.end)
+
+    def load_newer_file(self) -> SnapshotIndex | None:
+        """Return the cached index if another process has replaced its file."""
+        tail, fd = self.tail, self.current._fd
+        with suppress(OSError):
+            if self._path and fd is not None and not os.path.samestat(self._path.stat(), os.fstat(fd)):
+                identity = tail.cluster, tail.volume, tail.sequence, tail.prefix
+                return load_cached_index(self._path.parent, *identity, tail.created, tail.end)
+        return None
 
     def find_many(self, keys: Iterable[bytes]) -> list[StoredVersion | None]:
         """Return the versions of covered keys, with their last known locations."""
@@ -239,8 +299,19 @@ class SnapshotIndex:
 
     def _read_block(self, run: SortedRun, block: int) -> memoryview:
         """Return the bytes of one block of the index image."""
-        start, end = run.span(block, block + 1)
-        return self.image[start:end]
+        return self._read_blocks(block, block + 1)
+
+    def _read_blocks(self, first: int, last: int) -> memoryview:
+        """Read blocks, or raise `Corrupt`. The mapping of a truncated file would cause SIGBUS."""
+        start, end = self._run.span(first, last)
+        try:
+            data = self.image[start:end] if self._fd is None else os.pread(self._fd, end - start, start)
+        except OSError as error:
+            raise Corrupt("The cached snapshot index", str(error)) from error
+        checksums = self.tail.checksums
+        if checksums and list_checksums(data) != checksums[4 * first : 4 * last]:
+            raise Corrupt("The cached snapshot index", "the file has changed")
+        return memoryview(data)
 
     def _with_blocks(self, work: Callable[[], T]) -> T:
         """Run `work`, loading the blocks that it needs from the image until it succeeds."""
@@ -251,8 +322,7 @@ class SnapshotIndex:
                     return work()
             except BlocksMissing as missing:
                 for run, first, last in missing.ranges:
-                    start, end = run.span(first, last)
-                    held.update(run.cache_blocks(first, last, self.image[start:end]))
+                    held.update(run.cache_blocks(first, last, self._read_blocks(first, last)))
 
 
 class SnapshotIndexBuilder:
@@ -268,11 +338,14 @@ class SnapshotIndexBuilder:
         created: float = 0.0,
         *,
         may_spill: bool = False,
+        end: bytes = b"",
     ) -> None:
         """Start an index. With `may_spill` and no directory, a large one goes to a temporary file."""
         self._may_spill = may_spill
         self._identity = cluster, volume, sequence, prefix
-        self._created = created
+        self._created, self._end = created, end
+        self._next_key, self._checksums = prefix if end else b"", bytearray()
+        self._process = process_id()
         self._builder = RunBuilder(volume, sequence, 1)  # Blocks are local, so no filter is needed.
         self._placements: dict[ChunkId, Placement] = {}
         self._directory = directory
@@ -284,21 +357,37 @@ class SnapshotIndexBuilder:
                 raise NotADirectoryError(errno.ENOTDIR, os.strerror(errno.ENOTDIR), str(directory))
             create_directories(directory, 0o700)
             self._part = directory / f"{PART_PREFIX}{secrets.token_hex(8)}{PART_SUFFIX}"
-            self._file = open(create_file(self._part, os.O_WRONLY, 0o666), "wb")  # noqa: SIM115 - `finish` does
+            mode = 0o600 if end else 0o666  # Unlike a bucket, a tree hides names from some local users.
+            self._file = open(create_file(self._part, os.O_WRONLY, mode), "wb")  # noqa: SIM115 - `finish` does
+
+    @property
+    def n_keys(self) -> int:
+        return self._builder.n_keys
+
+    def next_listing(self, limit: int) -> ListKeys:
+        """Return the request for the page that `add` needs next."""
+        _, _, sequence, prefix = self._identity
+        return ListKeys(
+            b"" if self._end else prefix, b"", b"", limit, sequence, self._next_key, True, self._end
+        )
 
     def add(self, page: KeyPage) -> None:
         """Append a page of entries and their chunk placements to the index."""
         self._placements.update(page.placements)
-        self._write(self._builder.add([(entry.key, _encode_entry(entry), ()) for entry in page.entries]))
+        self._next_key = page.next
+        blocks = self._builder.add([(entry.key, _encode_entry(entry), ()) for entry in page.entries])
+        self._checksums += list_checksums(blocks)
+        self._write(blocks)
 
     def finish(self) -> SnapshotIndex:
         """Complete the index and return it, moving it into the cache directory if there is one."""
         last, _ = self._builder.finish()
         self._write(last)
         cluster, volume, sequence, prefix = self._identity
-        index_at = self._builder.size
-        run = RunInfo((), {}, self._size, sequence, self._builder.n_keys, index_at)
-        self._write(encode_tail(SnapshotIndexTail(cluster, volume, sequence, prefix, run, self._placements)))
+        run = RunInfo((), {}, self._size, sequence, self._builder.n_keys, self._builder.size)
+        checksums = bytes(self._checksums) + list_checksums(last)
+        tail = SnapshotIndexTail(*self._identity, run, self._placements, self._end, self._created, checksums)
+        self._write(encode_tail(tail))
         if self._file is None:
             return SnapshotIndex(b"".join(self._parts))
         if self._directory is None:
@@ -316,8 +405,9 @@ class SnapshotIndexBuilder:
         if self._file is not None:
             with suppress(OSError):  # Closing flushes, which fails again on a full disk.
                 self._file.close()
-            if self._directory is not None:
-                self._part.unlink(missing_ok=True)
+            if self._directory is not None and self._process == process_id():
+                with suppress(OSError):
+                    self._part.unlink()
 
     def _write(self, data: bytes) -> None:
         """Append bytes to the index file, or to the size-limited buffer if there is no file."""
@@ -326,6 +416,7 @@ class SnapshotIndexBuilder:
             self._spill()
         if self._file is not None:
             self._file.write(data)
+            self._file.flush()  # A forked child would write a buffer again.
             return
         if self._size > INDEX_BYTES_MAX:
             raise InvalidRequest(
@@ -362,20 +453,30 @@ def index_file_name(cluster: str, volume: VolumeId, sequence: int, prefix: bytes
 
 
 def load_cached_index(
-    directory: Path, cluster: str, volume: VolumeId, sequence: int, prefix: bytes, created: float
+    directory: Path,
+    cluster: str,
+    volume: VolumeId,
+    sequence: int,
+    prefix: bytes,
+    created: float,
+    end: bytes = b"",
 ) -> SnapshotIndex | None:
-    """Return the index cached in `directory`, or None if it is missing or damaged."""
+    """Return the index cached in `directory`, or None if it is missing or damaged.
+
+    A tree's index, which has an `end`, is verified only as it is used, because a mount must not wait.
+    """
     path = directory / index_file_name(cluster, volume, sequence, prefix, created)
     try:
         index = open_index(path)
-        index.check()
+        if not end:
+            index.check()
         os.utime(path)  # Mark the file as recently used.
     except (OSError, BlockStoreError):
         return None
     tail = index.tail
     if (tail.cluster, tail.volume, tail.sequence, tail.prefix) != (cluster, volume, sequence, prefix):
         return None
-    return index
+    return index if (tail.created, tail.end) == (created, end) else None
 
 
 def open_index(path: Path) -> SnapshotIndex:
@@ -383,7 +484,9 @@ def open_index(path: Path) -> SnapshotIndex:
     with path.open("rb") as file:
         if not os.fstat(file.fileno()).st_size:
             return SnapshotIndex(b"")
-        return SnapshotIndex(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), path)
+        return SnapshotIndex(
+            mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), path, os.dup(file.fileno())
+        )
 
 
 def _open_temporary_index(fd: int) -> SnapshotIndex:

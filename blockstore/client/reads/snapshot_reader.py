@@ -7,30 +7,22 @@ for each thread's session, and they all share the index.
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Callable, Sequence
-from os import PathLike
 from typing import Protocol
 
 from blockstore.client.cluster import may_retry
-from blockstore.client.reads.batch_read import RemoteRead, batch_reads
-from blockstore.client.reads.snapshot_index import (
-    SnapshotIndex,
-    SnapshotIndexBuilder,
-    expand_directory,
-    load_cached_index,
-)
+from blockstore.client.reads.batch_read import FetchedVersion, RemoteRead, batch_reads
+from blockstore.client.reads.index_fetch import IndexRefetch
+from blockstore.client.reads.snapshot_index import SnapshotIndex
 from blockstore.client.session import TRANSFER_PIECE_BYTES, VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.codec.files.run_file import StoredVersion
-from blockstore.codec.messages import Entry, Found, KeyPage, ListKeys, SnapshotRecord, clip
+from blockstore.codec.messages import Entry, Found, KeyPage, ListKeys, clip
 from blockstore.codec.segments import is_segmented
-from blockstore.errors import BlockStoreError, Corrupt, NotFound, ProtocolViolation, no_object, of_path
+from blockstore.errors import BlockStoreError, Corrupt, NotFound, UnknownFormat, no_object
 
-PAGE_KEYS = 1_000
-
-OnProgress = Callable[[int], None]
-"""A callback that receives the number of keys fetched so far."""
+REFETCH_PAGE_SECONDS = 2.0
+"""The most that one request of a refetch delays a read, if the reader has no background task."""
 
 
 class VersionSource(Protocol):
@@ -62,10 +54,19 @@ class VersionSource(Protocol):
 class CachedSnapshotReader:
     """A reader that looks up keys in a snapshot index and falls back to the owner for keys outside it."""
 
-    def __init__(self, session: VolumeSession, snapshot_index: SnapshotIndex) -> None:
+    def __init__(
+        self,
+        session: VolumeSession,
+        snapshot_index: SnapshotIndex,
+        start_refetch: Callable[[], None] | None = None,
+    ) -> None:
+        """`start_refetch` runs `refetch_index` in the background. Without it, each read fetches a page."""
         self.name = session.name
         self._session = session
         self._index = snapshot_index
+        self._start_refetch = start_refetch
+        self._refetch: IndexRefetch | None = None
+        session.cluster.nodes.spreads_reads = True
 
     async def fetch_entry(self, key: bytes, at: int, timeout: TimeLimit) -> Entry:
         """Return a key's entry from the index, falling back to the volume's owner."""
@@ -76,13 +77,10 @@ class CachedSnapshotReader:
         """Return the sequence number and a byte range of a value, using the index if possible."""
         lookup = self._find(key)
         if lookup is None:
+            await self._advance_refetch()
             return await self._session.fetch(key, at, start, end, timeout)
         first, last = clip(start, end, lookup.entry.size)
-        if last - first > TRANSFER_PIECE_BYTES:
-            return lookup.entry.sequence, await self._session.fetch_version(lookup, at, first, last, timeout)
-        (data,) = await self.fetch_many((key,), ((start, end),), at, timeout)
-        if data is None:
-            raise no_object(key)
+        data = await self.fetch_version(lookup, at, first, last, timeout) if first < last else b""
         return lookup.entry.sequence, data
 
     async def fetch_inline(
@@ -91,54 +89,108 @@ class CachedSnapshotReader:
         """Look up a key, preferring the index, and return it with its bytes if they are at hand."""
         lookup = self._find(key)
         if lookup is None:
+            await self._advance_refetch()
             return await self._session.fetch_inline(key, at, start, end, timeout)
         return lookup, None if lookup.entry.size else b""
 
     async def fetch_version(self, found: Found, at: int, start: int, end: int, timeout: TimeLimit) -> bytes:
         """Fetch a byte range of a version that has already been looked up."""
-        return await self._session.fetch_version(found, at, start, end, timeout)
+        if not 0 < end - start <= TRANSFER_PIECE_BYTES or is_segmented(found.entry.extents):
+            return await self._session.fetch_version(found, at, start, end, timeout)
+        read = RemoteRead(0, found.entry.key, found.entry, found.placements, start, end, (start, end))
+        return (await self.read_versions([read], at, timeout))[0]
 
     async def fetch_page(self, op: ListKeys, timeout: TimeLimit) -> KeyPage:
         """Return a page of keys from the index, or from the owner if it does not cover the prefix."""
-        if not self._index.covers(op.prefix):
-            return await self._session.fetch_page(op, timeout)
-        return self._index.page(op)
+        if self._index.covers(op.prefix):
+            try:
+                return self._index.current.page(op)
+            except (Corrupt, UnknownFormat):
+                self._count(0, op.limit)
+        return await self._session.fetch_page(op, timeout)
+
+    def find_versions(
+        self, keys: Sequence[bytes], ranges: Sequence[tuple[int, int]]
+    ) -> list[FetchedVersion | None] | None:
+        """Return the result of `VolumeSession.look_up_many`, or None if the owner must be queried."""
+        snapshot_index = self._index.current
+        versions = self._find_many(snapshot_index, keys) if all(map(snapshot_index.covers, keys)) else None
+        if versions is None:
+            return None
+        results: list[FetchedVersion | None] = [None] * len(keys)
+        for index, version in enumerate(versions):
+            if version is not None:
+                entry, requested_range = _entry(keys[index], version), ranges[index] if ranges else (0, -1)
+                start, end = clip(*requested_range, version.size)
+                if start == end:
+                    results[index] = FetchedVersion(entry, b"", None)
+                else:
+                    placements = snapshot_index.placements_of(version) or {}
+                    read = RemoteRead(index, entry.key, entry, placements, start, end, requested_range)
+                    results[index] = FetchedVersion(entry, None, read)
+        return results
 
     async def fetch_many(
         self, keys: Sequence[bytes], ranges: Sequence[tuple[int, int]], at: int, timeout: TimeLimit
     ) -> list[bytes | None]:
         """Return each key's bytes, or None if it is absent, using indexed locations if possible."""
-        snapshot_index = self._index
+        covered = [index for index, key in enumerate(keys) if self._index.covers(key)]
+        versions = self.find_versions(
+            [keys[index] for index in covered], [ranges[index] for index in covered] if ranges else ()
+        )
+        if versions is None:
+            covered, versions = [], []
         results: list[bytes | None] = [None] * len(keys)
-        reads: list[RemoteRead] = []
-        unresolved: list[int] = []
-        covered = [index for index, key in enumerate(keys) if snapshot_index.covers(key)]
-        if len(covered) < len(keys):
-            unresolved = [index for index, key in enumerate(keys) if not snapshot_index.covers(key)]
-        versions = snapshot_index.find_many([keys[index] for index in covered])
+        reads = [version.remote for version in versions if version and version.remote]
+        values = iter(await self.read_versions(reads, at, timeout))
         for index, version in zip(covered, versions, strict=True):
-            if version is None:
-                continue
-            requested_range = ranges[index] if ranges else (0, -1)
-            start, end = clip(*requested_range, version.size)
-            placements = snapshot_index.placements_of(version)
-            if start == end:
-                results[index] = b""
-            elif placements is None or not version.extents:
-                unresolved.append(index)
-            else:
-                entry = _entry(keys[index], version)
-                reads.append(RemoteRead(index, keys[index], entry, placements, start, end, requested_range))
-        for batch in batch_reads(reads):
-            data = await self._read_batch(batch, timeout)
-            if data is None:
-                unresolved += [read.index for read in batch]
-                continue
-            for read, value in zip(batch, data, strict=True):
-                results[read.index] = value
-        if unresolved:
-            await self._locate_and_read(sorted(unresolved), keys, ranges, at, timeout, results)
+            if version is not None:
+                results[index] = next(values) if version.remote else b""
+        if len(covered) < len(keys):
+            unresolved = sorted(set(range(len(keys))).difference(covered))
+            await self._locate_and_read(unresolved, keys, ranges, at, timeout, results)
         return results
+
+    async def read_versions(self, reads: Sequence[RemoteRead], at: int, timeout: TimeLimit) -> list[bytes]:
+        """Read versions that have been looked up. The owner locates those that have moved."""
+        values: dict[RemoteRead, bytes] = {}
+        for batch in batch_reads([read for read in reads if read.placements]):
+            if (data := await self._read_batch(batch, timeout)) is not None:
+                values.update(zip(batch, data, strict=True))
+        if moved := [read for read in reads if read not in values]:
+            keys, ranges = [read.key for read in moved], [(read.start, read.end) for read in moved]
+            results: list[bytes | None] = [None] * len(moved)
+            await self._locate_and_read(range(len(moved)), keys, ranges, at, timeout, results)
+            for read, value in zip(moved, results, strict=True):
+                if value is None:
+                    raise _snapshot_is_gone()
+                values[read] = value
+        self._count(
+            len(reads), sum(bool(read.entry.extents) and self._index.covers(read.key) for read in moved)
+        )
+        await self._advance_refetch()
+        return [values[read] for read in reads]
+
+    def _count(self, n_reads: int, n_stale: int) -> None:
+        self._index.count_reads(n_reads, n_stale)
+        if n_stale and self._index.claim_refetch():
+            if self._start_refetch is None:
+                self._refetch = IndexRefetch(self._index)
+            else:
+                self._start_refetch()
+
+    async def _advance_refetch(self) -> None:
+        refetch, self._refetch = self._refetch, None  # Concurrent reads do not wait.
+        if refetch is not None and await refetch.advance(self._session, REFETCH_PAGE_SECONDS):
+            self._refetch = refetch
+
+    def _find_many(self, index: SnapshotIndex, keys: Sequence[bytes]) -> list[StoredVersion | None] | None:
+        """Return the versions of covered keys, or None if the index is damaged."""
+        try:
+            return index.find_many(keys)
+        except (Corrupt, UnknownFormat):
+            self._count(0, len(keys))
+            return None
 
     async def _read_batch(self, batch: Sequence[RemoteRead], timeout: TimeLimit) -> list[bytes] | None:
         """Read a batch from the storage nodes. Return None if a value has moved or a node does not respond.
@@ -201,12 +253,12 @@ class CachedSnapshotReader:
         Raises:
             NotFound: The owner's version differs from the index, so the index belongs to another snapshot.
         """
-        snapshot_index = self._index
-        is_covered = snapshot_index.covers(key)
-        (cached,) = snapshot_index.find_many((key,)) if is_covered else (None,)
+        snapshot_index = self._index.current
+        versions = self._find_many(snapshot_index, (key,)) if snapshot_index.covers(key) else None
+        cached = versions[0] if versions else None
         sequence = 0 if lookup is None else lookup.entry.sequence
-        if is_covered and sequence != (0 if cached is None else cached.sequence):
-            raise NotFound("snapshot that matches the cached index (it was deleted)")
+        if versions and sequence != (0 if cached is None else cached.sequence):
+            raise _snapshot_is_gone()
         if lookup is None:
             return None
         if cached is not None and not is_segmented(lookup.entry.extents):
@@ -223,68 +275,21 @@ class CachedSnapshotReader:
         Raises:
             NotFound: The snapshot has no such key.
         """
-        snapshot_index = self._index
-        if not snapshot_index.covers(key):
+        snapshot_index = self._index.current
+        if not snapshot_index.covers(key) or not (versions := self._find_many(snapshot_index, (key,))):
             return None
-        (version,) = snapshot_index.find_many((key,))
+        (version,) = versions
         if version is None:
             raise no_object(key)
         placements = snapshot_index.placements_of(version)
         if placements is None or (version.size and not version.extents):
+            self._count(1, placements is None)
             return None
         return Found(_entry(key, version), placements)
 
 
-async def fetch_snapshot_index(
-    session: VolumeSession,
-    snapshot: SnapshotRecord,
-    prefix: bytes,
-    directory: str | PathLike[str] | None,
-    on_progress: OnProgress | None,
-    timeout: TimeLimit,
-    *,
-    may_spill: bool = False,
-) -> SnapshotIndex:
-    """Load a snapshot's index from the cache directory, or fetch it from the owner and cache it there.
-
-    `timeout` applies to each page. An unusable directory raises `NoSpace`, `NoAccess` or `InvalidRequest`.
-    Without a directory, an index that is too large for memory raises `InvalidRequest`, unless `may_spill`
-    allows a temporary file.
-    """
-    view = await session.fetch_view(timeout)
-    cluster, at = session.cluster.cluster_id, snapshot.sequence
-    folder = expand_directory(directory)
-    if folder is not None:
-        cached = load_cached_index(folder, cluster, view.volume, at, prefix, snapshot.created)
-        if cached is not None:
-            return cached
-    try:
-        builder = SnapshotIndexBuilder(
-            cluster, view.volume, at, prefix, folder, snapshot.created, may_spill=may_spill
-        )
-        try:
-            n_keys = 0
-            start, more = b"", True
-            while more:
-                op = ListKeys(prefix, b"", b"", PAGE_KEYS, at, start, True)
-                page = await session.fetch_page(op, timeout)
-                if page.more and page.next <= start:
-                    raise ProtocolViolation(
-                        "Invalid response from the node that serves the volume: the listing does not advance."
-                    )
-                builder.add(page)
-                n_keys += len(page.entries)
-                start, more = page.next, page.more
-                if on_progress is not None:
-                    on_progress(n_keys)
-            return builder.finish()
-        except BaseException:
-            builder.abort()
-            raise
-    except BlockStoreError:
-        raise
-    except OSError as error:
-        raise of_path(error, str(folder or tempfile.gettempdir())) from error
+def _snapshot_is_gone() -> NotFound:
+    return NotFound("snapshot that matches the cached index (it was deleted)")
 
 
 def _entry(key: bytes, version: StoredVersion) -> Entry:

@@ -8,7 +8,7 @@
         -8      4  length of the tail
         -4      4  crc32c of tail, magic, version and length
 
-The file is only a cache of what the bucket's owner knows, and may be deleted at any time. Integers are little
+The file is only a cache of what the volume's owner knows, and may be deleted at any time. Integers are little
 endian.
 """
 
@@ -20,7 +20,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.files.run_file import RunIndex, RunInfo, decode_index
+from blockstore.codec.files.run_file import HEADER_BYTES, RunIndex, RunInfo, decode_index
 from blockstore.codec.messages import Placement
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, VolumeId
@@ -29,6 +29,7 @@ MAGIC = b"BSM1"
 VERSION = 1
 _FOOTER = struct.Struct("<4sII")
 _CRC = struct.Struct("<I")
+_FRAME = struct.Struct("<28xI4x4s")  # The length and the checksum of a frame's body.
 FOOTER_BYTES = _FOOTER.size + _CRC.size
 
 
@@ -41,10 +42,27 @@ class SnapshotIndexTail(msgspec.Struct, frozen=True, array_like=True, gc=False):
     prefix: bytes  # The index contains exactly the keys with this prefix.
     run: RunInfo  # Has no extents, because the run is at the start of the file.
     placements: dict[ChunkId, Placement]
+    # Releases before 0.4.0 neither write nor read the remaining fields.
+    end: bytes = b""  # If set, the index instead contains the keys from `prefix` up to this one.
+    created: float = 0.0  # The snapshot's time.
+    checksums: bytes = b""  # The result of `list_checksums` for the run.
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(SnapshotIndexTail).decode
+
+
+def list_checksums(frames: bytes | memoryview) -> bytes:
+    """Return the four-byte checksums that consecutive frames of a run state for their bodies.
+
+    A frame names no cluster, so only this list ties it to the tail.
+    """
+    checksums, offset = bytearray(), 0
+    while offset + HEADER_BYTES <= len(frames):
+        length, checksum = _FRAME.unpack_from(frames, offset)
+        checksums += checksum
+        offset += HEADER_BYTES + length
+    return bytes(checksums)
 
 
 def encode_tail(tail: SnapshotIndexTail) -> bytes:
@@ -77,4 +95,6 @@ def decode_snapshot_index(image: memoryview) -> tuple[SnapshotIndexTail, RunInde
     run = tail.run
     if not 0 <= run.index_at <= run.size == run_bytes:
         raise Corrupt("The cached snapshot index", "inconsistent sizes")
+    if tail.checksums and not tail.checksums.endswith(list_checksums(image[run.index_at : run.size])):
+        raise Corrupt("The cached snapshot index", "its parts come from different files")
     return tail, decode_index(tail.volume, run, image[run.index_at : run.size])
