@@ -11,23 +11,34 @@ from pathlib import Path
 from typing import Final
 
 from blockstore.client.reads.batch_read import FetchedVersion, RemoteRead
-from blockstore.client.reads.index_fetch import fetch_snapshot_index
-from blockstore.client.reads.snapshot_index import SnapshotIndex
+from blockstore.client.reads.index_fetch import OnProgress, fetch_snapshot_index
+from blockstore.client.reads.snapshot_index import SnapshotIndex, index_file_name
 from blockstore.client.reads.snapshot_reader import CachedSnapshotReader
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import KeyPage, ListKeys, SnapshotRecord
+from blockstore.ids import VolumeId
 
 _FIRST_KEY: Final = b"e"
 _END_KEY: Final = b"j"
 
 
+def entry_index_name(cluster: str, volume: VolumeId, snapshot: SnapshotRecord) -> str:
+    """Return the name of the file in which `fetch_entry_index` caches the index."""
+    return index_file_name(cluster, volume, snapshot.sequence, _FIRST_KEY, snapshot.created)
+
+
 async def fetch_entry_index(
-    session: VolumeSession, snapshot: SnapshotRecord, directory: Path | None, timeout: TimeLimit
+    session: VolumeSession,
+    snapshot: SnapshotRecord,
+    directory: Path | None,
+    timeout: TimeLimit,
+    *,
+    on_progress: OnProgress | None = None,
 ) -> SnapshotIndex:
     """Load or fetch the index of a tree's snapshot. Without a directory, a large one is a temporary file."""
     return await fetch_snapshot_index(
-        session, snapshot, _FIRST_KEY, directory, None, timeout, may_spill=True, end=_END_KEY
+        session, snapshot, _FIRST_KEY, directory, on_progress, timeout, may_spill=True, end=_END_KEY
     )
 
 
