@@ -31,6 +31,8 @@ SECTIONS = {
     "embedded": "builtin:measure_embedded",
     "training": "training_rates:measure",
     "dataset": "dataset_scale:measure",
+    "routes": "read_routes:measure",
+    "scaling": "read_scaling:measure",
     "checkpoint": "checkpoint:measure",
     "mounts": "builtin:measure_mounts",
     "small_files": "small_files:measure",

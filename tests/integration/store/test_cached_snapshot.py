@@ -297,6 +297,9 @@ def test_values_moved_by_packing_are_found(tmp_path: Path, monkeypatch: pytest.M
         monkeypatch.setattr(tasks, name, 0.05)
     for name in ("RETIRED_JOURNAL_BYTES_MIN", "GAIN_BYTES_MIN"):
         monkeypatch.setattr(packing, name, 1_000)
+    monkeypatch.setattr(
+        snapshot_index, "STALE_READS_MIN", 10**9
+    )  # This test covers the time before a refetch.
     moved: list[object] = []
     note_moved = snapshot_index.SnapshotIndex.note_moved
 

@@ -46,7 +46,7 @@ class GatewayEndpoint:
 class ServedStore:
     """A store with an access key that may write."""
 
-    def __init__(self, store: LocalCluster | Path, logs: Path) -> None:
+    def __init__(self, store: LocalCluster | Path, logs: Path, key: str = "tester") -> None:
         self.logs = logs
         if isinstance(store, Path):
             self._options = ["--store", str(store)]
@@ -54,8 +54,8 @@ class ServedStore:
         else:
             self._options = ["--store", store.location]
             self._options += ["--credentials", str(store.credentials)] if store.credentials else []
-        output = self.command("credential", "create", "tester", "--role", "write", "--s3", "--json")
-        self.key, self.secret = "tester", json.loads(output)["secret"]
+        output = self.command("credential", "create", key, "--role", "write", "--s3", "--json")
+        self.key, self.secret = key, json.loads(output)["secret"]
 
     def words(self, *arguments: str) -> list[str]:
         return [*COMMAND, *arguments, *self._options]

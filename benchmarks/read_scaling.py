@@ -1,0 +1,204 @@
+"""How the rate of a tree's `dataset()` grows with the cluster, if each daemon has the same CPU quota.
+
+The quota makes a daemon stand for a slow machine. This needs root, and the CPU controller of cgroups.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import statistics
+import subprocess
+import sys
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+from unittest.mock import patch
+
+from benchmarks.markdown import section, spread, table
+from benchmarks.prepared_data import prepared, read_cpu_seconds, report_progress, wait_until_idle
+from benchmarks.read_routes import connect, local_files, running
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+from tests.support.processes.release import released
+
+SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 20_000, 3
+PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
+READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 10
+CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
+
+READER = """
+import sys, time
+import blockstore
+
+with blockstore.connect(sys.argv[1], credentials=sys.argv[2], timeout=120) as store:
+    dataset = store.file_tree("data").at("v1").dataset(timeout=120)
+    print(flush=True)
+    sys.stdin.readline()
+    samples = (sample for _ in range(1000) for sample in dataset)
+    for seconds in (2, float(sys.argv[3])):
+        began, n_files = time.monotonic(), 0
+        while time.monotonic() < began + seconds or n_files % 256:
+            assert len(next(samples)[1]) == 110_000
+            n_files += 1
+    print(n_files / (time.monotonic() - began), flush=True)
+    samples.close()
+"""
+
+
+class ThrottledRun(NamedTuple):
+    files_per_second: float
+    n_throttled: list[int]
+    machine_idle: float
+
+
+def write_tree(n_nodes: int, n_files: int, folder: Path) -> None:
+    with local_files(n_files) as source, LocalCluster.create(folder / "cluster", n_nodes) as cluster:
+        wait_until_settled(cluster)
+        with connect(cluster) as store:
+            tree = store.create_file_tree("data", policy="replicated(3)")
+            tree.copy_in(source)
+            tree.snapshot("v1")
+        wait_until_idle([node.pid for node in cluster.nodes])
+
+
+@contextmanager
+def cpu_quota(pid: int) -> Iterator[Path]:
+    """Keep a process in a new cgroup with the quota, and provide that group's statistics file."""
+    is_v1 = Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists()
+    root = Path("/sys/fs/cgroup/cpu" if is_v1 else "/sys/fs/cgroup")
+    pattern = r"[:,]cpu(?:,\w+)*:/(.*)" if is_v1 else r"0::/(.*)"
+    [previous] = re.findall(pattern, Path(f"/proc/{pid}/cgroup").read_text())
+    group = root / f"blockstore-benchmark-{pid}"
+    with ExitStack() as stack:
+        group.mkdir()
+        stack.callback(group.rmdir)
+        if is_v1:
+            (group / "cpu.cfs_period_us").write_text(str(PERIOD_MICROSECONDS))
+            (group / "cpu.cfs_quota_us").write_text(str(QUOTA_MICROSECONDS))
+        else:
+            (group / "cpu.max").write_text(f"{QUOTA_MICROSECONDS} {PERIOD_MICROSECONDS}")
+        (group / "cgroup.procs").write_text(str(pid))
+        stack.callback((root / previous / "cgroup.procs").write_text, str(pid))
+        yield group / "cpu.stat"
+
+
+def fetch_roles(cluster: LocalCluster) -> tuple[int, int, int]:
+    """Return the leader, and the tree's owner and epoch."""
+    with connect(cluster) as store:
+        store.file_tree("data").listdir()
+        [view] = store.file_trees()
+        return store.status().leader, view.owner, view.epoch
+
+
+def read_idle_seconds() -> float:
+    return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
+
+
+def run_reader(cluster: LocalCluster, commit: str) -> ThrottledRun:
+    arguments = cluster.location, str(cluster.credentials), str(READ_SECONDS)
+    command = [*(released(commit) if commit else ()), sys.executable, "-c", READER, *arguments]
+    with (
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader,
+        ExitStack() as stack,
+    ):
+        assert reader.stdin is not None
+        assert reader.stdout is not None
+        reader.stdout.readline()
+        statistics_files = [stack.enter_context(cpu_quota(node.pid)) for node in cluster.nodes]
+        began, idle = time.monotonic(), read_idle_seconds()
+        reader.stdin.close()
+        rate = float(reader.stdout.readline())
+        counts = [int(re.findall(r"nr_throttled (\d+)", path.read_text())[0]) for path in statistics_files]
+        return ThrottledRun(rate, counts, (read_idle_seconds() - idle) / (time.monotonic() - began))
+
+
+def measure_client(cluster: LocalCluster, commit: str) -> ThrottledRun:
+    """Return a run in which a daemon was throttled, and the owner neither changed nor was the leader."""
+    for _ in range(ATTEMPTS_MAX):
+        roles = leader, owner, _ = fetch_roles(cluster)
+        if leader == owner:
+            [node] = [node for node in cluster.nodes if node.node == leader]
+            node.stop()
+            node.start()
+            wait_until_settled(cluster)
+            continue
+        run = run_reader(cluster, commit)
+        report_progress(f"{len(cluster.nodes)} nodes, {commit or 'current'}, roles {roles}: {run}")
+        if any(run.n_throttled) and fetch_roles(cluster) == roles:
+            return run
+    raise RuntimeError("No run had a throttled daemon and a stable owner.")
+
+
+def measure_idle_share(cluster: LocalCluster) -> float:
+    before = sum(read_cpu_seconds(node.pid) for node in cluster.nodes)
+    time.sleep(IDLE_SECONDS)
+    return (
+        (sum(read_cpu_seconds(node.pid) for node in cluster.nodes) - before)
+        / IDLE_SECONDS
+        / len(cluster.nodes)
+    )
+
+
+def format_row(
+    label: str, n_nodes: int, runs: Sequence[ThrottledRun], smallest: Sequence[ThrottledRun]
+) -> list[str]:
+    median = sorted(runs)[len(runs) // 2]
+    return [
+        label,
+        str(n_nodes),
+        spread((run.files_per_second for run in runs), ",.0f"),
+        spread(
+            run.files_per_second / base.files_per_second for run, base in zip(runs, smallest, strict=True)
+        ),
+        " ".join(map(str, sorted(median.n_throttled, reverse=True))),
+        f"{median.machine_idle:.0%}",
+    ]
+
+
+def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
+    runs, idle_shares = defaultdict[tuple[str, int], list[ThrottledRun]](list), []
+    with ExitStack() as stack, patch.dict(os.environ, BLOCKSTORE_REMOTE="1"):
+        folders = [
+            stack.enter_context(prepared(f"scaling-{size}-{n_files}", partial(write_tree, size, n_files)))
+            for size in SIZES
+        ]
+        for folder in folders * n_rounds:
+            with running(folder / "cluster") as cluster:
+                wait_until_idle([node.pid for node in cluster.nodes])
+                idle_shares.append(measure_idle_share(cluster))
+                for label, commit in CLIENTS.items():
+                    runs[label, len(cluster.nodes)].append(measure_client(cluster, commit))
+    rows = [format_row(label, n, runs[label, n], runs[label, SIZES[0]]) for label in CLIENTS for n in SIZES]
+    method = f"""Each daemon is limited to 10% of a core, in periods of 20 ms, and uses
+        {statistics.median(idle_shares):.1%} when idle. One unlimited, remote process iterates over the
+        `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
+        `replicated(3)`, and its owner is not the leader. Sizes and clients alternate for {n_rounds} rounds,
+        with the same daemons for both clients. This shows whether one process limits the rate, and says
+        nothing about disks or networks."""
+    header = [
+        "Client",
+        "Nodes",
+        "Files per second",
+        "Ratio to 3 nodes",
+        "Throttled periods by daemon",
+        "Idle CPU",
+    ]
+    return section("Reads as the cluster grows", method, table(header, rows))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.read_scaling", description=__doc__)
+    parser.add_argument("--files", type=int, default=N_FILES)
+    parser.add_argument("--rounds", type=int, default=N_ROUNDS)
+    args = parser.parse_args()
+    print(measure(args.files, args.rounds))
+
+
+if __name__ == "__main__":
+    main()
