@@ -36,6 +36,7 @@ SECTIONS = {
     "checkpoint": "checkpoint:measure",
     "mounts": "builtin:measure_mounts",
     "small_files": "small_files:measure",
+    "large_mount": "large_mount:measure",
     "file_handles": "file_handles:measure",
     "s3": "s3_rates:measure",
     "nbd": "nbd_rates:measure",
@@ -51,6 +52,7 @@ SECTIONS = {
 UNPUBLISHED = {
     "claims",
     "large",
+    "large_mount",
     "checkpoint",
     "file_handles",
     "aging",

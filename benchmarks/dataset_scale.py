@@ -19,7 +19,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from benchmarks.markdown import section, table
-from benchmarks.prepared_data import prepared, report_progress, wait_until_idle
+from benchmarks.prepared_data import prepared, private_mb, report_progress, wait_until_idle
 
 N_LARGE = int(os.environ.get("OBJECTS", "2000000"))
 SIZES = {"small": N_LARGE // 10, "large": N_LARGE}
@@ -27,17 +27,6 @@ OBJECTS_PER_BATCH = 1_000
 OBJECTS_PER_CLASS = 1_300
 N_BATCHES = 500
 """Enough batches of 64 samples to fill the block caches of both workers."""
-
-
-def private_mb(pid: int) -> float:
-    """Return the anonymous memory that a process shares with no other. Mapped files do not count."""
-    total_kib = dirty_kib = 0
-    for line in Path(f"/proc/{pid}/smaps").read_text().splitlines():
-        if line.startswith("Private_Dirty:"):
-            dirty_kib = int(line.split()[1])
-        elif line.startswith("Anonymous:"):
-            total_kib += min(dirty_kib, int(line.split()[1]))
-    return total_kib * 1024 / 1e6
 
 
 def train(folder: Path, snapshot: str, start_method: str) -> list[float]:
