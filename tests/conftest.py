@@ -113,6 +113,12 @@ def pytest_unconfigure(config: pytest.Config) -> None:
         config.stash[WATCHDOG].kill_processes()
 
 
+@pytest.fixture(scope="session", autouse=True)
+def _private_cache_home(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Keep the indexes of mounted snapshots out of the user's home directory."""
+    os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _close_cached_stores() -> Generator[None]:
     yield

@@ -4,7 +4,7 @@ Its arguments are:
 
 TREE DIRECTORY -o
 store=tcp://node-1:7440,credentials=FILE[,at=SNAPSHOT][,export=STATE_DIR][,alone][,allow_other]
-[,stored-by-fsync][,ro]...
+[,index=DIRECTORY][,stored-by-fsync][,ro]...
 
 As mount(8) specifies, `-f` mounts nothing and `-s` ignores unknown options.
 """
@@ -19,7 +19,7 @@ from blockstore.gateway.fuse.mount_options import FLAGS, is_valid_option
 from blockstore_cli.main import run
 
 EXIT_MOUNT_FAILED = 32  # mount(8)
-_WITH_VALUE = {"store", "credentials", "at", "export"}
+_WITH_VALUE = {"store", "credentials", "at", "export", "index"}
 _HOST = re.compile(r"[^=]+:\d+")
 _FLAGS = {
     "ro": "--read-only",

@@ -1,8 +1,8 @@
 """The mounter, which serves the mounts that the node plugin creates. It needs no privileges.
 
-Its state directory holds the sockets, a lock, and `mounts/MOUNT_ID` for each mount's servers. The mounter
-never accesses a mount point, and deletes a mount's directory only when no descriptor of that mount can be
-served again.
+Its state directory holds the sockets, a lock, the snapshots' `indexes`, and `mounts/MOUNT_ID` for each
+mount's servers. The mounter never accesses a mount point, and deletes a mount's directory only when no
+descriptor of that mount can be served again.
 """
 
 from __future__ import annotations
@@ -98,6 +98,7 @@ class VolumeServers:
         state_directory: Path,
         store_options: Sequence[str],
         *,
+        index_directory: Path,
         is_in_use: bool,
         on_ready: Callable[[], None],
     ) -> None:
@@ -109,10 +110,11 @@ class VolumeServers:
         self._on_ready = on_ready
         self._reported: CsiError | None = None
         self._log_reader, self._log_writer = os.pipe()
+        snapshot_options = [f"--at={self.mount.snapshot}", "--by-name", f"--index={index_directory}"]
         arguments = [
             *store_options, "--json", "--allow-other", f"--export={state_directory}",
             *["--alone"] * self.mount.is_alone,
-            *[f"--at={self.mount.snapshot}", "--by-name"] * bool(self.mount.snapshot),
+            *snapshot_options * bool(self.mount.snapshot),
             "--", self.mount.tree, self.mount.staging_path,
         ]  # fmt: skip
         self._supervisor = ServerSupervisor(
@@ -278,7 +280,8 @@ class Mounter(DescriptorExchange):
         is_in_use = not self._is_synced  # A new mount arrives only after the exchange.
         servers = VolumeServers(
             self._held[mount_id], self._directory / "mounts" / mount_id, self._store_options,
-            is_in_use=is_in_use, on_ready=partial(self._note_ready, mount_id),
+            index_directory=self._directory / "indexes", is_in_use=is_in_use,
+            on_ready=partial(self._note_ready, mount_id),
         )  # fmt: skip
         supervised = self._supervised[mount_id] = _SupervisedMount(servers)
         threading.Thread(target=self._run, args=(supervised,), name=mount_id, daemon=True).start()

@@ -72,6 +72,8 @@ class FuseDispatcher:
 
     def handle_now(self, r: FuseRequest) -> Reply | None:
         """Return the reply if it needs no waiting, and otherwise None. Raise OSError to fail the request."""
+        if (check := self._state.deletion_check) is not None and not check.admit_now(r):
+            return None
         if r.op == FuseOp.OPEN:
             return None  # a release that is under way may make its database valid again
         if self._state.wal_indexes.invalid and (reply := self._wal_guard.intercept(r)) is not None:
@@ -124,6 +126,8 @@ class FuseDispatcher:
 
     async def respond(self, r: FuseRequest) -> Reply:
         """Handle a request and return the reply. Store errors are converted to OSError."""
+        if (check := self._state.deletion_check) is not None:
+            await check.admit(r)
         try:
             return await self._wal_guard.respond(self._handlers[r.op], r)
         except NoSpace:

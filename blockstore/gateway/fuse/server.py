@@ -24,6 +24,7 @@ from blockstore.gateway.fuse.mount_options import FORCED_FLAGS, READ_ONLY
 from blockstore.gateway.fuse.mounting import OwnMount
 from blockstore.gateway.fuse.operations import FuseDispatcher
 from blockstore.gateway.fuse.permissions import MountPermissions
+from blockstore.gateway.fuse.snapshot.mounted import MountedSnapshot
 from blockstore.gateway.fuse.state import MountState
 from blockstore.runtime.loop.shutdown_signals import shutdown_signals
 from blockstore.trees.acl_enforcement import fetch_acl_enforcement
@@ -77,10 +78,16 @@ def follow_space(store: Store, mounted: MountState) -> Callable[[], Awaitable[tu
 
 
 def start_background_tasks(
-    nursery: trio.Nursery, mounted: MountState, background: MountBackgroundTasks
+    nursery: trio.Nursery,
+    mounted: MountState,
+    background: MountBackgroundTasks,
+    snapshot: MountedSnapshot | None,
 ) -> None:
     """Start the tasks that do not depend on the connection to the kernel."""
     nursery.start_soon(mounted.read_ahead.run)
+    if snapshot is not None:
+        mounted.deletion_check = snapshot.check
+        nursery.start_soon(snapshot.run, mounted)
     if not mounted.is_fixed:
         nursery.start_soon(background.maintain_orphans)
         nursery.start_soon(background.lease_driver.run)
@@ -125,6 +132,7 @@ async def serve(
     is_alone: bool = False,
     allow_other: bool = False,
     stored_by_fsync: bool = False,
+    index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
     on_busy: Callable[[], None] = lambda: None,
 ) -> None:
@@ -133,7 +141,7 @@ async def serve(
     SIGINT, SIGTERM and SIGHUP unmount it unless it is in use. `flags` comes from `parse_flags`. With
     `is_alone`, no other mount may write, so the kernel caches entries and attributes and handles locks
     itself. With `stored_by_fsync`, small changes are acknowledged first and stored in batches. A tree that
-    is not the primary is mounted read-only.
+    is not the primary is mounted read-only. `index_directory` replaces the default for a snapshot's index.
 
     Raises:
         Unavailable: Buffered writes or acknowledged changes could not be stored.
@@ -141,6 +149,8 @@ async def serve(
     is_mirror = await fetch_is_mirror(tree)
     is_fixed = bool(tree.at or flags & READ_ONLY or is_mirror)
     is_alone &= not is_mirror  # publications change a mirror like another writer
+    snapshot = MountedSnapshot(tree, index_directory) if tree.at else None
+    tree = snapshot.tree if snapshot else tree
     mounted = MountState(tree, is_alone=is_alone, is_fixed=is_fixed, stored_by_fsync=stored_by_fsync)
     mounted.has_local_locks |= is_mirror
     mounted.permissions = MountPermissions(
@@ -171,7 +181,7 @@ async def serve(
                         on_busy()  # it is in use, possibly after a lazy unmount
 
                 nursery.start_soon(heed)
-                start_background_tasks(nursery, mounted, background)
+                start_background_tasks(nursery, mounted, background, snapshot)
                 on_ready()
                 await connection.run()
                 nursery.cancel_scope.cancel()

@@ -25,6 +25,7 @@ from blockstore.gateway.fuse.incomplete_files import UNKNOWN_END, IncompleteFile
 from blockstore.gateway.fuse.lost_writes import LostWrites, find_errno
 from blockstore.gateway.fuse.permissions import MountPermissions
 from blockstore.gateway.fuse.protocol import FuseRequest
+from blockstore.gateway.fuse.snapshot.deletion_check import DeletionCheck
 from blockstore.gateway.fuse.wal_indexes import WalIndexes
 from blockstore.models.tree import (
     Inode,
@@ -116,6 +117,8 @@ class MountState:
         """Whether the owner has refused a change as read-only, and has not renewed the locks since."""
         self.export = export
         self.permissions = MountPermissions()
+        self.deletion_check: DeletionCheck | None = None
+        """Set if the mounted tree is a snapshot."""
         self.has_local_locks = is_alone
         """Whether the kernel handles file locks, so that they are not stored in the tree."""
         self.access = TreeAccess(tree, is_alone=is_alone, stored_by_fsync=stored_by_fsync)

@@ -52,6 +52,7 @@ class MountOptions:
     detached: bool
     flags: int
     by_name: bool
+    index: Path | None
 
 
 @click.command(
@@ -62,6 +63,12 @@ class MountOptions:
 @click.argument("directory", type=MountPoint(path_type=Path))
 @click.option(
     "--at", metavar="SNAPSHOT", help="Mount a snapshot read-only, selected by name or by date and time."
+)
+@click.option(
+    "--index",
+    type=MountPoint(path_type=Path),
+    metavar="DIRECTORY",
+    help="With --at, cache the snapshot's index in this private directory instead of ~/.cache/blockstore.",
 )
 @click.option(
     "--alone", is_flag=True, help="Prevent other mounts from writing, which makes this mount much faster."
@@ -102,6 +109,7 @@ def mount(
     name: str,
     directory: Path,
     at: str | None,
+    index: Path | None,
     alone: bool,
     stored_by_fsync: bool,
     allow_other: bool,
@@ -131,6 +139,8 @@ def mount(
             f"Remounted {escape_name(str(directory))}.",
         )
         return
+    if index is not None and not at:
+        raise InvalidRequest("--index requires --at, because only a snapshot has an index.")
     if fuse_fd is not None and (export is None or background):
         raise InvalidRequest("--fuse-fd requires --export, and cannot be combined with --background.")
     if background:
@@ -138,7 +148,7 @@ def mount(
         return
     blockstore.keep_freed_memory()
     mount_options = MountOptions(
-        name, directory, at, alone, stored_by_fsync, allow_other, detached, flags, by_name
+        name, directory, at, alone, stored_by_fsync, allow_other, detached, flags, by_name, index
     )
     if export is None:
         trio.run(_mount, settings(), mount_options)
@@ -181,7 +191,7 @@ async def _mount(config: CliSettings, options: MountOptions) -> None:
         await serve(
             store, context_of(tree), options.directory, flags=options.flags,
             is_alone=options.alone, allow_other=options.allow_other, stored_by_fsync=options.stored_by_fsync,
-            on_ready=on_ready, on_busy=_report_busy,
+            index_directory=options.index, on_ready=on_ready, on_busy=_report_busy,
         )  # fmt: skip
 
 
@@ -194,7 +204,13 @@ def _keep_mount(config: CliSettings, options: MountOptions, state_dir: Path) -> 
         if options.detached:
             _detach()
 
-    values = {"store": config.store, "credentials": config.credentials, "at": options.at, "export": state_dir}
+    values = {
+        "store": config.store,
+        "credentials": config.credentials,
+        "at": options.at,
+        "export": state_dir,
+        "index": options.index,
+    }
     switches = {
         "--json": config.json, "--read-only": config.read_only, "--options=ro": options.flags & READ_ONLY,
         "--alone": options.alone, "--stored-by-fsync": options.stored_by_fsync,
@@ -248,7 +264,7 @@ async def _serve_descriptor(
             await serve_descriptor(
                 store, context_of(tree), file, state_dir, is_alone=options.alone,
                 is_read_only=bool(options.flags & READ_ONLY), stored_by_fsync=options.stored_by_fsync,
-                allow_other=options.allow_other, on_ready=on_ready,
+                allow_other=options.allow_other, index_directory=options.index, on_ready=on_ready,
             )  # fmt: skip
         except NotFound:
             check_same_store(store, file, state_dir)

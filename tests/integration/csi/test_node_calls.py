@@ -160,6 +160,7 @@ def test_snapshots_are_read_only(node, tree) -> None:
     target = node.publish(volume_id, "pod", group="2000")
     assert (target / "file").read_bytes() == b"old"
     assert errno_of((target / "file").write_bytes, b"") == errno.EROFS
+    wait_until(lambda: list((node.state / "indexes").glob("*.map")))
 
 
 def test_each_pod_of_a_tree_has_its_own_flags(node, tree) -> None:

@@ -52,6 +52,7 @@ from blockstore.gateway.fuse.server import (
     follow_space,
     start_background_tasks,
 )
+from blockstore.gateway.fuse.snapshot.mounted import MountedSnapshot
 from blockstore.gateway.fuse.state import MountState
 from blockstore.gateway.fuse.takeover.dispatcher import RecordingDispatcher
 from blockstore.gateway.fuse.takeover.kernel import (
@@ -236,6 +237,7 @@ async def serve_descriptor(
     is_alone: bool = False,
     allow_other: bool = False,
     stored_by_fsync: bool = False,
+    index_directory: Path | None = None,
     on_ready: Callable[[], None] = lambda: None,
 ) -> None:
     """Serve a mounted descriptor until the tree is unmounted or this server has handed over.
@@ -264,6 +266,8 @@ async def serve_descriptor(
         raise
     except OSError as error:
         raise unusable_state_dir(state_dir, error) from error
+    snapshot = MountedSnapshot(tree, index_directory) if tree.at else None
+    tree = snapshot.tree if snapshot else tree
     mounted = MountState(
         tree, is_alone=identity.is_alone, is_fixed=identity.is_fixed, stored_by_fsync=stored_by_fsync,
         export=state_dir, first_handle=identity.generation << HANDLE_BITS,
@@ -273,7 +277,7 @@ async def serve_descriptor(
     if allow_other and tree_enforces_acls and not identity.tree_enforces_acls:
         log.warning("acls_not_enforced tree=%s", tree.name)
     tree.names.lock_owner_salt = identity.lock_owner_salt  # deadlock detection must recognize inherited locks
-    await _DescriptorServer(store, mounted, file, buffer, records).run(on_ready)
+    await _DescriptorServer(store, mounted, file, buffer, records, snapshot).run(on_ready)
 
 
 async def _open_log(
@@ -315,9 +319,15 @@ async def _open_log(
 
 class _DescriptorServer:
     def __init__(
-        self, store: Store, mounted: MountState, file: int, buffer: mmap.mmap, records: TakeoverLog
+        self,
+        store: Store,
+        mounted: MountState,
+        file: int,
+        buffer: mmap.mmap,
+        records: TakeoverLog,
+        snapshot: MountedSnapshot | None,
     ) -> None:
-        self._state, self._records = mounted, records
+        self._state, self._records, self._snapshot = mounted, records, snapshot
         self._background = MountBackgroundTasks(mounted)
         self._locks, self._files = RecordedLocks(mounted, records), RecordedFiles(mounted, records)
         operations = RecordingDispatcher(mounted, follow_space(store, mounted), self._locks, self._files)
@@ -350,7 +360,7 @@ class _DescriptorServer:
     async def _serve(self, on_ready: Callable[[], None]) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._files.sweep_periodically)
-            start_background_tasks(nursery, self._state, self._background)
+            start_background_tasks(nursery, self._state, self._background, self._snapshot)
             on_ready()
             await self._connection.run()
             nursery.cancel_scope.cancel()
