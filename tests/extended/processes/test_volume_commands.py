@@ -24,7 +24,7 @@ OWN = {
     "block": {"attach", "detach", "diff", "discard", "read", "resize", "write"},
     "fs": {
         "cat", "check", "cp", "diff", "du", "find", "log", "log-deletes", "ls", "mkdir", "mv", "restore",
-        "rm", "set-quota", "upgrade", "enforce-acls",
+        "rm", "set-quota", "stat", "upgrade", "enforce-acls",
     },
 }  # fmt: skip
 """The commands that only one kind of volume has."""
@@ -57,7 +57,10 @@ def test_shared_commands_are_complete_and_documented(noun: str) -> None:
     shared = {line.partition(" NAME")[0].removesuffix(" noon") for line in SHARED}
     assert shared == verbs_of(GROUPS[noun]) - OWN[noun]
     page = (ROOT / "docs" / "reference" / "commands.md").read_text()
-    assert shared <= set(re.findall(rf"^#+ {noun} (.*)$", page, re.MULTILINE))
+    headings = set(re.findall(r"^#+ (.*)$", page, re.MULTILINE))
+    for verb in shared:
+        is_alias = GROUPS[noun].commands[verb.split()[0]].hidden
+        assert (f"snapshot {verb.split()[-1]}" if is_alias else f"{noun} {verb}") in headings
 
 
 @pytest.mark.parametrize("noun", GROUPS)
