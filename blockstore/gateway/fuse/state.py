@@ -228,7 +228,10 @@ class MountState:
                 return
             await node.file.catch_up(seen)
         has_stale_pages = node.file is not None and node.file.has_stale_pages
-        if seen is None or content_stamp(seen.inode) != node.cached or has_stale_pages:
+        if seen is None and node.file is not None and node.file.is_shared and node.file.relies_on_pages:
+            node.cached = None  # the pages are the readers' only copy of a file that was replaced
+            self.invalidate_attributes(node.id)
+        elif seen is None or content_stamp(seen.inode) != node.cached or has_stale_pages:
             await self.drop_pages(node)
             node.cached = None if seen is None else content_stamp(seen.inode)
         else:

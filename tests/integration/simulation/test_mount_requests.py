@@ -183,3 +183,53 @@ def test_prefetched_files_are_bounded(monkeypatch) -> None:
         assert requests["LookupMany"] == 1
 
     with_mount(work, REAL_SIZES)
+
+
+def test_reopening_sees_an_unreported_change(monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        await tree.write("/f", bytes(10_000))
+        node = await kernel.look_up(1, "f")
+        assert await read_file(kernel, node) == await read_file(kernel, node) == bytes(10_000)
+        stop_watching(monkeypatch)
+        handle = await tree.open_file("/f", os.O_RDWR)
+        await handle.write(10_000, memoryview(b"more"))
+        await handle.close()
+        assert await read_file(kernel, node) == bytes(10_000) + b"more"
+
+    with_mount(work, REAL_SIZES)
+
+
+async def fetch_size(kernel: SimKernel, name: str) -> int:
+    reply = await kernel.request(FuseOp.LOOKUP, 1, name.encode(), b"\0")
+    return p.ATTRIBUTES.unpack_from(reply, p.ENTRY_OUT.size)[1]
+
+
+@pytest.mark.parametrize("is_reported", [True, False])
+def test_prefetched_entries_do_not_hide_changes(is_reported, monkeypatch) -> None:
+    async def work(kernel, tree, *_) -> None:
+        for name in "abcdefg":
+            await tree.write(f"/{name}", b"1")
+        fetch_page = kernel.session.fetch_page
+
+        async def fetch_outdated_page(*args):
+            page = await fetch_page(*args)
+            if not is_reported:
+                stop_watching(monkeypatch)
+            await tree.write("/e", b"22")
+            await trio.sleep(0.02)
+            if not is_reported:
+                await fetch_size(kernel, "e")
+            return page
+
+        with monkeypatch.context() as patch:
+            patch.setattr(kernel.session, "fetch_page", fetch_outdated_page)
+            assert [await fetch_size(kernel, name) for name in "abcd"] == [1] * 4
+        requests = count_requests(kernel, monkeypatch)
+        assert (await fetch_size(kernel, "f"), requests["LookupMany"]) == (1, 0)
+        assert await fetch_size(kernel, "e") == 2
+        if is_reported:
+            await tree.write("/g", b"333")
+            await trio.sleep(0.02)
+            assert await fetch_size(kernel, "g") == 3
+
+    with_mount(work)

@@ -94,7 +94,7 @@ PURE_MODULES = {
     "expiry": "due forecast results rules undo_log",
     "gateway/csi": "exchange node",
     "gateway/fuse": "cookies incomplete_files wal_indexes",
-    "gateway/fuse/cache": "batch_conflicts dir_leases inodes nodes pending_changes",
+    "gateway/fuse/cache": "batch_conflicts dir_leases inodes nodes pending_changes stat_ahead",
     "gateway/nbd": "claims",
     "gateway/objects": "bucket_policy permissions",
     "gateway/s3": "routing tags",

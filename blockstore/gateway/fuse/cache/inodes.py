@@ -54,6 +54,9 @@ class InodeCache:
             return None
         return self._seen.get(key)
 
+    def __contains__(self, key: bytes) -> bool:
+        return key in self._seen
+
     def begin(self, at: int = 0) -> InodeFetch:
         """Register and return a marker for a fetch that is about to start.
 

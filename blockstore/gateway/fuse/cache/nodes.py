@@ -60,6 +60,7 @@ class FuseNode:
         "is_snapshot_list",
         "is_unlinked_elsewhere",
         "n_lookups",
+        "read_stamp",
         "removed_inode",
         "storage_key",
         "via",
@@ -74,6 +75,7 @@ class FuseNode:
         self.n_lookups = 0
         self.is_unlinked_elsewhere = False
         self.cached: tuple[int, int] | None = None  # the `content_stamp` of the kernel's cached pages
+        self.read_stamp: tuple[int, int] | None = None  # the stamp at the last open for cached reading
         self.file: OpenFile[FuseNode] | None = None
         self.removed_inode: Inode | None = None  # the last inode of a directory that this mount removed
 

@@ -79,6 +79,7 @@ class OpenFile(Generic[NodeT]):
         self._stored, self._version = inode, version  # last known state at the owner
         self._first_span: bytes | None = None  # the first MiB of that version
         self._unfetched_version: FetchedVersion | None = None  # its location, if not fetched yet
+        self._first_read: trio.Lock | None = None  # set while the first MiB is left to the first read
         self._dirty = DirtyRanges()
         self._writer = FileWriteCache()
         self._appended: BufferedAppend | None = None  # if set, `_dirty` holds only appended data
@@ -183,6 +184,31 @@ class OpenFile(Generic[NodeT]):
         """Replace a provisional version whose change is no longer pending."""
         self._version = self._access.batches.pending.resolve(self.node.storage_key, self._version)
 
+    def defer_first_span(self) -> None:
+        """Make the first read within the first MiB fetch all of it, because `open` has not."""
+        self._first_read = self._first_read or trio.Lock()
+
+    @property
+    def relies_on_pages(self) -> bool:
+        """True for a small file whose content is not here because the kernel has it."""
+        return self._first_read is not None and self.inode.size <= SPAN_BYTES and not self.has_stale_pages
+
+    async def _fetch_first_span(self, first_read: trio.Lock) -> None:
+        async with first_read:  # the kernel sends several reads concurrently
+            if self._first_read is not first_read:
+                return
+            if (
+                self._first_span is None
+                and self.is_clean
+                and self._stored.size
+                and not self._stored.has_blocks
+            ):
+                expected = self._version
+                version, [first] = await self.fetch(0, min(self._stored.size, SPAN_BYTES))
+                if version == expected == self._version:
+                    self._first_span = first
+            self._first_read = None
+
     def read_now(self, start: int, n_bytes: int) -> bytes | None:
         """Read from memory, or return None if the read needs I/O or must wait for a flush."""
         end = min(start + n_bytes, self.inode.size)
@@ -204,6 +230,9 @@ class OpenFile(Generic[NodeT]):
         data = self.read_now(start, n_bytes)
         if data is not None:
             return data
+        if self._first_read is not None and start < SPAN_BYTES:
+            await self._fetch_first_span(self._first_read)
+            return await self.read(start, n_bytes)
         looked, self._unfetched_version = self._unfetched_version, None
         if looked is not None and looked.sequence == self._version and start < SPAN_BYTES:
             with suppress(PreconditionFailed):  # the file was modified since the lookup

@@ -16,6 +16,7 @@ from blockstore.client.reads.batch_read import FetchedVersion
 from blockstore.client.retry import ConflictRetry
 from blockstore.codec.messages import ABSENT, ListKeys
 from blockstore.errors import (
+    BlockStoreError,
     Busy,
     NoSpace,
     NotFound,
@@ -31,6 +32,7 @@ from blockstore.gateway.fuse.cache.dir_leases import DirectoryLeases
 from blockstore.gateway.fuse.cache.inodes import InodeCache, VersionedInode
 from blockstore.gateway.fuse.cache.pending_changes import is_batchable, is_directory_key
 from blockstore.gateway.fuse.cache.quota import QuotaEstimate
+from blockstore.gateway.fuse.cache.stat_ahead import StatAhead
 from blockstore.models.bucket import is_missing_object
 from blockstore.models.tree import (
     PARENT,
@@ -46,6 +48,7 @@ from blockstore.models.tree import (
 from blockstore.models.tree_rules import ResolvedPath, TreeTransaction, refuse
 from blockstore.trees.context import TreeContext
 from blockstore.trees.dir_leases import recall_lease, recall_leases
+from blockstore.trees.indexed_session import IndexedTreeSession
 from blockstore.trees.orphans import reclaim_removed_files
 from blockstore.trees.storage import LOOKUP_ATTEMPTS_MAX, commit, is_stored_at
 
@@ -101,6 +104,7 @@ class TreeAccess:
     def __init__(self, tree: TreeContext, *, is_alone: bool = False, stored_by_fsync: bool = False) -> None:
         self.tree, self.session, self.at = tree, tree.session, tree.at
         self.inode_cache = InodeCache(is_fixed=bool(tree.at))
+        self._stat_ahead = StatAhead()
         self.leases = DirectoryLeases()
         self.guards: list[Guard] = []
         """Conditions added to every change. They require this mount's lock on the tree."""
@@ -138,6 +142,7 @@ class TreeAccess:
         entry = self.find_cached_inode(key)
         if entry is None:
             return None
+        self._stat_ahead.note_hit(directory, key)
         if not entry.inode.is_elsewhere:
             return ResolvedEntry(entry.inode, key, entry.sequence, entry.sequence)
         storage_key = inode_key(entry.inode.ino)
@@ -170,6 +175,46 @@ class TreeAccess:
         storage_key = inode_key(entry.inode.ino)
         [seen] = await self.fetch([storage_key])
         return None if seen is None else ResolvedEntry(seen.inode, storage_key, seen.sequence, entry.sequence)
+
+    async def fetch_missed_entry(self, directory: int, name: bytes, *, recalls: bool) -> ResolvedEntry | None:
+        """Fetch an entry like `fetch_entry`, and prefetch its directory after repeated cache misses."""
+        # The prefetch comes first, because the entry could become outdated during it.
+        if (page := self._stat_ahead.begin_page(directory)) is not None:
+            try:
+                await self._prefetch_entries(directory, *page)
+            except UNREACHABLE_ERRORS:
+                raise
+            except BlockStoreError:  # another entry's error must not fail this lookup
+                pass
+        entry = await self.fetch_entry(directory, name, recalls=recalls)
+        has_index = isinstance(self.session, IndexedTreeSession) and self.session.reader is not None
+        if entry is not None and not has_index:
+            self._stat_ahead.note_miss(directory, entry_key(directory, name), self.now())
+        return entry
+
+    async def _prefetch_entries(self, directory: int, start: bytes, limit: int) -> None:
+        """Add a page of a directory's current entries to the cache.
+
+        Cached entries are never replaced. They may be newer than the page, and an older one must stay until
+        its change is reported, or the kernel would not be notified.
+        """
+        cache = self.inode_cache
+        request = ListKeys(
+            directory_prefix(directory), limit=limit, at=self.at, start=start, without_view=True
+        )
+        load, added = cache.begin(), dict[bytes, VersionedInode]()
+        try:
+            page = await self.session.fetch_page(request, TIMEOUT_SECONDS)
+            added = {
+                entry.key: VersionedInode(decode_inode(entry.meta, "a directory entry"), entry.sequence)
+                for entry in page.entries
+                if entry.key not in cache
+            }
+        finally:
+            cache.end(load, added.items())
+        inode_keys = [inode_key(entry.inode.ino) for entry in added.values() if entry.inode.is_elsewhere]
+        await self.fetch([key for key in inode_keys if key not in cache])
+        self._stat_ahead.end_page(directory, added, page.next if page.more else b"", self.now())
 
     async def reveal_deferred(self, directory: int) -> None:
         """Make another mount store the files whose creation it has deferred in a directory."""

@@ -24,7 +24,7 @@ from blockstore.gateway.fuse.handlers.resizing import allocate, truncate
 from blockstore.gateway.fuse.mpi_ranks import is_parallel_writer
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
-from blockstore.ids import MiB
+from blockstore.ids import KiB, MiB
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
     SPAN_BYTES,
@@ -34,13 +34,20 @@ from blockstore.models.tree_acls import ACCESS_ACL
 from blockstore.models.tree_rules import PosixUser, TreeTransaction, refuse
 from blockstore.trees.context import allocate_number
 from blockstore.trees.orphans import reclaim_orphan
+from blockstore.trees.storage import is_stored_at
 
 DIRTY_BYTES_MAX = 64 * MiB
 FILE_DIRTY_BYTES_MAX = 16 * MiB
 """Limit on the buffered writes of one file. Further writes wait for a flush."""
 SYNC_FLAGS = os.O_SYNC | os.O_DSYNC
+TINY_FILE_BYTES = 4 * KiB
+"""Live files up to this size are fetched at every open, where batching saves more than their data costs."""
 CREATE_ATTEMPTS_MAX = 16
 """How often CREATE starts again because other clients create and remove the name."""
+
+
+def _is_cached_read(flags: int) -> bool:
+    return not flags & (os.O_ACCMODE | os.O_DIRECT | os.O_TRUNC)
 
 
 def _is_surely_permitted(inode: Inode, uid: int, gid: int, flags: int) -> bool:
@@ -180,10 +187,16 @@ class FileHandlers:
         if flags & os.O_ACCMODE != os.O_RDONLY:
             self._state.writable(node.id)
         truncates = bool(flags & os.O_TRUNC and flags & os.O_ACCMODE != os.O_RDONLY)
-        file, result = node.file, None
+        file = node.file
+        result: tuple[FetchedVersion | None, VersionedInode] | None = None
         if file is None or file.deferred_create is None:
-            result = await self._fetch_for_open(node, flags, pid, with_data=not truncates)
+            if (seen := await self._fetch_inode_for_open(node, flags, pid)) is not None:
+                result = None, seen
+            else:
+                result = await self._fetch_for_open(node, flags, pid, with_data=not truncates)
             file = self._open_file(node, *result[1])
+            if result[0] is None:
+                file.defer_first_span()
         file.n_open += 1  # a concurrent RELEASE must not drop the file
         try:
             if result is not None:
@@ -202,13 +215,31 @@ class FileHandlers:
             self._state.invalidate_attributes(node.id)
         return self._finish_open(node, file, flags)
 
+    async def _fetch_inode_for_open(self, node: FuseNode, flags: int, pid: int) -> VersionedInode | None:
+        """Return the current inode if the file should be opened without its data, and otherwise None.
+
+        Only a mounted snapshot trusts its cache. A live file may have changed (invariant 16), and nothing
+        else would notice that a snapshot under `.snapshots` was deleted.
+        """
+        known = node.access.find_cached_inode(node.storage_key)
+        if self._state.access.at and known and is_stored_at(known.inode, node.ino, node.storage_key):
+            return known
+        if not _is_cached_read(flags) or node.cached is None or node.cached != node.read_stamp:
+            return None
+        if known is not None and not node.access.at and known.inode.size <= TINY_FILE_BYTES:
+            return None
+        if known is not None and content_stamp(known.inode) != node.cached:
+            return None
+        _, seen = await self._fetch_for_open(node, flags, pid, with_data=False)
+        return seen if content_stamp(seen.inode) == node.cached else None
+
     async def _fetch_for_open(
         self, node: FuseNode, flags: int, pid: int, *, with_data: bool
     ) -> tuple[FetchedVersion, VersionedInode]:
         """Fetch the file's current version, or raise ESTALE to make the kernel repeat the lookup."""
         await node.access.wait_until_stored(node.storage_key)
         result, is_live = None, not node.access.at
-        if flags & os.O_ACCMODE == os.O_RDONLY and is_live:
+        if flags & os.O_ACCMODE == os.O_RDONLY and is_live and with_data:
             result = await self._state.small_files.find(node)
         result = result or await node.access.find(node, (0, SPAN_BYTES if with_data else 0))
         if result is None:
@@ -232,6 +263,8 @@ class FileHandlers:
         else:
             file.kernel_generation = file.generation  # the kernel drops its cached pages
         node.cached = content_stamp(file.inode)
+        if _is_cached_read(flags):
+            node.read_stamp = node.cached
         return p.OPEN_OUT.pack(self._state.add_handle(FuseFileHandle(node, file, flags)), mode, 0)
 
     async def _create(self, r: FuseRequest) -> bytes:

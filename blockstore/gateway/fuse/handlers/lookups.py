@@ -44,7 +44,7 @@ class DirectoryHandlers:
             refuse(errno.ENAMETOOLONG)
         if parent.is_snapshot_list:
             return await self._snapshots.look_up(parent, name)
-        entry = await parent.access.fetch_entry(parent.ino, name, recalls=name != SNAPSHOTS)
+        entry = await parent.access.fetch_missed_entry(parent.ino, name, recalls=name != SNAPSHOTS)
         if entry is not None:
             self._state.cached_lookups.forget(r.pid, entry.inode.ino)
             return self._state.entry(parent.access, entry, parent.via)
