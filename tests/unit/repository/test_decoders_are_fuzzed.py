@@ -19,6 +19,7 @@ _FUZZED_ELSEWHERE = {
     "sync/local_source.py:scan": "lists a directory",
     "volume/chunks/repair.py:scan": "takes no bytes: it walks the chunk table",
     "api/file_tree.py:scandir": "lists a directory of the store",
+    "api/indexed_reads.py:scandir": "lists a directory of the store",
     "datasets/selection.py:scan": "takes no bytes: it walks a list of names",
     "datasets/selection.py:_scan": "takes no bytes: it walks a list of names",
     "datasets/tree_index.py:scandir": "is a protocol method without a body",
