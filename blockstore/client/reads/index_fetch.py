@@ -37,10 +37,12 @@ async def fetch_snapshot_index(
     *,
     may_spill: bool = False,
     end: bytes = b"",
+    on_size: Callable[[int], None] | None = None,
 ) -> SnapshotIndex:
     """Load a snapshot's index from the cache directory, or fetch it from the owner and cache it there.
 
     With `end`, the index holds the keys from `prefix` up to that key, and only this user can read its file.
+    `on_size` receives the bytes written so far after each page, and may raise to abandon the fetch.
 
     `timeout` applies to each page. An unusable directory raises `NoSpace`, `NoAccess` or `InvalidRequest`.
     Without a directory, an index that is too large for memory raises `InvalidRequest`, unless `may_spill`
@@ -59,6 +61,8 @@ async def fetch_snapshot_index(
         try:
             while True:
                 has_more = await _add_page(session, builder, timeout)
+                if on_size is not None:
+                    on_size(builder.size_bytes)
                 if on_progress is not None:
                     on_progress(builder.n_keys)
                 if not has_more:

@@ -153,7 +153,8 @@ class SnapshotIndex:
         self.image = memoryview(image)
         self.tail, index = decode_snapshot_index(self.image)
         self._cache = BlockCache(BLOCKS_BYTES_MAX)
-        self._cache.read_local = self._read_block
+        weak_self = weakref.proxy(self)  # A cycle would keep the file until the next full collection.
+        self._cache.read_local = lambda run, block: weak_self._read_block(run, block)
         self._map = VersionedMap(0, self._cache)
         self._run = SortedRun(self.tail.volume, self.tail.run, index, self._cache)
         self._map.load((self._run,), self.tail.run.n_keys)
@@ -363,6 +364,10 @@ class SnapshotIndexBuilder:
     @property
     def n_keys(self) -> int:
         return self._builder.n_keys
+
+    @property
+    def size_bytes(self) -> int:
+        return self._size
 
     def next_listing(self, limit: int) -> ListKeys:
         """Return the request for the page that `add` needs next."""
