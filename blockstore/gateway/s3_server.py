@@ -15,6 +15,7 @@ from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache
 from blockstore.gateway.objects.public_access import PublicAccess
+from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.s3.health import HealthChecks
 from blockstore.gateway.s3.multipart.cleanup import run_upload_cleanup
@@ -42,7 +43,17 @@ class S3GatewayConfig:
 @asynccontextmanager
 async def serve_s3(store: Store, config: S3GatewayConfig) -> AsyncGenerator[None]:
     """Serve until the block exits, then wait up to 30 seconds for requests in flight."""
-    keys, buckets, intake = AccessKeyCache(store), BucketCache(store), UploadBudget()
+    async with trio.open_nursery() as background:
+        buckets = BucketCache(store, SnapshotIndexes(background))
+        background.start_soon(run_upload_cleanup, store, buckets)
+        async with _serve_ports(store, config, buckets):
+            yield
+        background.cancel_scope.cancel()
+
+
+@asynccontextmanager
+async def _serve_ports(store: Store, config: S3GatewayConfig, buckets: BucketCache) -> AsyncGenerator[None]:
+    keys, intake = AccessKeyCache(store), UploadBudget()
     settings = BucketSettingsCache(store)
     service = S3Service(
         store,
@@ -61,18 +72,13 @@ async def serve_s3(store: Store, config: S3GatewayConfig) -> AsyncGenerator[None
         async with serve_http(listening, respond, config.tls.read_context if config.tls else None):
             await is_stopping.wait()
 
-    async with trio.open_nursery() as background:
-        background.start_soon(run_upload_cleanup, store, buckets)
-        async with trio.open_nursery() as ports:
-            ports.start_soon(serve_port, config.objects, health.respond)
-            if config.web_ui is not None:
-                public = PublicAccess(settings, config.public, allows_policies=config.allows_policies)
-                s3 = S3Location(
-                    config.s3_url, config.objects.getsockname()[:2], config.web_ui.getsockname()[:2]
-                )
-                ports.start_soon(
-                    serve_port, config.web_ui, WebUi(store, keys, buckets, intake, public, s3).respond
-                )
-            yield
-            is_stopping.set()
-        background.cancel_scope.cancel()
+    async with trio.open_nursery() as ports:
+        ports.start_soon(serve_port, config.objects, health.respond)
+        if config.web_ui is not None:
+            public = PublicAccess(settings, config.public, allows_policies=config.allows_policies)
+            s3 = S3Location(config.s3_url, config.objects.getsockname()[:2], config.web_ui.getsockname()[:2])
+            ports.start_soon(
+                serve_port, config.web_ui, WebUi(store, keys, buckets, intake, public, s3).respond
+            )
+        yield
+        is_stopping.set()

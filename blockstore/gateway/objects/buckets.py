@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final, TypeVar
 
 import trio
@@ -21,6 +21,7 @@ from blockstore.api.store_methods.base import KIND
 from blockstore.bounded_cache import BoundedDict
 from blockstore.client.group_snapshot import TOKEN_BYTES
 from blockstore.client.history import fetch_snapshots
+from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, VersionSource
 from blockstore.client.session import VolumeSession
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import HoldChanges, ListKeys
@@ -33,6 +34,7 @@ from blockstore.errors import (
     Unavailable,
 )
 from blockstore.gateway.objects.access_keys import FETCH_SECONDS
+from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
 from blockstore.gateway.objects.upload_buffer import WriteWindow
 from blockstore.objects.copying import supports_key_mutations
 
@@ -80,11 +82,27 @@ class OpenBucket:
     bucket: Bucket
     session: VolumeSession
     window: WriteWindow = field(default_factory=WriteWindow)
+    indexes: SnapshotIndexes | None = None
+    indexed: tuple[int, CachedSnapshotReader] | None = None  # a snapshot's sequence and reader
+
+    async def open_snapshot(self, name: str) -> tuple[OpenBucket, int]:
+        """Return the bucket and the sequence with which one authorized request reads a snapshot.
+
+        The snapshot may have been deleted up to a second ago, so a write must not depend on the result.
+        """
+        if self.indexes is None:
+            return self, (await self.bucket.at(name)).sequence
+        at, reader = await self.indexes.resolve(self.session, name)
+        return self if reader is None else replace(self, indexed=(at, reader)), at
+
+    def find_source(self, at: int) -> VersionSource:
+        """Return the index that `open_snapshot` found for sequence `at`, or else the owner's session."""
+        return self.indexed[1] if self.indexed is not None and self.indexed[0] == at else self.session
 
 
 class BucketCache:
-    def __init__(self, store: Store) -> None:
-        self._store = store
+    def __init__(self, store: Store, indexes: SnapshotIndexes | None = None) -> None:
+        self._store, self._indexes = store, indexes
         self._cache = BoundedDict[str, OpenBucket](BUCKETS_MAX)
         self._names = BucketNames(store)
 
@@ -135,7 +153,9 @@ class BucketCache:
             bucket = await self._store.bucket(name)
         except InvalidRequest:
             raise NotFound(f"bucket {name[:64]!r}", KIND, name) from None
-        opened = OpenBucket(bucket, resources_of(self._store).find_session(bucket.view))
+        opened = OpenBucket(
+            bucket, resources_of(self._store).find_session(bucket.view), indexes=self._indexes
+        )
         self._cache.keep(name, opened)
         return opened
 

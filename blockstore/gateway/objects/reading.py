@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Final
 
-from blockstore.client.session import VolumeSession
+from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.messages import Found
 from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
@@ -58,9 +58,9 @@ class ObjectDownload:
     """A byte range of one object version. Reads fail rather than mix in data from another version."""
 
     def __init__(
-        self, session: VolumeSession, at: int, lookup: Found, span: ObjectRange, data: bytes | None
+        self, source: VersionSource, at: int, lookup: Found, span: ObjectRange, data: bytes | None
     ) -> None:
-        self._session, self._lookup, self._data = session, lookup, data
+        self._source, self._lookup, self._data = source, lookup, data
         self.at = at
         self.entry = entry = lookup.entry
         self.modified, self.metadata = decode_meta(entry.meta)
@@ -78,7 +78,7 @@ class ObjectDownload:
             return self._data
         self._position = until = min(end, start + PIECE_BYTES)
         try:
-            piece = await self._session.fetch_version(self._lookup, self.at, start, until, None)
+            piece = await self._source.fetch_version(self._lookup, self.at, start, until, None)
         except PreconditionFailed as error:
             raise Unavailable(str(error)) from None
         if end - self.start == entry.size > PIECE_BYTES:
@@ -105,15 +105,15 @@ async def read_object(
     bucket: OpenBucket, name: str, at: int = 0, span: ObjectRange = FULL_RANGE
 ) -> ObjectDownload:
     """Open the current object, or its version at snapshot sequence `at`. Raise NotFound if it is missing."""
-    session, key = bucket.session, key_of(name)
+    source, key = bucket.find_source(at), key_of(name)
     try:
         start = max(0, span.start)
-        lookup, data = await session.fetch_inline(key, at, start, span.end, None)
+        lookup, data = await source.fetch_inline(key, at, start, span.end, None)
     except NotFound as error:
         raise bucket.bucket.not_found(name, error) from None
     if data is not None and span.start < 0:
         data = data[span.start :]
-    return ObjectDownload(session, at, lookup, span, data)
+    return ObjectDownload(source, at, lookup, span, data)
 
 
 async def stat_object(
@@ -121,7 +121,7 @@ async def stat_object(
 ) -> ObjectDownload:
     """Open an object like `read_object`, but fetch only its metadata."""
     try:
-        entry = await bucket.session.fetch_entry(key_of(name), at, None)
+        entry = await bucket.find_source(at).fetch_entry(key_of(name), at, None)
     except NotFound as error:
         raise bucket.bucket.not_found(name, error) from None
-    return ObjectDownload(bucket.session, at, Found(entry), span, None)
+    return ObjectDownload(bucket.find_source(at), at, Found(entry), span, None)

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 from blockstore.client.history import fetch_snapshots
 from blockstore.codec.messages import Entry, ListKeys
+from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
@@ -150,10 +151,8 @@ async def _fetch_page(call: S3Request, bucket: OpenBucket, after: str, start: by
 
 async def _fill_from_snapshots(page: S3ListingPage, bucket: OpenBucket) -> None:
     """Add the matching entries of the virtual snapshot folder to `page`."""
-    records = await fetch_snapshots(bucket.session, None)
-    for folder, at in sorted(
-        (b"%s%s/" % (_FOLDER, record.name.encode()), record.sequence) for record in records
-    ):
+    bucket, sequences = await _open_snapshots(bucket, page.prefix.decode())
+    for folder, at in sorted((f"{FOLDER}{name}/".encode(), at) for name, at in sequences.items()):
         passed = max(page.after, page.start)
         if not (folder.startswith(page.prefix) or page.prefix.startswith(folder)):
             continue
@@ -172,6 +171,21 @@ async def _fill_from_snapshots(page: S3ListingPage, bucket: OpenBucket) -> None:
             await _fill(page, bucket, folder, at)
 
 
+async def _open_snapshots(bucket: OpenBucket, prefix: str) -> tuple[OpenBucket, dict[str, int]]:
+    """Return the bucket to list, and the sequences by name of the snapshots that `prefix` may reach."""
+    name, slash, _ = prefix.removeprefix(FOLDER).partition("/")
+    if not slash:
+        records = await fetch_snapshots(bucket.session, None)
+        return bucket, {record.name: record.sequence for record in records}
+    try:
+        bucket, at = await bucket.open_snapshot(name)
+    except NotFound as error:
+        if error.kind != "snapshot":
+            raise
+        return bucket, {}
+    return bucket, {name: at}
+
+
 async def _fill(page: S3ListingPage, bucket: OpenBucket, folder: bytes, at: int) -> None:
     """Fill the page with the entries at sequence `at`, prefixing each name with `folder`."""
 
@@ -180,7 +194,7 @@ async def _fill(page: S3ListingPage, bucket: OpenBucket, folder: bytes, at: int)
 
     prefix, after, start = inside(page.prefix), inside(page.after), inside(page.start)
     while (n_left := page.n_max - len(page.entries)) > 0:
-        keys = await bucket.session.fetch_page(
+        keys = await bucket.find_source(at).fetch_page(
             ListKeys(prefix, after, page.delimiter, n_left, at, start), None
         )
         page.entries += [

@@ -38,7 +38,7 @@ from blockstore.gateway.s3.objects.headers import header_value, headers_of, meta
 from blockstore.gateway.s3.objects.parts import open_part, part_headers
 from blockstore.gateway.s3.objects.tagging import may_see_tags
 from blockstore.gateway.s3.request import S3Request, check_name
-from blockstore.gateway.s3.snapshot_folder import check_may_change, locate
+from blockstore.gateway.s3.snapshot_folder import check_may_change, locate_indexed
 from blockstore.gateway.s3.xml_documents import document, leaf, parse, tag
 from blockstore.models.bucket import is_missing_object, key_of
 from blockstore.models.s3_metadata import STORED_HEADERS, TAGS, find_tags
@@ -53,7 +53,7 @@ _CONDITION_HEADERS: Final = {"ETag": "if-match", "LastModifiedTime": IF_TIME, "S
 async def get_object(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle GetObject and HeadObject."""
     headers, is_head = call.headers, call.request.method == "HEAD"
-    name, at = await locate(bucket, call.name)
+    bucket, name, at = await locate_indexed(bucket, call.name)
     with_checksum = headers.get("x-amz-checksum-mode", "").upper() == "ENABLED"
     if "partNumber" in call.query:
         version = await open_part(call, bucket, name, at)

@@ -21,7 +21,7 @@ from blockstore.gateway.s3.checksums import (
 from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.objects.conditions import check_read
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
-from blockstore.gateway.s3.snapshot_folder import locate
+from blockstore.gateway.s3.snapshot_folder import locate_indexed
 from blockstore.gateway.s3.xml_documents import document, leaf, tag
 from blockstore.models.multipart import PARTS_MAX
 from blockstore.models.s3_checksums import find_part_checksums
@@ -82,7 +82,7 @@ async def get_object_attributes(call: S3Request, bucket: OpenBucket) -> HttpResp
         raise S3Error(
             "InvalidArgument", f"x-amz-object-attributes must list one or more of {', '.join(_ATTRIBUTES)}."
         )
-    version = await stat_object(bucket, *await locate(bucket, call.name))
+    version = await stat_object(*await locate_indexed(bucket, call.name))
     check_read(call.headers, version)
     checksum = stored_checksum_of(version) or native_checksum(version.entry.crc)
     # Unlike everywhere else, Amazon S3 reports the ETag without quotes and the checksum without a part count.

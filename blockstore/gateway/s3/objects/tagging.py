@@ -19,7 +19,7 @@ from blockstore.gateway.s3.auth.private_settings import check_may_see
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request
-from blockstore.gateway.s3.snapshot_folder import locate
+from blockstore.gateway.s3.snapshot_folder import locate_indexed
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tagging_document, tags_of_document
 from blockstore.models.bucket import METADATA_BYTES_MAX, encode_meta
 from blockstore.models.s3_metadata import (
@@ -38,7 +38,7 @@ CHANGE_ATTEMPTS_MAX: Final = 8
 
 async def get_object_tagging(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle GetObjectTagging."""
-    version = await stat_object(bucket, *await locate(bucket, call.name))
+    version = await stat_object(*await locate_indexed(bucket, call.name))
     if tags := find_tags(version.metadata):
         check_may_see(call, "GetObjectTagging")
     return tagging_document(tags)
