@@ -8,13 +8,14 @@ from contextlib import closing
 
 import pytest
 
+import blockstore
 from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.session import VolumeSession
 from blockstore.gateway.objects import access_keys, snapshot_indexes
 from blockstore.ids import MiB
 from tests.support.s3 import harness
 from tests.support.s3.harness import PUBLIC, client, raises_s3_error, send
-from tests.support.waiting import NEVER_SECONDS, wait_until
+from tests.support.waiting import LIMIT_SECONDS, NEVER_SECONDS, wait_until
 
 FOLDER = ".snapshots/monday/"
 OBJECTS = {"in/a": b"0123456789", "in/b/c": b"c" * 110_000, "in/empty": b"", "out": b"secret"}
@@ -137,6 +138,8 @@ def test_index_responds_as_the_owner_does(s3, bucket, send_signed, warm, owner_r
 
 def test_limited_and_revoked_keys(store, port, bucket, warm, owner_requests, monkeypatch):
     monkeypatch.setattr(access_keys, "CACHE_SECONDS", 0.0)
+    monkeypatch.setattr(access_keys, "RENEWAL_SECONDS", LIMIT_SECONDS)  # A timeout keeps the cached key.
+    monkeypatch.setattr(access_keys, "FETCH_SECONDS", 2 * LIMIT_SECONDS)
     name = warm(fill(bucket))
     limited = store.create_access_key("limited", "read", buckets=[name], prefixes=[(name, "in/")])
     foreign = store.create_access_key("foreign", "read", buckets=[store.create_bucket("other").name])
@@ -150,9 +153,6 @@ def test_limited_and_revoked_keys(store, port, bucket, warm, owner_requests, mon
             with raises_s3_error("AccessDenied"):
                 caller.list_objects_v2(Bucket=name, Prefix=FOLDER + path)
         store.revoke_credential("limited")
-        target = f"/{name}/{FOLDER}in/a"
-        headers = harness.signed(port, limited, "GET", target)
-        wait_until(lambda: send(port, "GET", target, headers=headers).status == 403)
         with raises_s3_error("InvalidAccessKeyId"):
             get(inside, name, "in/a")
 
@@ -207,3 +207,31 @@ def test_copies_never_use_the_index(store, s3, bucket, warm):
         bucket.delete_snapshot("monday")
         bucket.snapshot("monday")
         assert other.get("copy") == bucket.get("copy") == bucket.get("part") == expected
+
+
+def test_reads_and_copies_after_values_have_moved(tmp_path, owner_requests, monkeypatch):
+    monkeypatch.setattr(snapshot_indexes, "READS_MIN", 2)
+    monkeypatch.setattr(snapshot_indexes, "CONFIRMED_SECONDS", NEVER_SECONDS)
+    disks = [tmp_path / name for name in "abc"]
+    values = {str(n): random.Random(n).randbytes(5_000 if n else 2 * MiB) for n in range(20)}
+    with blockstore.open(disks) as store, harness.gateway(disks) as port:
+        bucket = store.create_bucket("moved", policy="replicated(2)")
+        for name, value in values.items():
+            bucket.put(name, value)
+        bucket.snapshot("monday")
+        with closing(client(port, store.create_access_key("mover", "write"))) as s3:
+
+            def needs_owner():
+                owner_requests.clear()
+                assert {name: get(s3, "moved", name) for name in values} == values
+                return bool(owner_requests)
+
+            wait_until(lambda: not needs_owner())
+            store.change_policy("moved", "ec(2,1)")
+            wait_until(
+                lambda: "ec" in bucket.facts()["policy"] and not bucket.facts()["bytes_of_former_policy"]
+            )
+            s3.copy_object(Bucket="moved", Key="copy", CopySource=f"moved/{FOLDER}0")
+            wait_until(needs_owner)
+            wait_until(lambda: not needs_owner())
+        assert bucket.get("copy") == values["0"]
