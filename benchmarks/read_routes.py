@@ -30,7 +30,7 @@ from blockstore_cli.dev import wait_until_settled
 from tests.system.s3.bare_client import RawS3Connection
 from tests.system.s3.gateways import S3GatewayProcess, ServedStore
 
-FILE_BYTES, N_FILES = 110_000, 8_000
+FILE_BYTES, N_FILES = 110_000, 6_000
 N_NODES, N_THREADS, N_ROUNDS, BATCH_FILES = 6, 4, 3, 50
 POLICIES = {"replicated": "replicated(3)", "coded": "ec(4,2)"}
 RESNET_FILES_PER_SECOND = 1_786

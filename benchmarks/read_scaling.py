@@ -27,7 +27,7 @@ from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import released
 
-SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 20_000, 3
+SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 12_000, 3
 PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
 READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 10
 CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
