@@ -34,20 +34,26 @@ CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
 
 READER = """
 import sys, time
+from concurrent.futures import ThreadPoolExecutor
 import blockstore
 
+def count_files(dataset):
+    n_files = 0
+    while True:
+        for _, data in dataset:
+            assert len(data) == 110_000
+            if time.monotonic() >= began + seconds:
+                return n_files
+            n_files += time.monotonic() >= began
+
 with blockstore.connect(sys.argv[1], credentials=sys.argv[2], timeout=120) as store:
-    dataset = store.file_tree("data").at("v1").dataset(timeout=120)
+    snapshot = store.file_tree("data").at("v1")
+    datasets = [snapshot.dataset(rank=rank, world_size=3, timeout=120) for rank in range(3)]
     print(flush=True)
     sys.stdin.readline()
-    samples = (sample for _ in range(1000) for sample in dataset)
-    for seconds in (2, float(sys.argv[3])):
-        began, n_files = time.monotonic(), 0
-        while time.monotonic() < began + seconds or n_files % 256:
-            assert len(next(samples)[1]) == 110_000
-            n_files += 1
-    print(n_files / (time.monotonic() - began), flush=True)
-    samples.close()
+    began, seconds = time.monotonic() + 3, float(sys.argv[3])
+    with ThreadPoolExecutor(3) as pool:
+        print(sum(pool.map(count_files, datasets)) / seconds, flush=True)
 """
 
 
@@ -176,7 +182,7 @@ def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
                     runs[label, len(cluster.nodes)].append(measure_client(cluster, commit))
     rows = [format_row(label, n, runs[label, n], runs[label, SIZES[0]]) for label in CLIENTS for n in SIZES]
     method = f"""Each daemon is limited to 10% of a core, in periods of 20 ms, and uses
-        {statistics.median(idle_shares):.1%} when idle. One unlimited, remote process iterates over the
+        {statistics.median(idle_shares):.1%} when idle. Three remote ranks in one unlimited process read the
         `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
         `replicated(3)`, and its owner is not the leader. Sizes and clients alternate for {n_rounds} rounds,
         with the same daemons for both clients. This shows whether one process limits the rate, and says

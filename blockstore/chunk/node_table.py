@@ -24,6 +24,11 @@ nodes, and only one replica occupies a page cache.
 SPREAD_BYTES_MAX = 255 * LOAD_GRANULARITY_BYTES
 """The most that a node must catch up when reads are spread, for example after it was offline."""
 
+SLOW_FACTOR = 1.2
+COST_MAX = 8.0
+"""When reads are spread, a node's bytes count up to this many times while its batches take `SLOW_FACTOR`
+times the average. A batch waits for its slowest node, so equal shares would let that node set the rate."""
+
 SUSPECT_SECONDS = 1.0
 """Ten heartbeats, after which the control plane has detected a dead node and a slow disk has had a break."""
 
@@ -34,6 +39,7 @@ PROBE_SECONDS_MIN = 0.01
 class _Node:
     __slots__ = (
         "address",
+        "cost",
         "live",
         "load_bytes",
         "local",
@@ -48,6 +54,7 @@ class _Node:
         self.live = False
         self.local = False
         self.load_bytes = self.read_bytes = 0
+        self.cost = 1.0
         self.suspect_until = 0.0
         self.probe_at = math.inf  # finite only if the node is avoided for being late
         self.probe_seconds = PROBE_SECONDS_MIN
@@ -82,6 +89,7 @@ class NodeTable:
         self._by_disk: dict[DiskId, _Node] = {}
         self._seed: int | None = None  # per-client seed that breaks ties between nodes
         self._read_bytes_min = 0
+        self._batch_seconds = 0.0  # a moving average over all nodes
         self.spreads_reads = False
         """Among equally loaded nodes, prefer the one that has sent least. An owner has a replica of all its
         small values, so a fixed preference would let it send everything."""
@@ -163,8 +171,15 @@ class NodeTable:
         if node is not None:
             node.load_bytes = max(0, node.load_bytes + n_bytes)
             if self.spreads_reads and n_bytes > 0:
-                node.read_bytes = max(node.read_bytes, self._read_bytes_min) + n_bytes
+                node.read_bytes = max(node.read_bytes, self._read_bytes_min) + int(n_bytes * node.cost)
                 self._read_bytes_min = max(self._read_bytes_min, node.read_bytes - SPREAD_BYTES_MAX)
+
+    def note_batch(self, disk: DiskId, seconds: float) -> None:
+        """Adjust the node's share of spread reads to the time that it took for its part of a batch."""
+        if self.spreads_reads and seconds > 0 and (node := self._by_disk.get(disk)) is not None:
+            self._batch_seconds = 0.9 * (self._batch_seconds or seconds) + 0.1 * seconds
+            ratio = min(2.0, max(0.5, seconds / (SLOW_FACTOR * self._batch_seconds)))
+            node.cost = min(COST_MAX, max(1.0, node.cost * ratio**0.3))
 
     def sort_by_preference(
         self, members: Iterable[tuple[int, DiskId]], now: float, rng: random.Random
@@ -198,7 +213,8 @@ class NodeTable:
         ) * _SPREAD & 0xFFFF_FFFF | node.load_bytes // LOAD_GRANULARITY_BYTES << 32
         if self.spreads_reads:
             lead = max(0, node.read_bytes - self._read_bytes_min) // LOAD_GRANULARITY_BYTES
-            rank = rank & ~0xFF00_0000 | lead << 24
+            load = int(node.load_bytes * node.cost) // LOAD_GRANULARITY_BYTES
+            rank = load << 32 | lead << 24 | rank & 0xFF_FFFF
         if not node.local:
             rank |= _REMOTE_PENALTY
         return rank if node.live and node.suspect_until <= now else rank | _UNHEALTHY_PENALTY

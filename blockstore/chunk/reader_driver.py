@@ -336,6 +336,7 @@ class ChunkReader:
                 batch, outcome = completed
                 n_left -= 1
                 n_timed += isinstance(outcome, RpcResponse | DeadlineExceeded)
+                self._nodes.note_batch(reads[batch[0]].range.disk, self._caller.now() - began)
                 data = self._take([reads[index] for index in batch], outcome)
                 for index, piece in zip(batch, data, strict=True):
                     results[index] = piece
@@ -708,6 +709,7 @@ class _HedgedRead:
                     if member_read.is_probe:
                         self._nodes.note_probe_answered(member_read.disk)
             self._hedge.on_read(batch.n_bytes, self._now - batch.sent)
+            self._nodes.note_batch(batch.member_reads[0].disk, self._now - batch.sent)
             self._take(batch, outcome)
         else:
             self._nodes.suspect(batch.member_reads[0].disk, self._now)

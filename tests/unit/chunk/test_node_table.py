@@ -90,3 +90,22 @@ def test_disk_address_follows_the_latest_view() -> None:
     assert not nodes.is_live(DiskId(1))
     nodes.update(View("test", 2, NodeId(1), (), None))
     assert nodes.address_of_node(NodeId(2)) is None
+
+
+def test_spread_reads_follow_the_speed_of_the_nodes() -> None:
+    nodes, rng = table(), random.Random(1)
+    nodes.spreads_reads = True
+
+    def count_reads_of_first_node(slowdown: int) -> int:
+        for _ in range(50):
+            disks = []
+            for _ in range(60):
+                disks.append(nodes.preferred_disk((1, 2, 3), 0.0, rng))
+                nodes.add_load(disks[-1], 110_000)
+            for disk in set(disks):
+                nodes.add_load(disk, -110_000 * disks.count(disk))
+                nodes.note_batch(disk, 0.001 * disks.count(disk) * (slowdown if disk == 1 else 1))
+        return disks.count(1)
+
+    assert count_reads_of_first_node(4) <= 10
+    assert 17 <= count_reads_of_first_node(1) <= 23
