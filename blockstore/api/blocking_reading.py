@@ -7,17 +7,22 @@ They wrap the async methods. Iterators fetch one page at a time, and `open` retu
 from __future__ import annotations
 
 import io
+import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from blockstore.api.bridge import Bridge
 from blockstore.api.store import Store as AsyncStore
 from blockstore.api.store_methods.base import KIND
 from blockstore.api.volumes.blocking_volume import blocking_method_using, documented_by
-from blockstore.client.reads.snapshot_reader import VersionSource
+from blockstore.client.reads.index_fetch import refetch_index
+from blockstore.client.reads.snapshot_index import SnapshotIndex
+from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, VersionSource
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.config import OPERATION_SECONDS
+from blockstore.errors import BlockStoreError
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
@@ -162,3 +167,20 @@ class BlockingReadMethods(HidesNames):
         """Yield the individual items of a listing, fetching one page at a time."""
         while page := self._run_in_session(lambda session: cursor.fetch(self._versions(session), timeout)):
             yield from page
+
+
+def new_reader(bridge: Bridge, session: VolumeSession, index: SnapshotIndex) -> CachedSnapshotReader:
+    """Return a reader for the calling thread's session, which refetches a stale index in another thread."""
+    volume = session.name, session.kind, session.volume
+
+    def refetch() -> None:
+        with suppress(BlockStoreError):  # The store was closed.
+            bridge.run(lambda store: refetch_index(store._session(*volume), index))
+
+    def start_refetch() -> None:
+        try:
+            threading.Thread(target=refetch, name="blockstore-index", daemon=True).start()
+        except RuntimeError:  # The interpreter is exiting, or has too many threads.
+            index.end_refetch(None)
+
+    return CachedSnapshotReader(session, index, start_refetch)

@@ -1,45 +1,23 @@
-"""Indexed reads of the blocking API: the samples of a tree, and the thread that refetches an index."""
+"""The blocking, indexed reads behind a tree's dataset."""
 
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
 from typing import Any, TypeVar
 
+from blockstore.api.blocking_reading import new_reader
 from blockstore.api.bridge import Bridge
 from blockstore.api.file_tree import FileTree
 from blockstore.api.store import Store
-from blockstore.client.reads.index_fetch import refetch_index
 from blockstore.client.reads.snapshot_index import SnapshotIndex
-from blockstore.client.reads.snapshot_reader import CachedSnapshotReader
-from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import SnapshotRecord, VolumeView
-from blockstore.errors import BlockStoreError
 from blockstore.trees.client_state import TreeClientState
 from blockstore.trees.indexed_session import IndexedTreeSession
 from blockstore.trees.metadata import TreeEntry
 
 T = TypeVar("T")
-
-
-def new_reader(bridge: Bridge, session: VolumeSession, index: SnapshotIndex) -> CachedSnapshotReader:
-    """Return a reader for the calling thread's session, which refetches a stale index in another thread."""
-    volume = session.name, session.kind, session.volume
-
-    def refetch() -> None:
-        with suppress(BlockStoreError):  # The store was closed.
-            bridge.run(lambda store: refetch_index(store._session(*volume), index))
-
-    def start_refetch() -> None:
-        try:
-            threading.Thread(target=refetch, name="blockstore-index", daemon=True).start()
-        except RuntimeError:  # The interpreter is exiting, or has too many threads.
-            index.end_refetch(None)
-
-    return CachedSnapshotReader(session, index, start_refetch)
 
 
 class IndexedTree:
