@@ -29,7 +29,7 @@ from tests.support.processes.release import released
 
 SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 12_000, 3
 PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
-READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 10
+READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 30
 CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
 
 READER = """
@@ -131,6 +131,7 @@ def measure_client(cluster: LocalCluster, commit: str) -> ThrottledRun:
         if leader == owner:
             [node] = [node for node in cluster.nodes if node.node == leader]
             node.stop()
+            fetch_roles(cluster)  # Wait until other nodes have taken both roles.
             node.start()
             wait_until_settled(cluster)
             continue
