@@ -29,7 +29,7 @@ from tests.support.processes.release import released
 
 SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 12_000, 3
 PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
-READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 30
+READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 10
 CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
 
 READER = """
@@ -47,12 +47,12 @@ def count_files(dataset):
             n_files += time.monotonic() >= began
 
 with blockstore.connect(sys.argv[1], credentials=sys.argv[2], timeout=120) as store:
-    snapshot = store.file_tree("data").at("v1")
-    datasets = [snapshot.dataset(rank=rank, world_size=3, timeout=120) for rank in range(3)]
+    snapshot, n_ranks = store.file_tree("data").at("v1"), int(sys.argv[4])
+    datasets = [snapshot.dataset(rank=rank, world_size=n_ranks, timeout=120) for rank in range(n_ranks)]
     print(flush=True)
     sys.stdin.readline()
     began, seconds = time.monotonic() + 3, float(sys.argv[3])
-    with ThreadPoolExecutor(3) as pool:
+    with ThreadPoolExecutor(n_ranks) as pool:
         print(sum(pool.map(count_files, datasets)) / seconds, flush=True)
 """
 
@@ -107,7 +107,7 @@ def read_idle_seconds() -> float:
 
 
 def run_reader(cluster: LocalCluster, commit: str) -> ThrottledRun:
-    arguments = cluster.location, str(cluster.credentials), str(READ_SECONDS)
+    arguments = cluster.location, str(cluster.credentials), str(READ_SECONDS), "1" if commit else "3"
     command = [*(released(commit) if commit else ()), sys.executable, "-c", READER, *arguments]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader,
@@ -186,7 +186,8 @@ def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
         {statistics.median(idle_shares):.1%} when idle. Three remote ranks in one unlimited process read the
         `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
         `replicated(3)`, and its owner is not the leader. Sizes and clients alternate for {n_rounds} rounds,
-        with the same daemons for both clients. This shows whether one process limits the rate, and says
+        with the same daemons for both clients. The old client has one rank, which saturates the owner. With
+        three, the throttled owner keeps being replaced. This shows whether one process limits the rate, and says
         nothing about disks or networks."""
     header = [
         "Client",
