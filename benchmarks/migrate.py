@@ -78,6 +78,8 @@ def measure(n_small: int = N_SMALL, n_large: int = N_LARGE, n_rounds: int = N_RO
             (*run_on_new_cluster(run_puts, n_small, n_large), *run_on_new_cluster(run_migration, source))
             for _ in range(n_rounds)
         ]
+        with blockstore.open(source):
+            *_, own_peak = run_on_new_cluster(run_migration, source)
     puts, copies, finishes, peaks = zip(*rounds, strict=True)
     rows = [
         [f"Putting the objects from memory, {IN_FLIGHT} at a time (s)", spread(puts, ".1f")],
@@ -85,6 +87,7 @@ def measure(n_small: int = N_SMALL, n_large: int = N_LARGE, n_rounds: int = N_RO
         ["Ratio", spread(copy / put for copy, put in zip(copies, puts, strict=True))],
         ["`migrate --finish` afterward, which compares both sides (s)", spread(finishes, ".1f")],
         ["Peak memory, including the embedded store (MB)", spread(peaks, ".0f")],
+        ["Peak memory if another process serves the store (MB, one run)", f"{own_peak:.0f}"],
     ]
     method = f"""An embedded store with {n_small:,} objects of 4 KiB and {n_large} of 16 MiB moves to three
         nodes under `replicated(3)`. Moves and plain puts alternate for {n_rounds} rounds, each with a new

@@ -186,9 +186,9 @@ def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
         {statistics.median(idle_shares):.1%} when idle. Three remote ranks in one unlimited process read the
         `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
         `replicated(3)`, and its owner is not the leader. Sizes and clients alternate for {n_rounds} rounds,
-        with the same daemons for both clients. The old client has one rank, which saturates the owner. With
-        three, the throttled owner keeps being replaced. This shows whether one process limits the rate, and says
-        nothing about disks or networks."""
+        with the same daemons for both clients. The old client has one rank, which saturates the owner.
+        With three, the throttled owner keeps being replaced. This shows whether one process limits the
+        rate, and says nothing about disks or networks."""
     header = [
         "Client",
         "Nodes",
