@@ -17,7 +17,7 @@ import trio
 
 import blockstore
 from benchmarks.markdown import section, spread, table
-from benchmarks.prepared_data import prepared, private_mb, report_progress, wait_until_idle
+from benchmarks.prepared_data import prepared, private_mb, report_progress
 from blockstore import aio
 from blockstore.api.internal import context_of
 from blockstore.models.tree import Inode, entry_key
@@ -103,7 +103,6 @@ def measure() -> str:
         tempfile.TemporaryDirectory() as temporary,
     ):
         store.file_tree("train", timeout=TIMEOUT_SECONDS).stat("/", timeout=TIMEOUT_SECONDS)
-        wait_until_idle([os.getpid()])
         directory, indexes = Path(temporary, "mount"), Path(temporary, "indexes").resolve()
         directory.mkdir()
         rng = random.Random(7)
@@ -118,7 +117,7 @@ def measure() -> str:
         f"""`mount --at` serves {N_FILES:,} tiny files from an embedded store that another process serves.
         Times run from starting the command, with a warm page cache. Private memory is measured after
         {N_READS:,} random reads. It excludes the index file, which takes {index_bytes / N_FILES:.0f} bytes
-        per file.""",
+        per file. The store may still be packing the new files.""",
         table(["Index", "First file (s)", "Index loaded (s)", "Private memory (MB)"], rows),
     )
 
