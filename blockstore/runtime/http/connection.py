@@ -223,6 +223,8 @@ class HttpConnection:
             except OSError:
                 raise HttpDisconnect from None
             if self.deadline == math.inf:
-                self.deadline = trio.current_time() + STALL_SECONDS + len(rest) / READER_BYTES_PER_SECOND_MIN
+                # The socket becomes writable only after the client has read much of the kernel's buffer.
+                n_unread = len(rest) + sock.getsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF)
+                self.deadline = trio.current_time() + STALL_SECONDS + n_unread / READER_BYTES_PER_SECOND_MIN
             await wait(sock)
         self.deadline = math.inf

@@ -19,12 +19,13 @@ from blockstore.gateway.objects.upload_buffer import (
     UploadBudget,
     WriteWindow,
 )
-from blockstore.ids import KiB
+from blockstore.ids import KiB, MiB
 from blockstore.runtime.http.messages import HttpResponse
 from blockstore.runtime.http.parsing import HttpParser
 from blockstore.runtime.http.server import serve_http
 
 GET = b"GET / HTTP/1.1\r\n\r\n"
+LARGE_BYTES = 16 * MiB  # more than the socket buffers hold
 OFFER = b"PUT / HTTP/1.1\r\nConnection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n"
 
 
@@ -33,12 +34,19 @@ async def respond(request):
         return HttpResponse(403)
     if request.path == b"/mistake":
         raise RuntimeError("ours")
+    if request.path == b"/large":
+        return HttpResponse(200, {}, large_body(), LARGE_BYTES)
     if request.path == b"/cut":
         return HttpResponse(200, {}, failing_body(), 2)
     body = b""
     while piece := await request.read():
         body += piece
     return HttpResponse(200, {"Seen": ",".join(request.headers)}, b"<%s>" % body)
+
+
+async def large_body():
+    for _ in range(LARGE_BYTES // (64 * KiB)):
+        yield bytes(64 * KiB)
 
 
 async def failing_body():
@@ -147,6 +155,18 @@ async def test_idle_client_is_disconnected(sent, seconds, mock_clock):
         mock_clock.autojump_threshold = 600
         mock_clock.jump(3)
         assert await read_until(stream) == b""
+
+
+@pytest.mark.parametrize(("bytes_per_second", "is_complete"), [(10_000, True), (20_000, True), (100, False)])
+async def test_download_must_sustain_the_minimum_rate(bytes_per_second, is_complete, mock_clock):
+    n_bytes = 0
+    async with connected() as stream:
+        await stream.send_all(b"GET /large HTTP/1.1\r\nConnection: close\r\n\r\n")
+        while piece := await stream.receive_some(64 * KiB):
+            n_bytes += piece.count(0)
+            await trio.testing.wait_all_tasks_blocked()
+            mock_clock.jump(len(piece) / bytes_per_second)
+    assert (n_bytes == LARGE_BYTES) == is_complete
 
 
 async def test_shutdown_finishes_active_request_and_closes_idle(nursery):
