@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from blockstore.gateway.s3.body import CHECKSUMS
+from blockstore.gateway.s3.buckets.lifecycle_rules import TRANSITION_MINIMUM_HEADER
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
 from blockstore.gateway.s3.objects.conditions import IF_SIZE, IF_TIME
 from blockstore.gateway.s3.objects.copying import COPY_SOURCE
@@ -94,7 +95,7 @@ _OPERATION_HEADERS: Final = {
     "CreateMultipartUpload": _CONDITIONS,
     "UploadPart": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
-    "PutBucketLifecycleConfiguration": _BODY_HEADERS,
+    "PutBucketLifecycleConfiguration": _BODY_HEADERS | {TRANSITION_MINIMUM_HEADER},
     "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range"},
     "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size"},
 }

@@ -49,6 +49,10 @@ def test_rules_read_back_equal_until_they_are_deleted(s3, bucket):
     rules = [rule(f"filter {number}", Filter=each) for number, each in enumerate(FILTERS)]
     rules += [
         rule("date", Expiration={"Date": datetime.datetime(2090, 1, 2, tzinfo=datetime.UTC)}),
+        rule("markers", Expiration={"Days": 1, "ExpiredObjectDeleteMarker": False}),
+        rule(
+            "uploads", Expiration={"ExpiredObjectDeleteMarker": False}, **{ABORT: {"DaysAfterInitiation": 3}}
+        ),
         rule("both", Status="Disabled", **{ABORT: {"DaysAfterInitiation": 3}}),
         {"ID": "old", "Status": "Enabled", "Prefix": "", ABORT: {"DaysAfterInitiation": 2}},
         {"ID": "older", "Status": "Enabled", "Prefix": "a/", "Expiration": {"Days": 2}},
@@ -61,6 +65,23 @@ def test_rules_read_back_equal_until_they_are_deleted(s3, bucket):
         with raises_s3_error("NoSuchLifecycleConfiguration"):
             get_rules(s3, bucket)
     assert bucket.rules() == []
+
+
+def test_transition_minimum_reads_back(s3, bucket):
+    field = "TransitionDefaultMinimumObjectSize"
+    request = {"Bucket": bucket.name, "LifecycleConfiguration": {"Rules": [rule()]}}
+    for options in ({field: "all_storage_classes_128K"}, {field: "varies_by_storage_class"}, {}):
+        expected = options.get(field, "all_storage_classes_128K")
+        assert s3.put_bucket_lifecycle_configuration(**request, **options)[field] == expected
+        with raises_s3_error("InvalidArgument"):
+            s3.put_bucket_lifecycle_configuration(**request, **{field: "other"})
+        stored = s3.get_bucket_lifecycle_configuration(Bucket=bucket.name)
+        assert (stored[field], stored["Rules"]) == (expected, [rule()])
+
+
+def test_false_delete_marker_flag_is_not_an_action(s3, bucket):
+    with raises_s3_error("InvalidArgument"):
+        put_rules(s3, bucket, rule(Expiration={"ExpiredObjectDeleteMarker": False}))
 
 
 def test_python_and_s3_share_the_rules(s3, bucket):

@@ -14,6 +14,8 @@ from blockstore.gateway.s3.auth.private_settings import check_may_see
 from blockstore.gateway.s3.body import read_document
 from blockstore.gateway.s3.buckets.lifecycle_rules import (
     ROOT,
+    TRANSITION_MINIMUM_HEADER,
+    lifecycle_headers,
     lifecycle_rule_element,
     parse_lifecycle_document,
 )
@@ -31,14 +33,16 @@ async def get_lifecycle(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     check_may_see(call, "GetBucketLifecycleConfiguration")
     confirmed = is_confirmed(data, await fetch_expiry_state(bucket.session, OPERATION_SECONDS))
     rules = decode_rules(data)
-    return document(ROOT, *(lifecycle_rule_element(rule, is_confirmed=confirmed) for rule in rules))
+    response = document(ROOT, *(lifecycle_rule_element(rule, is_confirmed=confirmed) for rule in rules))
+    response.headers |= lifecycle_headers(rules)
+    return response
 
 
 async def put_lifecycle(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle PutBucketLifecycleConfiguration, which replaces all rules and confirms the new ones."""
-    rules = parse_lifecycle_document(await read_document(call))
+    rules = parse_lifecycle_document(await read_document(call), call.headers.get(TRANSITION_MINIMUM_HEADER))
     await store_rules(bucket.session, rules, OPERATION_SECONDS)
-    return HttpResponse()
+    return HttpResponse(200, lifecycle_headers(rules))
 
 
 async def delete_lifecycle(call: S3Request, bucket: OpenBucket) -> HttpResponse:

@@ -24,13 +24,21 @@ from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, check_tags
 from blockstore.gateway.s3.xml_documents import leaf, parse, tag
 
 ROOT: Final = "LifecycleConfiguration"
+TRANSITION_MINIMUM_HEADER: Final = "x-amz-transition-default-minimum-object-size"
+"""It affects only transitions, which are refused. Terraform waits until it reads its own value back."""
+
+_DEFAULT_MINIMUM: Final = "all_storage_classes_128K"
+_VARYING_MINIMUM: Final = "varies_by_storage_class"
+"""The header's other value, which is also its word in the spelling of each rule."""
 
 _WITHOUT_FILTER: Final = "bare"
 """The word for a `<Prefix>` directly in the rule, as in the first version of the API."""
 _WITH_AND: Final = "and"
 _WITH_EMPTY_PREFIX: Final = "empty-prefix"
+_WITH_FALSE_MARKER: Final = "false-marker"
 
 _ABORT: Final = "AbortIncompleteMultipartUpload"
+_MARKER: Final = "ExpiredObjectDeleteMarker"
 _LARGER: Final = "ObjectSizeGreaterThan"
 _SMALLER: Final = "ObjectSizeLessThan"
 _CONDITIONS: Final = ("Prefix", "Tag", _LARGER, _SMALLER)
@@ -39,20 +47,24 @@ _REFUSED: Final = {
     "Transition": "To move a whole bucket to other disks, run `blockstore bucket set-policy`.",
     "NoncurrentVersionTransition": _NO_VERSIONS,
     "NoncurrentVersionExpiration": _NO_VERSIONS,
-    "ExpiredObjectDeleteMarker": _NO_VERSIONS,
 }
 """Elements that Amazon supports, each with the alternative."""
 
 _match_midnight = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(T00:00:00(\.0+)?(Z|\+00:00)?)?").fullmatch
 
 
-def parse_lifecycle_document(body: bytes) -> list[StoredRule]:
-    """Parse and validate a `<LifecycleConfiguration>`."""
+def parse_lifecycle_document(body: bytes, transition_minimum: str | None = None) -> list[StoredRule]:
+    """Parse and validate a `<LifecycleConfiguration>`, and the value of `TRANSITION_MINIMUM_HEADER`."""
+    if transition_minimum not in (None, _DEFAULT_MINIMUM, _VARYING_MINIMUM):
+        raise S3Error(
+            "InvalidArgument",
+            f"{TRANSITION_MINIMUM_HEADER} must be {_DEFAULT_MINIMUM} or {_VARYING_MINIMUM}.",
+        )
     root = parse(body, ROOT)
     _index_children(root, ("Rule",), repeatable="Rule")
     if not 1 <= len(root) <= RULES_MAX:
         raise S3Error("MalformedXML", f"A lifecycle configuration consists of 1 to {RULES_MAX} <Rule>.")
-    rules = [_rule_of(element) for element in root]
+    rules = [_rule_of(element, transition_minimum) for element in root]
     try:
         check_rules(rules)
     except InvalidRequest as error:
@@ -60,18 +72,29 @@ def parse_lifecycle_document(body: bytes) -> list[StoredRule]:
     return rules
 
 
+def lifecycle_headers(rules: Collection[StoredRule]) -> dict[str, str]:
+    """Return the response headers that describe a configuration."""
+    varies = any(_VARYING_MINIMUM in stored.s3_form.split() for stored in rules)
+    return {TRANSITION_MINIMUM_HEADER: _VARYING_MINIMUM if varies else _DEFAULT_MINIMUM}
+
+
 def lifecycle_rule_element(stored: StoredRule, *, is_confirmed: bool = True) -> str:
     """Build the `<Rule>` element. A rule that awaits confirmation deletes nothing, so it is `Disabled`."""
-    rule = stored.rule
+    rule, form = stored.rule, stored.s3_form.split()
     children = [
         leaf("ID", rule.id),
-        _filter_element(rule, stored.s3_form.split()),
+        _filter_element(rule, form),
         leaf("Status", "Enabled" if rule.enabled and is_confirmed else "Disabled"),
     ]
+    expiration = []
     if rule.days is not None:
-        children.append(tag("Expiration", leaf("Days", rule.days)))
+        expiration.append(leaf("Days", rule.days))
     if rule.date is not None:
-        children.append(tag("Expiration", leaf("Date", f"{rule.date.isoformat()}T00:00:00.000Z")))
+        expiration.append(leaf("Date", f"{rule.date.isoformat()}T00:00:00.000Z"))
+    if _WITH_FALSE_MARKER in form:
+        expiration.append(leaf(_MARKER, False))
+    if expiration:
+        children.append(tag("Expiration", *expiration))
     if rule.abort_uploads_days is not None:
         children.append(tag(_ABORT, leaf("DaysAfterInitiation", rule.abort_uploads_days)))
     return tag("Rule", *children)
@@ -91,7 +114,7 @@ def _filter_element(rule: Expiry, form: Collection[str]) -> str:
     return tag("Filter", *conditions)
 
 
-def _rule_of(element: Element) -> StoredRule:
+def _rule_of(element: Element, transition_minimum: str | None) -> StoredRule:
     """Return the rule that a `<Rule>` element describes. `check_rules` validates its values."""
     children = _index_children(element, ("ID", "Prefix", "Filter", "Status", "Expiration", _ABORT))
     status = _find_text(children, "Status")
@@ -103,7 +126,11 @@ def _rule_of(element: Element) -> StoredRule:
         form.append(_WITH_EMPTY_PREFIX)
     if prefix and prefix.startswith(FOLDER):
         raise S3Error("InvalidArgument", f"A rule cannot expire {FOLDER}. Give snapshots a schedule instead.")
-    expiration = _index_action(children.get("Expiration"), ("Days", "Date"))
+    expiration = _index_expiration(children.get("Expiration"))
+    if _MARKER in expiration:
+        form.append(_WITH_FALSE_MARKER)
+    if transition_minimum == _VARYING_MINIMUM:
+        form.append(_VARYING_MINIMUM)
     abort = _index_action(children.get(_ABORT), ("DaysAfterInitiation",))
     rule = Expiry(
         prefix=prefix or "",
@@ -148,6 +175,18 @@ def _tag_of(element: Element) -> tuple[str, str]:
     return key, value
 
 
+def _index_expiration(element: Element | None) -> dict[str, Element]:
+    """Return the children of `<Expiration>` by name, or nothing if the rule lacks it."""
+    if element is None:
+        return {}
+    children = _index_children(element, ("Days", "Date", _MARKER))
+    if not children or ("Days" in children and "Date" in children):
+        raise S3Error("MalformedXML", "<Expiration> needs exactly one <Days> or <Date>.")
+    if _find_boolean(children, _MARKER):
+        raise _unsupported(_MARKER, _NO_VERSIONS)
+    return children
+
+
 def _index_action(element: Element | None, names: Collection[str]) -> dict[str, Element]:
     """Return the one child of an action by name, or nothing if the rule lacks the action."""
     if element is None:
@@ -163,10 +202,7 @@ def _index_children(element: Element, names: Collection[str], repeatable: str = 
     children: dict[str, Element] = {}
     for child in element:
         if child.tag in _REFUSED:
-            raise S3Error(
-                "NotImplemented",
-                f"This gateway does not support <{child.tag}>. Nothing was changed. {_REFUSED[child.tag]}",
-            )
+            raise _unsupported(child.tag, _REFUSED[child.tag])
         if child.tag not in names:
             raise S3Error("MalformedXML", f"<{element.tag}> cannot contain <{child.tag[:64]}>.")
         if child.tag in children and child.tag != repeatable:
@@ -179,6 +215,12 @@ def _index_children(element: Element, names: Collection[str], repeatable: str = 
     return children
 
 
+def _unsupported(name: str, alternative: str) -> S3Error:
+    return S3Error(
+        "NotImplemented", f"This gateway does not support <{name}>. Nothing was changed. {alternative}"
+    )
+
+
 def _find_text(children: Mapping[str, Element], name: str) -> str | None:
     """Return the text of a child, or None if it is absent. Spaces are significant in prefixes and tags."""
     if name not in children:
@@ -186,6 +228,15 @@ def _find_text(children: Mapping[str, Element], name: str) -> str | None:
     if len(children[name]):
         raise S3Error("MalformedXML", f"<{name}> can contain only text, not elements.")
     return children[name].text or ""
+
+
+def _find_boolean(children: Mapping[str, Element], name: str) -> bool | None:
+    text = _find_text(children, name)
+    if text is None:
+        return None
+    if text.strip() not in ("true", "false"):
+        raise S3Error("MalformedXML", f"<{name}> must be true or false.")
+    return text.strip() == "true"
 
 
 def _find_number(children: Mapping[str, Element], name: str) -> int | None:
