@@ -19,6 +19,7 @@ PAGE: Final = Path(__file__).parent / "reference" / "s3.md"
 ALIASES: Final = {
     "HeadObject": "GetObject",
     "GetBucketLifecycle": "GetBucketLifecycleConfiguration",
+    "GetBucketNotification": "GetBucketNotificationConfiguration",
     "PutBucketLifecycle": "PutBucketLifecycleConfiguration",
 }
 """Operations of the service model that the gateway handles as another one."""
@@ -38,6 +39,10 @@ NOTES: Final = {
     "DeleteBucketWebsite": _NOTHING_TO_DELETE,
     "DeleteObject": "Atomic.",
     "DeleteObjects": "Accepts up to 1,000 keys.",
+    "GetBucketAccelerateConfiguration": "Always empty.",
+    "GetBucketLogging": "Always empty.",
+    "GetBucketNotificationConfiguration": "Always empty.",
+    "GetBucketRequestPayment": "Always reports `BucketOwner`.",
     "GetBucketAcl": "Reports `private` or `public-read`.",
     "GetBucketCors": "Existing rules need a key. See [Browser uploads](../guides/s3-browsers.md).",
     "GetBucketPolicy": "An existing policy needs a key.",
@@ -78,7 +83,10 @@ REFUSED_FEATURES: Final = {
         "Encryption",
         "Encrypt in the client, or [encrypt the disks](../operating/encryption.md).",
     ),
-    "Notifications": ("Notification", "List the bucket."),
+    "Notifications": (
+        "Notification",
+        "Take a snapshot, diff it against the previous one, and then delete the previous one.",
+    ),
 }
 """For each feature, a pattern for the names of its operations, and the alternative."""
 

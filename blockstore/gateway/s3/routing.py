@@ -37,6 +37,10 @@ class S3Operation(Enum):
     DELETE_BUCKET_TAGGING = "DeleteBucketTagging", "edit"
     GET_BUCKET_VERSIONING = "GetBucketVersioning", "anybody"
     GET_BUCKET_WEBSITE = "GetBucketWebsite", "anybody"
+    GET_BUCKET_ACCELERATE = "GetBucketAccelerateConfiguration", "anybody"
+    GET_BUCKET_LOGGING = "GetBucketLogging", "anybody"
+    GET_BUCKET_NOTIFICATION = "GetBucketNotificationConfiguration", "anybody"
+    GET_BUCKET_REQUEST_PAYMENT = "GetBucketRequestPayment", "anybody"
     PUT_BUCKET_ACL = "PutBucketAcl", "write"
     PUT_BUCKET_POLICY = "PutBucketPolicy", "write"
     DELETE_BUCKET_POLICY = "DeleteBucketPolicy", "write"
@@ -105,6 +109,10 @@ _OPERATIONS: Final = {
     ("bucket", "DELETE", "tagging"): S3Operation.DELETE_BUCKET_TAGGING,
     ("bucket", "GET", "versioning"): S3Operation.GET_BUCKET_VERSIONING,
     ("bucket", "GET", "website"): S3Operation.GET_BUCKET_WEBSITE,
+    ("bucket", "GET", "accelerate"): S3Operation.GET_BUCKET_ACCELERATE,
+    ("bucket", "GET", "logging"): S3Operation.GET_BUCKET_LOGGING,
+    ("bucket", "GET", "notification"): S3Operation.GET_BUCKET_NOTIFICATION,
+    ("bucket", "GET", "requestPayment"): S3Operation.GET_BUCKET_REQUEST_PAYMENT,
     ("bucket", "PUT", "acl"): S3Operation.PUT_BUCKET_ACL,
     ("bucket", "PUT", "policy"): S3Operation.PUT_BUCKET_POLICY,
     ("bucket", "DELETE", "policy"): S3Operation.DELETE_BUCKET_POLICY,
@@ -141,10 +149,10 @@ _COPIES: Final = {
 
 _SELECTORS: Final = {
     *(chooses for _, _, chooses in _OPERATIONS if chooses),
-    "abac", "accelerate", "analytics", "annotation", "default-storage-class",
-    "intelligent-tiering", "inventory", "legal-hold", "logging", "metadataConfiguration",
-    "metadataInventoryTable", "metadataJournalTable", "metadataTable", "metrics", "notification",
-    "renameObject", "requestPayment", "restore", "retention", "select",
+    "abac", "analytics", "annotation", "default-storage-class",
+    "intelligent-tiering", "inventory", "legal-hold", "metadataConfiguration",
+    "metadataInventoryTable", "metadataJournalTable", "metadataTable", "metrics",
+    "renameObject", "restore", "retention", "select",
     "session", "torrent",
 }  # fmt: skip
 """Parameters that select an operation. For mutating requests, `allow_list.py` refuses all others as well."""

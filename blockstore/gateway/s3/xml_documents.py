@@ -37,6 +37,11 @@ def leaf(name: str, value: object) -> str:
     return f"<{name}>{_SPECIAL.sub(_reference, text)}</{name}>"
 
 
+def is_xml_text(text: str) -> bool:
+    """Return True if XML 1.0 allows every character of `text`."""
+    return not _FORBIDDEN.search(text)
+
+
 def tag(name: str, *children: str) -> str:
     """Wrap already encoded XML children in an element."""
     return f"<{name}>{''.join(children)}</{name}>"
@@ -60,7 +65,7 @@ def document(root: str, *children: str) -> HttpResponse:
 
 def error_document(error: S3Error) -> HttpResponse:
     """Build the HTTP response with the XML body for an S3 error, without fields that XML cannot hold."""
-    fields = (leaf(name, value) for name, value in error.fields.items() if not _FORBIDDEN.search(value))
+    fields = (leaf(name, value) for name, value in error.fields.items() if is_xml_text(value))
     message = "".join(char if char.isprintable() else ascii(char)[1:-1] for char in str(error))
     body = _DECLARATION + tag("Error", leaf("Code", error.code), leaf("Message", message), *fields)
     return HttpResponse(error.status, {"Content-Type": "application/xml", **error.headers}, body.encode())

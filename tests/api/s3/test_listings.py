@@ -84,3 +84,10 @@ def test_a_listing_starts_after_any_name(s3, listed):
     entries = pages(s3, "list_objects_v2", 2, Bucket=listed, Prefix=".snapshots/", StartAfter=after)
     assert entries == [name for name in IN_SNAPSHOTS if name > after]
     assert s3.list_objects_v2(Bucket=listed, MaxKeys=0)["KeyCount"] == 0
+
+
+@pytest.mark.parametrize("operation", ["list_objects", "list_objects_v2", "list_object_versions"])
+def test_prefix_reads_back_unchanged(s3, listed, operation):
+    prefix = "ü a+b%20&<\r\n/"
+    assert getattr(s3, operation)(Bucket=listed, Prefix=prefix)["Prefix"] == prefix
+    assert pages(s3, operation, 2, Bucket=listed, Prefix="c\x01") == ["c\x01"]  # XML cannot hold this prefix.

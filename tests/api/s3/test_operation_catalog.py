@@ -9,7 +9,7 @@ from blockstore.gateway.s3.request import parse_s3_request
 from blockstore.gateway.s3.routing import operation_of
 from blockstore.runtime.http.messages import HttpRequest
 from docs.generate_s3_operations import ALIASES, implemented_roles
-from tests.support.s3.harness import send
+from tests.support.s3.harness import raises_s3_error, send
 
 MODEL = botocore.session.get_session().get_service_model("s3")
 IMPLEMENTED = set(MODEL.operation_names) & implemented_roles().keys()
@@ -81,3 +81,20 @@ def test_empty_parameters_of_browsers_and_listings_select_nothing(send_signed, p
     store.create_bucket("public").put("font", b"1")
     assert send(port, "GET", "/public/font?iefix").body == b"1"
     assert send_signed("GET", f"/{bucket.name}?delimiter=&marker=&prefix=").status == 200
+
+
+@pytest.mark.parametrize(
+    ("operation", "default"),
+    [
+        ("get_bucket_accelerate_configuration", {}),
+        ("get_bucket_logging", {}),
+        ("get_bucket_notification_configuration", {}),
+        ("get_bucket_request_payment", {"Payer": "BucketOwner"}),
+    ],
+)
+def test_unsupported_setting_reads_as_its_default(s3, bucket, operation, default):
+    response = getattr(s3, operation)(Bucket=bucket.name)
+    del response["ResponseMetadata"]
+    assert response == default
+    with raises_s3_error("NoSuchBucket"):
+        getattr(s3, operation)(Bucket="absent")

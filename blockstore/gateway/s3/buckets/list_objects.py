@@ -20,7 +20,7 @@ from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request, check_name
 from blockstore.gateway.s3.snapshot_folder import FOLDER
-from blockstore.gateway.s3.xml_documents import document, etag_leaf, iso_date, leaf, owner, tag
+from blockstore.gateway.s3.xml_documents import document, etag_leaf, is_xml_text, iso_date, leaf, owner, tag
 from blockstore.models.bucket import decode_meta, name_of
 from blockstore.models.s3_checksums import find_checksum
 from blockstore.models.s3_metadata import s3_etag
@@ -49,7 +49,10 @@ async def list_objects(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle ListObjects (version 1), which pages by marker."""
     marker, encode_name = call.query.get("marker", ""), choose_name_encoder(call)
     page = await _fetch_page(call, bucket, marker, b"")
-    elements = [leaf("Prefix", encode_name(page.prefix.decode())), leaf("Marker", encode_name(marker))]
+    prefix = page.prefix.decode()
+    if not is_xml_text(prefix):  # botocore does not decode this element, so encoding is the last resort.
+        prefix = encode_name(prefix)
+    elements = [leaf("Prefix", prefix), leaf("Marker", encode_name(marker))]
     if page.next_start:
         elements.append(leaf("NextMarker", encode_name(name_of(page.entries[-1][0]))))
     return document("ListBucketResult", *elements, *_common_elements(call, page, "Contents", owner()))

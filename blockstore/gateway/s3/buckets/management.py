@@ -14,7 +14,7 @@ from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
 from blockstore.gateway.s3.objects.headers import USER_METADATA_PREFIX
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.tags import BUCKET_TAGS_MAX, tags_of_element
-from blockstore.gateway.s3.xml_documents import document, parse
+from blockstore.gateway.s3.xml_documents import document, leaf, parse
 from blockstore.runtime.http.messages import HttpResponse
 
 REGION: Final = "us-east-1"
@@ -29,8 +29,15 @@ ABSENT_SETTINGS: Final = {
     "website": "NoSuchWebsiteConfiguration",
 }
 """For each query parameter, the error code with which S3 reports that the setting is absent."""
-EMPTY_SETTINGS: Final = {"location": "LocationConstraint", "versioning": "VersioningConfiguration"}
-"""For each query parameter, the root of the empty document that reports the default setting."""
+DEFAULT_SETTINGS: Final[dict[str, tuple[str, ...]]] = {
+    "accelerate": ("AccelerateConfiguration",),
+    "location": ("LocationConstraint",),
+    "logging": ("BucketLoggingStatus",),
+    "notification": ("NotificationConfiguration",),
+    "requestPayment": ("RequestPaymentConfiguration", leaf("Payer", "BucketOwner")),
+    "versioning": ("VersioningConfiguration",),
+}
+"""For each query parameter, the root and children of the document that reports the default setting."""
 
 _is_name = re.compile(r"(?![0-9.]+$)(?!.*(\.\.|\.-|-\.))[a-z0-9][a-z0-9.-]{1,61}[a-z0-9]").fullmatch
 
@@ -73,8 +80,8 @@ async def delete_bucket(call: S3Request, buckets: BucketCache) -> HttpResponse:
 async def get_setting(call: S3Request, buckets: BucketCache, setting: str) -> HttpResponse:
     """Return the fixed response for a bucket setting, or raise its not-found error."""
     await buckets.find(call.bucket)
-    if setting in EMPTY_SETTINGS:
-        return document(EMPTY_SETTINGS[setting])
+    if setting in DEFAULT_SETTINGS:
+        return document(*DEFAULT_SETTINGS[setting])
     raise S3Error(
         ABSENT_SETTINGS[setting],
         f"The bucket has no {setting} configuration, because this gateway does not support that feature.",
