@@ -38,6 +38,7 @@ class S3GatewayConfig:
     allows_policies: bool = False
     s3_url: str = ""
     """The origin at which users reach the S3 port, for the presigned URLs of the web UI."""
+    has_encrypted_disks: bool = False
 
 
 @asynccontextmanager
@@ -64,6 +65,7 @@ async def _serve_ports(store: Store, config: S3GatewayConfig, buckets: BucketCac
         public=config.public,
         domains=config.domains,
         allows_policies=config.allows_policies,
+        has_encrypted_disks=config.has_encrypted_disks,
     )
     is_stopping = trio.Event()
     health = HealthChecks(store, service.respond, is_stopping, public=config.public, domains=config.domains)

@@ -15,6 +15,7 @@ from typing import Final
 
 from blockstore.gateway.s3.body import CHECKSUMS
 from blockstore.gateway.s3.buckets.lifecycle_rules import TRANSITION_MINIMUM_HEADER
+from blockstore.gateway.s3.encryption import ENCRYPTION_HEADER
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error
 from blockstore.gateway.s3.objects.conditions import IF_SIZE, IF_TIME
 from blockstore.gateway.s3.objects.copying import COPY_SOURCE
@@ -41,6 +42,7 @@ _OPERATION_PARAMETERS: Final = {
     "PutBucketPolicy": {"policy"},
     "DeleteBucketPolicy": {"policy"},
     "PutObjectAcl": {"acl", "versionId"},
+    "PutBucketEncryption": {"encryption"},
     "DeleteBucketEncryption": {"encryption"},
     "PutBucketLifecycleConfiguration": {"lifecycle"},
     "DeleteBucketLifecycle": {"lifecycle"},
@@ -83,8 +85,8 @@ _BODY_HEADERS: Final = {"x-amz-trailer", *CHECKSUMS}
 _OPERATION_HEADERS: Final = {
     "CreateBucket": _BODY_HEADERS,
     "PutBucketTagging": _BODY_HEADERS,
-    "PutObject": _CONDITIONS | _BODY_HEADERS,
-    "CopyObject": _CONDITIONS | _COPY_HEADERS,
+    "PutObject": _CONDITIONS | _BODY_HEADERS | {ENCRYPTION_HEADER},
+    "CopyObject": _CONDITIONS | _COPY_HEADERS | {ENCRYPTION_HEADER},
     "DeleteObject": _CONDITIONS | {IF_SIZE, IF_TIME},
     "DeleteObjects": _BODY_HEADERS,
     "PutObjectTagging": _BODY_HEADERS,
@@ -92,12 +94,13 @@ _OPERATION_HEADERS: Final = {
     "PutObjectAcl": _BODY_HEADERS,
     # No policy can lock the caller out, so there is nothing to confirm.
     "PutBucketPolicy": _BODY_HEADERS | {"x-amz-confirm-remove-self-bucket-access"},
-    "CreateMultipartUpload": _CONDITIONS,
-    "UploadPart": _BODY_HEADERS,
+    "CreateMultipartUpload": _CONDITIONS | {ENCRYPTION_HEADER},
+    "UploadPart": _BODY_HEADERS | {ENCRYPTION_HEADER},
+    "PutBucketEncryption": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
     "PutBucketLifecycleConfiguration": _BODY_HEADERS | {TRANSITION_MINIMUM_HEADER},
-    "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range"},
-    "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size"},
+    "UploadPartCopy": _COPY_HEADERS | {f"{COPY_SOURCE}-range", ENCRYPTION_HEADER},
+    "CompleteMultipartUpload": _CONDITIONS | _BODY_HEADERS | {"x-amz-mp-object-size", ENCRYPTION_HEADER},
 }
 
 

@@ -24,6 +24,7 @@ class S3Operation(Enum):
     PUT_BUCKET_CORS = "PutBucketCors", "write"
     DELETE_BUCKET_CORS = "DeleteBucketCors", "write"
     GET_BUCKET_ENCRYPTION = "GetBucketEncryption", "anybody"
+    PUT_BUCKET_ENCRYPTION = "PutBucketEncryption", "write"
     GET_BUCKET_LIFECYCLE = "GetBucketLifecycleConfiguration", "anybody"
     PUT_BUCKET_LIFECYCLE = "PutBucketLifecycleConfiguration", "write"
     GET_BUCKET_LOCATION = "GetBucketLocation", "anybody"
@@ -96,6 +97,7 @@ _OPERATIONS: Final = {
     ("bucket", "PUT", "cors"): S3Operation.PUT_BUCKET_CORS,
     ("bucket", "DELETE", "cors"): S3Operation.DELETE_BUCKET_CORS,
     ("bucket", "GET", "encryption"): S3Operation.GET_BUCKET_ENCRYPTION,
+    ("bucket", "PUT", "encryption"): S3Operation.PUT_BUCKET_ENCRYPTION,
     ("bucket", "GET", "lifecycle"): S3Operation.GET_BUCKET_LIFECYCLE,
     ("bucket", "PUT", "lifecycle"): S3Operation.PUT_BUCKET_LIFECYCLE,
     ("bucket", "GET", "location"): S3Operation.GET_BUCKET_LOCATION,

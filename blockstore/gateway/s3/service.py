@@ -25,6 +25,13 @@ from blockstore.gateway.s3.body import EMPTY_BODY_CHECKSUMS
 from blockstore.gateway.s3.buckets import lifecycle, list_buckets, list_objects, tagging
 from blockstore.gateway.s3.buckets import management as of_buckets
 from blockstore.gateway.s3.buckets.cors import WITHOUT_ORIGIN, BucketCors
+from blockstore.gateway.s3.encryption import (
+    AES256,
+    ENCRYPTION_HEADER,
+    check_encryption,
+    get_encryption,
+    put_encryption,
+)
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
 from blockstore.gateway.s3.local_endpoints import (
     LocalEndpoints,
@@ -57,6 +64,15 @@ _WITH_BODY = (
     S3Operation.PUT_OBJECT_ACL,
 )
 """These operations cannot be retried, because a body can be read only once."""
+_REPORTING_ENCRYPTION = (
+    S3Operation.GET_OBJECT,
+    S3Operation.PUT_OBJECT,
+    S3Operation.COPY_OBJECT,
+    S3Operation.BEGIN_UPLOAD,
+    S3Operation.PUT_PART,
+    S3Operation.COPY_PART,
+    S3Operation.COMPLETE_UPLOAD,
+)
 
 
 class S3Service:
@@ -71,12 +87,14 @@ class S3Service:
         public: Collection[str] = (),
         domains: Sequence[str] = (),
         allows_policies: bool = False,
+        has_encrypted_disks: bool = False,
     ) -> None:
         """Serve `public` buckets without a key, and treat subdomains of `domains` as bucket names."""
         self._keys, self._buckets, self._settings = keys, buckets, settings
         self._public, self._domains = frozenset(public), with_local_domains(domains)
         self._local_endpoints = LocalEndpoints(buckets, domains)
         self._access = access = PublicAccess(settings, public, allows_policies=allows_policies)
+        self._has_encrypted_disks = has_encrypted_disks
         self._cors = BucketCors(buckets, settings, self._domains)
         self._id, self._numbers = secrets.token_hex(4), itertools.count(1)
 
@@ -96,7 +114,12 @@ class S3Service:
             S3Operation.DELETE_PUBLIC_ACCESS_BLOCK: delete_absent_setting,
             S3Operation.DELETE_BUCKET_REPLICATION: delete_absent_setting,
             S3Operation.DELETE_BUCKET_WEBSITE: delete_absent_setting,
-            S3Operation.GET_BUCKET_ENCRYPTION: get_fixed_setting,
+            S3Operation.GET_BUCKET_ENCRYPTION: partial(
+                get_encryption, buckets=buckets, has_encrypted_disks=has_encrypted_disks
+            ),
+            S3Operation.PUT_BUCKET_ENCRYPTION: partial(
+                put_encryption, buckets=buckets, has_encrypted_disks=has_encrypted_disks
+            ),
             S3Operation.GET_BUCKET_ACCELERATE: get_fixed_setting,
             S3Operation.GET_BUCKET_LOGGING: get_fixed_setting,
             S3Operation.GET_BUCKET_NOTIFICATION: get_fixed_setting,
@@ -197,6 +220,8 @@ class S3Service:
         question = check_allowed(operation, call, self._public, allows_policies=self._access.allows_policies)
         if question is not None:
             await policies.check_policy(call, question, self._buckets, self._access)
+        if operation.changes and ENCRYPTION_HEADER in call.headers:
+            check_encryption(call.headers[ENCRYPTION_HEADER], has_encrypted_disks=self._has_encrypted_disks)
         with acting_for("" if call.key is None else call.key.name):
             if (in_bucket := self._bucket_handlers.get(operation)) is None:
                 return await self._store_handlers[operation](call)
@@ -204,9 +229,14 @@ class S3Service:
             if question is not None or acls.ACL_HEADER in call.headers:
                 work = partial(self._check_and_run, operation, call)
             try:
-                return await self._buckets.use(call.bucket, work, is_repeatable=operation not in _WITH_BODY)
+                response = await self._buckets.use(
+                    call.bucket, work, is_repeatable=operation not in _WITH_BODY
+                )
             except NotFound as error:
                 raise s3_error_of(error, call.name) from None
+        if self._has_encrypted_disks and operation in _REPORTING_ENCRYPTION:
+            response.headers[ENCRYPTION_HEADER] = AES256
+        return response
 
     async def _check_and_run(
         self, operation: S3Operation, call: S3Request, bucket: OpenBucket

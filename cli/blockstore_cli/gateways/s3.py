@@ -56,6 +56,12 @@ def s3() -> None:
     help="Allow the anonymous reads that bucket policies and bucket ACLs grant.",
 )
 @click.option(
+    "--encrypted-disks",
+    is_flag=True,
+    help="Declare that all disks of the store are encrypted, so that clients may request AES256 server-side "
+    "encryption. The gateway neither encrypts data nor checks the disks.",
+)
+@click.option(
     "--domain",
     multiple=True,
     metavar="NAME",
@@ -82,6 +88,7 @@ def serve(
     plain: bool,
     public: tuple[str, ...],
     allow_public_policies: bool,
+    encrypted_disks: bool,
     domain: tuple[str, ...],
     processes: int,
     web: str | None,
@@ -113,6 +120,7 @@ def serve(
             public,
             tuple(name.lower().strip(".") for name in domain),
             allows_policies=allow_public_policies,
+            has_encrypted_disks=encrypted_disks,
             s3_url=normalize_origin(s3_url) if s3_url else "",
         )
         with config.open() as store:  # Open before forking, so an error is reported once, with its exit code.

@@ -54,6 +54,10 @@ LIFECYCLE = (
     "<LifecycleConfiguration><Rule><Prefix>VALUE/</Prefix><Status>Enabled</Status>"
     "<Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
 )
+ENCRYPTION = (
+    "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault><SSEAlgorithm>AES256"
+    "</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>"
+)
 PARTS = (
     "<CompleteMultipartUpload><Part><PartNumber>1</PartNumber>"
     "<ETag>c4ca4238a0b923820dcc509a6f75849b</ETag></Part></CompleteMultipartUpload>"
@@ -66,7 +70,7 @@ TABLE = {
     "HeadBucket": read("HEAD /BUCKET", for_prefix_key=True, for_policy=True),
     "GetBucketLocation": read("GET /BUCKET?location=", for_prefix_key=True, for_policy=True),
     "GetBucketVersioning": read("GET /BUCKET?versioning=", for_prefix_key=True),
-    "GetBucketEncryption": read("GET /BUCKET?encryption=", for_prefix_key=True, status=404),
+    "GetBucketEncryption": read("GET /BUCKET?encryption=", for_prefix_key=True),
     "GetObjectLockConfiguration": read("GET /BUCKET?object-lock=", for_prefix_key=True, status=404),
     "GetBucketAcl": read("GET /BUCKET?acl=&prefix=in%2F"),
     "GetBucketAccelerateConfiguration": read("GET /BUCKET?accelerate="),
@@ -83,6 +87,7 @@ TABLE = {
     "GetBucketWebsite": read("GET /BUCKET?website=", status=404),
     "GetPublicAccessBlock": read("GET /BUCKET?publicAccessBlock=", status=404),
     "PutBucketAcl": Row("PUT /BUCKET?acl=", "write", headers={"x-amz-acl": "public-read"}),
+    "PutBucketEncryption": Row("PUT /BUCKET?encryption=", "write", body=ENCRYPTION),
     "PutBucketCors": Row("PUT /BUCKET?cors=", "write", body=CORS),
     "PutBucketLifecycleConfiguration": Row("PUT /BUCKET?lifecycle=", "write", body=LIFECYCLE),
     "PutBucketPolicy": Row("PUT /BUCKET?policy=", "write", body=policy_for("BUCKET"), status=204),
@@ -254,7 +259,7 @@ class Table:
 
 @pytest.fixture(scope="module")
 def table(store, store_path):
-    with harness.gateway(store_path, allows_policies=True) as port:
+    with harness.gateway(store_path, allows_policies=True, has_encrypted_disks=True) as port:
         yield Table(store, port)
 
 

@@ -21,7 +21,6 @@ REGION: Final = "us-east-1"
 """The region that the gateway reports. Requests may be signed for any region."""
 
 ABSENT_SETTINGS: Final = {
-    "encryption": "ServerSideEncryptionConfigurationNotFoundError",
     "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
     "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
@@ -89,7 +88,7 @@ async def get_setting(call: S3Request, buckets: BucketCache, setting: str) -> Ht
 
 
 async def delete_absent_setting(call: S3Request, buckets: BucketCache) -> HttpResponse:
-    """Handle the deletion of a configuration that no bucket can have."""
+    """Handle the deletion of a configuration that no bucket stores."""
     await buckets.find(call.bucket)
     return HttpResponse(204)
 

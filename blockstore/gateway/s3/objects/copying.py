@@ -33,6 +33,7 @@ from blockstore.gateway.s3.checksums import (
     requested_type,
     stored_checksum_of,
 )
+from blockstore.gateway.s3.encryption import ENCRYPTION_HEADER
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
 from blockstore.gateway.s3.objects.conditions import check_read, check_write_conditions
 from blockstore.gateway.s3.objects.get_put_delete import check_version
@@ -105,7 +106,7 @@ async def copy_object(
     refuse_composite(call.headers)
     origin, name = source_of(call)
     is_unchanged = directive == "COPY" and not replaces_tags and not requested_algorithm(call.headers)
-    if (origin, name) == (call.bucket, call.name) and is_unchanged:
+    if (origin, name) == (call.bucket, call.name) and is_unchanged and ENCRYPTION_HEADER not in call.headers:
         raise S3Error(
             "InvalidRequest", "Copying an object onto itself requires x-amz-metadata-directive: REPLACE."
         )

@@ -19,8 +19,8 @@ RESERVED_METADATA_BYTES: Final = 256
 """The part of an object's metadata that is reserved for the gateway's own fields."""
 
 _UNSUPPORTED_PREFIXES: Final = {
-    "x-amz-server-side-encryption": "server-side encryption",
-    "x-amz-copy-source-server-side-encryption": "server-side encryption",
+    "x-amz-server-side-encryption-": "server-side encryption with customer keys or KMS",
+    "x-amz-copy-source-server-side-encryption": "server-side encryption with customer keys",
     "x-amz-object-lock-": "Object Lock. Put a hold on a snapshot instead",
     "x-amz-grant-": "access control lists",
     "x-amz-write-offset-bytes": "appending",
@@ -39,7 +39,7 @@ _HARMLESS: Final = {
 
 
 def reject_unsupported_features(headers: Mapping[str, str], *, checks_acl: bool = False) -> None:
-    """Refuse headers that request unsupported features, such as encryption, instead of ignoring them.
+    """Refuse headers that request unsupported features, such as appending, instead of ignoring them.
 
     With `checks_acl`, the caller validates `x-amz-acl` itself.
     """
