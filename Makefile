@@ -32,7 +32,7 @@ help:
 	@echo "make test-newest-python  Run all of make test on that Python"
 	@echo "make newcomer     Run the README and the quickstart on a fresh Debian (root on Debian)"
 	@echo "make machines     Install, reboot and upgrade the package on three machines (root on Debian)"
-	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1 GB)"
+	@echo "make programs     Test with pandas, PyTorch, S3 and NBD clients and a browser (downloads 1.4 GB)"
 	@echo "make containers   Test the container image with runc (root)"
 	@echo "make smb          Test SMB shares with Samba and smbtorture (root)"
 	@echo "make mpi          Test MPI-IO and parallel HDF5 on three mounts (root, micromamba)"
@@ -160,6 +160,7 @@ test-newest-python: $(VENV)-conda-python/bin/python3
 	@$(MAKE) --no-print-directory PYTHON=$< VENV=$(VENV)-newest CPU_REPORTS=$(CPU_REPORTS)/newest-python test
 
 install-programs: $(VENV)/installed-programs $(VENV)-clients/installed $(if $(shell command -v npm),$(VENV)-node/installed)
+install-programs: $(if $(shell command -v micromamba),.venv-tofu/installed)
 
 programs: install-programs docs
 	@echo "== pytest with large libraries, clients of S3 and NBD, and a browser"
@@ -270,6 +271,13 @@ $(VENV)-conda-python/bin/python3:
 	@rm -rf $(@D)
 	@micromamba create --quiet --yes --prefix $(abspath $(@D)) --override-channels --channel conda-forge \
 	  'mpich>=5' mpi4py 'h5py=*=mpi_mpich*' >/dev/null
+	@touch $@
+
+.venv-tofu/installed:
+	@echo "== installing OpenTofu and Terraform's AWS provider into $(@D)"
+	@rm -rf $(@D)
+	@micromamba create --quiet --yes --prefix $(abspath $(@D)) --override-channels --channel conda-forge \
+	  'opentofu>=1.11' 'terraform-provider-aws>=6' >/dev/null
 	@touch $@
 
 $(BIN)/python:

@@ -23,6 +23,7 @@ from tests.system.s3.gateways import LIMIT_SECONDS, REGION, GatewayEndpoint
 HERE = Path(__file__).parent
 OWN_ENVIRONMENT = ROOT / ".venv-clients" / "bin"
 NODE_ENVIRONMENT = ROOT / ".venv-node"
+TOFU_ENVIRONMENT = ROOT / ".venv-tofu"
 
 
 def environment(home: Path) -> dict[str, str]:
@@ -222,6 +223,19 @@ class Git(S3ClientProgram):
         _of_debian("git-annex")
         (self.home / ".gitconfig").write_text("[user]\nname = Test\nemail = test@example.test\n")
         return [_of_debian("git")]
+
+
+class OpenTofu(S3ClientProgram):
+    """OpenTofu, with its configuration in the home directory. It takes providers only from a local mirror."""
+
+    def set_up(self) -> list[str | Path]:
+        if not (TOFU_ENVIRONMENT / "installed").exists():
+            pytest.skip("OpenTofu is missing: `make programs` installs it if micromamba is present")
+        mirror = f'filesystem_mirror {{ path = "{TOFU_ENVIRONMENT / "plugins"}" }}'
+        (self.home / ".tofurc").write_text(f"provider_installation {{\n  {mirror}\n}}\n")
+        # The absolute path of a provider's Unix socket could exceed the length limit.
+        self.environment |= {"TMPDIR": ".", "TF_CLI_ARGS": "-no-color", "TF_INPUT": "0"}
+        return [TOFU_ENVIRONMENT / "bin" / "tofu"]
 
 
 def _installed_by_make(name: str) -> Path:

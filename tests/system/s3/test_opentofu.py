@@ -1,0 +1,78 @@
+"""OpenTofu with Terraform's AWS provider and the S3 state backend."""
+
+from __future__ import annotations
+
+import json
+
+from blockstore import Expiry
+from tests.system.s3.gateways import S3GatewayProcess
+from tests.system.s3.programs import OpenTofu
+
+CONFIGURATION = """
+terraform {
+  required_providers {
+    aws = { source = "registry.terraform.io/hashicorp/aws" }
+  }
+  backend "s3" {
+    bucket                      = "BUCKET"
+    key                         = "state"
+    encrypt                     = true
+    use_lockfile                = true
+    use_path_style              = true
+    skip_credentials_validation = true
+    skip_metadata_api_check     = true
+    skip_requesting_account_id  = true
+  }
+}
+
+provider "aws" {
+  s3_use_path_style           = true
+  skip_credentials_validation = true
+  skip_metadata_api_check     = true
+  skip_requesting_account_id  = true
+}
+
+resource "aws_s3_bucket" "logs" {
+  bucket = "BUCKET-logs"
+}
+
+resource "aws_s3_bucket_lifecycle_configuration" "logs" {
+  bucket = aws_s3_bucket.logs.id
+  rule {
+    id     = "temporary"
+    status = "Enabled"
+    filter { prefix = "tmp/" }
+    expiration { days = 7 }
+  }
+  rule {
+    id     = "uploads"
+    status = "Enabled"
+    filter {}
+    expiration { expired_object_delete_marker = false }
+    abort_incomplete_multipart_upload { days_after_initiation = 2 }
+  }
+}
+
+resource "aws_s3_bucket_server_side_encryption_configuration" "logs" {
+  bucket = aws_s3_bucket.logs.id
+  rule {
+    apply_server_side_encryption_by_default { sse_algorithm = "AES256" }
+  }
+}
+"""
+
+
+def test_provider_manages_a_bucket_with_lifecycle_rules(served, store, bucket, name, home):
+    with S3GatewayProcess(served, "--encrypted-disks") as gateway:
+        tofu = OpenTofu(gateway.server, home)
+        (home / "main.tf").write_text(CONFIGURATION.replace("BUCKET", name))
+        tofu("init")
+        tofu("apply", "-auto-approve")
+        assert store.bucket(f"{name}-logs").rules() == [
+            Expiry("tmp/", days=7, id="temporary"),
+            Expiry("", abort_uploads_days=2, id="uploads"),
+        ]
+        assert len(json.loads(bucket.get("state"))["resources"]) == 3
+        tofu("plan", "-detailed-exitcode")  # It fails if anything reads back differently.
+        tofu("destroy", "-auto-approve")
+    assert f"{name}-logs" not in [view.name for view in store.buckets()]
