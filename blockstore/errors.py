@@ -195,6 +195,24 @@ def read_only_volume(role: str, *, is_migration: bool = False) -> ReadOnlyVolume
     return ReadOnlyVolume(f"The volume is read-only, because it {reason}.", "read-only", role)
 
 
+class ObjectLocked(PermissionDenied):
+    """Object Lock forbids this change of a version or of its bucket. Nothing was changed.
+
+    Fields: the message, and the word `locked`.
+    """
+
+    wire_name = "PermissionDenied"
+    next_step = "`blockstore log BUCKET:NAME` shows the versions of an object and their locks."
+
+    def _format_message(self) -> str:
+        return str(self.fields[0])
+
+
+def object_locked(message: str) -> ObjectLocked:
+    """Build the error for a change that Object Lock forbids."""
+    return ObjectLocked(message, "locked")
+
+
 class NoAccess(BlockStoreError, PermissionError):
     """The operating system denied access to a local file or directory.
 
@@ -746,6 +764,8 @@ def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
         kind = QuotaExceeded
     if kind is PermissionDenied and fields[1:2] == ("read-only",):
         kind = ReadOnlyVolume
+    if kind is PermissionDenied and fields[1:2] == ("locked",):
+        kind = ObjectLocked
     error = kind(*fields)
     try:
         error._format_message()

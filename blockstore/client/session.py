@@ -41,6 +41,7 @@ from blockstore.codec.messages import (
     Delete,
     Entry,
     Extent,
+    FindVersions,
     Found,
     Grant,
     Granted,
@@ -402,12 +403,24 @@ class VolumeSession(CombiningSession):
             await self._caller.sleep(min(backoff.next(), remaining))
             await self._watch(deadline)
             remaining = max(0.0, deadline - self._caller.now())
-            refreshed, inline = await self.fetch_inline(entry.key, at, start, end, remaining)
-            if refreshed.entry.sequence != entry.sequence:
-                raise PreconditionFailed(f"Object {entry.key!r} was replaced while it was being read.")
+            refreshed, inline = await self._look_up_again(entry, at, start, end, remaining)
             if inline is not None:
                 return lookup, inline
             lookup = refreshed
+
+    async def _look_up_again(
+        self, entry: Entry, at: int, start: int, end: int, timeout: TimeLimit
+    ) -> tuple[Found, bytes | None]:
+        """Repeat `fetch_inline` for the same version, which a versioned bucket may keep under another key."""
+        if entry.stamp:
+            from blockstore.codec.versions import decode_stamp, object_key  # Most programs never need it.
+
+            op = FindVersions(((object_key(entry.key), decode_stamp(entry.stamp, 0).id),), at)
+            entry = (await self.request(op, timeout)).entries[0] or entry
+        refreshed, inline = await self.fetch_inline(entry.key, at, start, end, timeout)
+        if refreshed.entry.sequence != entry.sequence:
+            raise PreconditionFailed(f"Object {entry.key!r} was replaced while it was being read.")
+        return refreshed, inline
 
     # --- Batched reads
 

@@ -11,7 +11,13 @@ from collections.abc import Sequence
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_ROLES
-from blockstore.codec.messages import ChangeRole, FetchRole, KeyMutation, RoleState, WriteMirrored
+from blockstore.codec.messages import (
+    ChangeRole,
+    FetchRole,
+    KeyMutation,
+    RoleState,
+    WriteMirrored,
+)
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Buffer
 
@@ -58,7 +64,7 @@ async def begin_transfer(session: OwnerSession, until: int, timeout: TimeLimit) 
 
     From now on, writes for a lower target are refused, and reads at `until` show the unpublished state.
     """
-    return await _change_role(session, ChangeRole("begin", until), timeout)
+    return await _change_role(session, ChangeRole("begin", until, knows_versions=True), timeout)
 
 
 async def begin_forced_promotion(session: OwnerSession, timeout: TimeLimit) -> RoleState:
@@ -68,7 +74,7 @@ async def begin_forced_promotion(session: OwnerSession, timeout: TimeLimit) -> R
     `promote`. If `published` already equals `until`, only that last step remains.
     """
     role = await fetch_role(session, timeout)
-    return await _change_role(session, ChangeRole("force", role.forced_until), timeout)
+    return await _change_role(session, ChangeRole("force", role.forced_until, knows_versions=True), timeout)
 
 
 async def write_mirrored(

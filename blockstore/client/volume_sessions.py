@@ -11,7 +11,7 @@ from blockstore.client.cluster import ClusterSession
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.messages import DeleteVolume, VolumeView
+from blockstore.codec.messages import NO_GUARD, DeleteVolume, VolumeView
 from blockstore.errors import NotFound, kind_words
 from blockstore.ids import VolumeId
 
@@ -47,13 +47,13 @@ class VolumeSessions:
         session.learn(view)
         return session, view
 
-    async def delete(self, session: VolumeSession, timeout: TimeLimit) -> None:
-        """Delete the session's volume.
+    async def delete(self, session: VolumeSession, timeout: TimeLimit, overrides: int = NO_GUARD) -> None:
+        """Delete the session's volume, unless its guard is stronger than `overrides`.
 
         Raise `NotFound` if it is gone, even if another volume has its name.
         """
         cluster, name, kind = self._cluster, session.name, session.kind
-        message = DeleteVolume(name, cluster.next_request(), session.volume, ACTING_KEY.get())
+        message = DeleteVolume(name, cluster.next_request(), session.volume, ACTING_KEY.get(), overrides)
         try:
             await cluster.control(message, cluster.caller.now() + seconds(timeout))
         except NotFound as error:

@@ -28,7 +28,7 @@ LEVELS: Final = {
     6: (
         "Known fragment lengths in takeovers; eviction; replacing nodes; audit events for nodes; "
         "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
-        "and undo logs; accepting the loss of a journal's tail; sync markers."
+        "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
     ),
 }
 
@@ -61,6 +61,7 @@ LEVEL_WITH_SITES: Final = 6
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
 LEVEL_WITH_SYNC_MARKERS: Final = 6
+LEVEL_WITH_VERSIONS: Final = 6
 LEVEL_WITH_VOLUME_ROLES: Final = 5
 LEVEL_WITH_VOLUME_SETTINGS: Final = 5
 """The feature level from which volumes have settings and buckets have marks."""

@@ -200,6 +200,7 @@ WireMessage = (
     | FetchSetting | SettingValue | ChangeSetting | FetchMarks | Marks
     | FetchUsage | UsageResponse | CheckQuota | FetchRole | RoleState | ChangeRole | WriteMirrored
     | SnapshotAlias | ReviseSnapshots
+    | ChangeVersions | ListVersions | FindVersions | WriteMirroredVersions | VersionPage
     | FetchView | View | CreateVolume | DeleteVolume | ListVolumes | Volumes | Transact | TransactResponse
     | JoinNode | JoinResponse | FetchControlSnapshot | ControlSnapshot | FetchStatus | Status
     | FetchEvents | Events

@@ -12,6 +12,7 @@ was deleted, and Unavailable if the timeout expired, in which case it may or may
 from __future__ import annotations
 
 from blockstore import config
+from blockstore.chunk.cluster_clocks import fetch_majority_time
 from blockstore.chunk.node_table import address_in
 from blockstore.client.acting_key import ACTING_KEY
 from blockstore.client.cluster import ClusterSession
@@ -23,16 +24,11 @@ from blockstore.codec.messages import (
     ExpiryRun,
     ExpiryState,
     FetchExpiry,
-    FetchVitals,
     RecordExpiryRun,
 )
-from blockstore.codec.wire.general_messages import check_fields, check_response
-from blockstore.errors import BlockStoreError, Unavailable
+from blockstore.codec.wire.general_messages import check_fields
+from blockstore.errors import Unavailable
 from blockstore.ids import NodeId, VolumeId
-from blockstore.schedules.cluster_time import find_cluster_time
-
-STRAGGLER_SECONDS = 1.0
-"""How long to wait for further clocks once a majority has been read. They can outvote one that is behind."""
 
 
 async def fetch_expiry_state(session: OwnerSession, timeout: TimeLimit) -> ExpiryState | None:
@@ -91,32 +87,12 @@ async def fetch_cluster_time(session: OwnerSession, timeout: TimeLimit) -> float
 
 async def _read_clocks(cluster: ClusterSession, deadline: float) -> float:
     """Ask every member for its time once, and return the cluster time."""
-    caller, request = cluster.caller, FetchVitals()
     view = await cluster.fetch_view("", deadline)
     machines = {node.node: node.machine for node in view.nodes}
     clocks: dict[NodeId, float] = {}
-    time: float | None = None
-    until = min(deadline, caller.now() + config.ATTEMPT_SECONDS)
-    flight = caller.call_group()
-    try:
-        for node in view.nodes:
-            flight.start(
-                node.node, cluster.find_address(node.node) or address_in(view, node), request, (), until
-            )
-        for _ in view.nodes:
-            completed = await flight.next(until)
-            if completed is None:
-                break
-            outcome = completed[1]
-            if isinstance(outcome, BlockStoreError):
-                continue
-            outcome.payload.release()
-            vitals = check_response(request, outcome.message)
-            clocks[vitals.node] = vitals.wall
-            if (time := find_cluster_time(machines, clocks)) is not None:
-                until = min(until, caller.now() + STRAGGLER_SECONDS)
-    finally:
-        flight.abandon()
+    addresses = {node.node: cluster.find_address(node.node) or address_in(view, node) for node in view.nodes}
+    until = min(deadline, cluster.caller.now() + config.ATTEMPT_SECONDS)
+    time = await fetch_majority_time(cluster.caller, machines, addresses, clocks, until)
     if time is None:
         raise Unavailable(
             f"Cannot determine the cluster's time: {len(clocks)} of {len(machines)} nodes responded, but a "

@@ -331,6 +331,13 @@ class DeleteLoggingRecord(_Record, frozen=True, tag=44):
     volume: VolumeId
 
 
+class GuardRecord(_Record, frozen=True, tag=71):
+    """Key `guard/<volume id>`: the bucket may have versions or locks. Written from level 6 on."""
+
+    volume: VolumeId
+    guard: int  # GUARD_VERSIONED or GUARD_LOCKED
+
+
 class BucketSettingRecord(_Record, frozen=True, tag=45):
     """Key `setting/<volume id>/<name>`: an S3 setting of a bucket. Written from level 5 on."""
 
@@ -450,6 +457,7 @@ ControlRecord = (
     | AuditRecord
     | AuditMarkRecord
     | DeleteLoggingRecord
+    | GuardRecord
     | BucketSettingRecord
     | ArchiveRecord
     | ArchiveCheckRecord

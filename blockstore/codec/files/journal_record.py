@@ -31,7 +31,7 @@ import msgspec
 
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.decode_errors import MALFORMED
-from blockstore.codec.messages import Extent, KeyMutation, KeyWrite, Placement, SnapshotRevision
+from blockstore.codec.messages import Extent, KeyMutation, KeyWrite, Placement, SnapshotRevision, VersionStep
 from blockstore.errors import Corrupt, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, RequestId
 
@@ -235,6 +235,30 @@ class MirroredChangeRecord(ChangeRecord, frozen=True, tag=58):
     sequences: tuple[int, ...] = ()
 
 
+class MirroredVersionsRecord(MirroredChangeRecord, frozen=True, tag=68):
+    """A mirrored write to a versioned bucket. Written from level 6 on."""
+
+    stamps: tuple[bytes, ...] = ()
+    now: float = 0.0  # as in `VersionsRecord`
+
+
+class ClockRecord(_Record, frozen=True, tag=65):
+    """The Unix time of the following changes of a versioned bucket. Written from level 6 on."""
+
+    time: float
+
+
+class VersionsRecord(_Record, frozen=True, tag=66):
+    """Changes of single versions, with the fields of `ChangeVersions`. Written from level 6 on."""
+
+    request: RequestId
+    settled: int
+    steps: tuple[VersionStep, ...]
+    bypasses: bool = False
+    conditions: tuple[tuple[bytes, int], ...] = ()
+    now: float = 0.0  # A Unix time that a majority of the cluster's clocks has reached.
+
+
 class RoleRecord(_Record, frozen=True, tag=59):
     """A step between roles (`volume/journal/roles.py`), with the fields of `ChangeRole`. Level 5."""
 
@@ -413,6 +437,12 @@ class AuditedRevisionRecord(RevisionRecord, frozen=True, tag=64):
     stamp: AuditStamp = _NO_STAMP
 
 
+class AuditedVersionsRecord(VersionsRecord, frozen=True, tag=67):
+    """Changes of versions that leave audit events if they succeed. Written from level 6 on."""
+
+    stamp: AuditStamp = _NO_STAMP
+
+
 AuditedRecord = (
     AuditedDeleteRecord
     | AuditedBatchRecord
@@ -423,6 +453,7 @@ AuditedRecord = (
     | AuditedSettingRecord
     | AuditedRoleRecord
     | AuditedRevisionRecord
+    | AuditedVersionsRecord
 )
 
 AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
@@ -435,6 +466,7 @@ AUDITED_TYPES: dict[type, type[AuditedRecord]] = {
     SettingRecord: AuditedSettingRecord,
     RoleRecord: AuditedRoleRecord,
     RevisionRecord: AuditedRevisionRecord,
+    VersionsRecord: AuditedVersionsRecord,
 }
 """The audited variant of each record type that has one."""
 
@@ -459,6 +491,8 @@ RequestRecord = (
     | ReservedSnapshotRecord
     | SnapshotAliasRecord
     | RevisionRecord
+    | VersionsRecord
+    | MirroredVersionsRecord
     | AuditedRecord
 )
 """Records that a session requested. Their results are remembered for deduplication."""
@@ -470,6 +504,7 @@ JournalRecord = (
     | EpochRecord
     | MarkedEpochRecord
     | MarkRecord
+    | ClockRecord
     | MovedRecord
     | AnchorReleasedRecord
     | FlattenedRecord
@@ -515,6 +550,8 @@ def replay_cost(record: JournalRecord) -> int:
         return len(record.mutations) + len(record.conditions) + len(record.bounds)
     if isinstance(record, JoinRecord):
         return 1 + len(record.sources) + len(record.conditions) + len(record.deletes)
+    if isinstance(record, VersionsRecord):
+        return len(record.steps) + len(record.conditions)
     return max(1, len(record.moves)) if isinstance(record, MovedRecord) else 1
 
 

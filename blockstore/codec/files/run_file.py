@@ -87,6 +87,7 @@ class StoredVersion(msgspec.Struct, frozen=True, array_like=True, gc=False):
     size: int = 0
     crc: int = 0
     extents: tuple[Extent, ...] = ()
+    stamp: bytes = b""  # `codec/versions.py`. The field is stored only if it is not empty.
 
 
 Result = Ok | Failed | WriteResponse | SnapshotRecord | Granted
@@ -191,6 +192,7 @@ class StoredUsage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     n_bytes: int
     uploads: tuple[bytes, ...]  # The keys of the unfinished uploads.
     part_bytes: tuple[tuple[bytes, int], ...]  # The size of the stored parts, by the key of their upload.
+    n_versions: int = 0  # Noncurrent versions and delete markers.
 
 
 class CheckpointManifest(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -250,8 +252,14 @@ _index_decoder = msgspec.msgpack.Decoder(
 _manifest_decoder = msgspec.msgpack.Decoder(CheckpointManifest)
 _root_decoder = msgspec.msgpack.Decoder(CheckpointRoot)
 
-encode_version = _encoder.encode
-_VERSION_FIELDS = encode_version(StoredVersion(0, None))[:1]  # The MessagePack array header.
+SEQUENCE_BYTES = slice(1, 10)
+"""The part of an encoded version that sorts by sequence. The array header before it varies with the stamp."""
+
+
+def encode_version(version: StoredVersion) -> bytes:
+    if version.stamp:
+        return _encoder.encode(version)
+    return _encoder.encode((version.sequence, version.meta, version.size, version.crc, version.extents))
 
 
 def decode_version(packed: bytes) -> StoredVersion:
@@ -292,12 +300,12 @@ def chunks_of(versions: Sequence[bytes]) -> set[ChunkId]:
 
 
 def sequence_lower_bound(sequence: int) -> bytes:
-    """Return a bound such that `encoded >= bound` exactly for versions with at least this sequence.
+    """Return a bound that `encoded[SEQUENCE_BYTES]` reaches exactly for versions with at least this sequence.
 
     The sequence is the first field, and MessagePack's unsigned integers sort bytewise in numeric order.
     Versions can therefore be filtered without decoding them.
     """
-    return _VERSION_FIELDS + _encoder.encode(sequence)
+    return _encoder.encode(sequence)
 
 
 def encode_root(root: CheckpointRoot) -> bytes:

@@ -120,6 +120,10 @@ class CreateVolume(Request[View], frozen=True, tag=62):
     meaning."""
 
 
+NO_GUARD, GUARD_VERSIONED, GUARD_LOCKED = 0, 1, 2
+"""What protects a bucket against deletion (`control/transactions/guards.py`)."""
+
+
 class DeleteVolume(Request[Ok], frozen=True, tag=63):
     """A request to delete a volume. Fails with NotFound if the name does not belong to `volume`."""
 
@@ -127,6 +131,7 @@ class DeleteVolume(Request[Ok], frozen=True, tag=63):
     request: RequestId
     volume: VolumeId = BY_NAME  # 0 matches any volume with this name.
     access_key: str = ""  # as in `VolumeCall`
+    overrides: int = NO_GUARD  # The strongest guard to ignore. GUARD_LOCKED needs the role `admin`.
 
 
 class Volumes(WireStruct, frozen=True, tag=65):

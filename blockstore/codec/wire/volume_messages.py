@@ -130,13 +130,21 @@ HIDDEN = b"\0"
 Only a listing with this prefix shows them. No user-visible name begins with it.
 """
 UNDO_LOG, UNDO_LOG_END = HIDDEN + b"e", HIDDEN + b"f"
-"""The range of expiry's undo records, which are the only hidden keys that are mirrored."""
+"""The range of expiry's undo records. They and `VERSION_KEYS` are the only hidden keys that are mirrored."""
+VERSION_KEYS = HIDDEN + b"z"
+"""The prefix of noncurrent versions and delete markers (`codec/versions.py`), the last hidden keys."""
 FIRST_VISIBLE_KEY = b"\1"
 """The smallest key that is not hidden."""
 
 
+UNVERSIONED, VERSIONED, SUSPENDED = 0, 1, 2
+
+
 class WriteResponse(WireStruct, frozen=True, tag=33):
     sequence: int
+    versioning: int = (
+        UNVERSIONED  # If VERSIONED, `sequence` is the new version's ID. If SUSPENDED, it is null.
+    )
 
 
 class Put(VolumeRequest[WriteResponse], frozen=True, tag=31):
@@ -177,6 +185,7 @@ class Entry(WireStruct, frozen=True):
     crc: int
     extents: tuple[Extent, ...]
     inline: int = -1  # -1 if the client must read `extents`.
+    stamp: bytes = b""  # The version's ID and locks (`codec/versions.py`), in a versioned bucket.
 
 
 class Found(WireStruct, frozen=True, tag=35):
@@ -256,6 +265,7 @@ class ListKeys(VolumeRequest[KeyPage], frozen=True, tag=38):
     with_extents: bool = False  # Include extents, except for values with more than 1,000 or segments.
     end: bytes = b""
     without_view: bool = False  # No later page will pass `at`, so the owner need not retain this state.
+    with_versions: bool = False  # Without a prefix, begin at `VERSION_KEYS`. Needs level 6.
 
 
 class SnapshotDelete(VolumeRequest[Ok], frozen=True, tag=41):
@@ -393,6 +403,7 @@ class ListChanges(VolumeRequest[ChangePage], frozen=True, tag=49):
     end: bytes = b""
     limit: int = 1_000
     by_sequence: bool = False  # Also list keys whose versions differ only in their sequence. Needs level 5.
+    with_versions: bool = False  # as in `ListKeys`
 
 
 class KeyVersion(WireStruct, frozen=True):
@@ -407,6 +418,7 @@ class KeyVersion(WireStruct, frozen=True):
     n_snapshots: int
     first: SnapshotRecord | None = None
     last: SnapshotRecord | None = None
+    stamp: bytes = b""  # as in `Entry`
 
 
 class KeyVersions(WireStruct, frozen=True, tag=52):
@@ -575,7 +587,7 @@ class Watch(VolumeRequest[WatchResponse], frozen=True, tag=83):
     seconds: float = 0.0
 
 
-QUOTA_SETTING, EXPIRY_SETTING = "quota", "expiry"
+QUOTA_SETTING, EXPIRY_SETTING, VERSIONING_SETTING = "quota", "expiry", "versioning"
 VOLUME_SETTING_BYTES_MAX = 32 * 1_024
 
 
@@ -626,6 +638,7 @@ class UsageResponse(WireStruct, frozen=True, tag=229):
     n_objects: int
     quota_bytes: int | None
     quota_objects: int | None
+    n_versions: int = 0  # The noncurrent versions and delete markers among `n_objects`.
 
 
 class FetchUsage(VolumeRequest[UsageResponse], frozen=True, tag=228):
@@ -654,6 +667,7 @@ class ChangeRole(VolumeRequest[Ok], frozen=True, tag=205):
     created: float = 0.0  # The snapshot's Unix time, or 0 for now.
     was_forced: bool = False
     own_generation: int = 0  # For `follow`, the generation that the volume must be in, or 0 for any.
+    knows_versions: bool = False  # A versioned bucket requires this for `begin` and `force`.
 
 
 class WriteMirrored(ChangeKeys, frozen=True, tag=206):
@@ -661,6 +675,67 @@ class WriteMirrored(ChangeKeys, frozen=True, tag=206):
 
     until: int = 0
     sequences: tuple[int, ...] = ()
+
+
+class WriteMirroredVersions(WriteMirrored, frozen=True, tag=106):
+    """A mirrored write to a versioned bucket, with a stamp for each mutation. Needs level 6."""
+
+    stamps: tuple[bytes, ...] = ()
+
+
+NULL_ID, NEWEST_ID = 0, (1 << 63) - 1
+"""The IDs by which a request selects a name's null version and its current version."""
+FIND_VERSIONS_MAX = 250
+
+
+class VersionStep(WireStruct, frozen=True):
+    """A change of the version under `key`, or the action `mark`, which adds a delete marker to a name."""
+
+    action: str  # mark, delete, amend, retain, hold or release
+    key: bytes
+    expected: int = ANY  # as in `Put`. Only `mark` may be unconditional.
+    successor: bytes = b""  # For `delete` of a current version, the key of the next one if there is any.
+    mode: int = 0  # `mode` and the Unix time `until` are for `retain`.
+    until: float = 0.0
+    meta: bytes = b""  # for `amend`
+
+
+class ChangeVersions(VolumeRequest[WriteResponse], frozen=True, tag=102):
+    """A request to atomically apply up to 1,000 independent steps. Needs level 6."""
+
+    steps: tuple[VersionStep, ...]
+    bypasses: bool = False  # Ignore GOVERNANCE retention.
+    conditions: tuple[tuple[bytes, int], ...] = ()  # as in `WriteMany`
+
+
+class VersionPage(WireStruct, frozen=True, tag=104):
+    """Versions under their present keys, by name and then newest first. Entries are as in `KeyPage`."""
+
+    entries: tuple[Entry, ...]
+    name: bytes = b""  # `name` and `id` begin the next page. The name is empty on the last one.
+    id: int = NEWEST_ID
+
+
+class ListVersions(VolumeRequest[VersionPage], frozen=True, tag=103):
+    """A request for a page that begins with the versions of `name` up to `id`. Needs level 6."""
+
+    prefix: bytes = b""
+    name: bytes = b""
+    id: int = NEWEST_ID
+    delimiter: bytes = b""
+    limit: int = 1_000
+    is_exact: bool = False  # `prefix` is a whole name.
+    at: int = 0
+
+
+class FindVersions(VolumeRequest[LookupManyResponse], frozen=True, tag=105):
+    """A request for the keys and metadata of versions, by name and ID. Needs level 6.
+
+    The response covers only the first ones if it would be too long.
+    """
+
+    versions: tuple[tuple[bytes, int], ...]
+    at: int = 0
 
 
 VolumeOp = (
@@ -697,5 +772,9 @@ VolumeOp = (
     | WriteMirrored
     | SnapshotAlias
     | ReviseSnapshots
+    | ChangeVersions
+    | ListVersions
+    | FindVersions
+    | WriteMirroredVersions
 )
 """The requests that an owner handles."""

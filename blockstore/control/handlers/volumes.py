@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import (
+    GUARD_LOCKED,
+    GUARD_VERSIONED,
+    NO_GUARD,
     ChangePolicy,
     CreateVolume,
     DeleteVolume,
@@ -14,9 +18,13 @@ from blockstore.control.handlers.context import CallContext, Response
 from blockstore.control.handlers.submit import audit_event, submit_change
 from blockstore.control.transactions import commands
 from blockstore.errors import (
+    InvalidRequest,
     kind_words,
 )
 from blockstore.runtime.interfaces import IncomingCall
+from blockstore.runtime.roles import check_role
+
+_OPERATORS = ("admin", "node")
 
 
 async def create_volume(context: CallContext, call: IncomingCall, message: CreateVolume) -> Response:
@@ -47,13 +55,27 @@ async def create_volume(context: CallContext, call: IncomingCall, message: Creat
 
 async def delete_volume(context: CallContext, call: IncomingCall, message: DeleteVolume) -> Response:
     """Delete a volume."""
+    code = "volume-deleted"
+    if message.overrides == GUARD_LOCKED:
+        check_role(call.peer, "deleting a locked bucket", _OPERATORS)
+        if context.replica.views.common_level() >= LEVEL_WITH_VERSIONS:
+            code = "lock-overridden"
+    elif message.overrides not in (NO_GUARD, GUARD_VERSIONED):
+        raise InvalidRequest(f"Invalid request from the client: the guard {message.overrides} is unknown.")
+    target = context.replica.views.volume_by_name(message.name)
+    if target is not None and context.replica.views.guard(target.volume) > message.overrides:
+        await context.replica.catch_up(call.deadline)  # The owner may have just lowered the guard.
 
     def build() -> Transaction:
         return commands.delete_volume(
-            context.replica.views, name=message.name, request=message.request, expected=message.volume
+            context.replica.views,
+            name=message.name,
+            request=message.request,
+            expected=message.volume,
+            overrides=message.overrides,
         )
 
-    event = audit_event(context, call, "volume-deleted", volume=message.name, access_key=message.access_key)
+    event = audit_event(context, call, code, volume=message.name, access_key=message.access_key)
     if await submit_change(context, call, message.request, build, event):
         context.observer.event("volume-deleted", f"Volume {message.name!r} was deleted by {call.peer}.")
     return Ok(), ()
@@ -83,6 +105,7 @@ async def change_policy(context: CallContext, call: IncomingCall, message: Chang
             request=message.request,
             assumptions=context.assumptions(),
             prefer_zones=message.prefer_zones,
+            is_operator=call.peer.role in _OPERATORS,
         )
 
     def find_setting() -> tuple[str, int] | None:

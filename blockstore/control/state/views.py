@@ -34,6 +34,7 @@ from blockstore.codec.files.control_record import (
     DiskRecord,
     EvictionRecord,
     ExpiryRecord,
+    GuardRecord,
     MirrorRecord,
     MuteRecord,
     NameRecord,
@@ -49,7 +50,7 @@ from blockstore.codec.files.control_record import (
     VolumeRecord,
     decode_record,
 )
-from blockstore.codec.messages import ArchiveView, NodeView, VolumeView
+from blockstore.codec.messages import NO_GUARD, ArchiveView, NodeView, VolumeView
 from blockstore.control.state.indexes import RecordIndex, VolumeIndex
 from blockstore.control.state.machine import ControlState, VersionedValue
 from blockstore.errors import InvalidRequest, NotFound
@@ -150,6 +151,10 @@ def audit_mark_key(volume: VolumeId) -> str:
 def delete_logging_key(volume: VolumeId) -> str:
     """Return the key that exists while a volume's deletions are logged."""
     return f"log-deletes/{volume:08d}"
+
+
+def guard_key(volume: VolumeId) -> str:
+    return f"guard/{volume:08d}"
 
 
 def bucket_setting_key(volume: VolumeId, name: str) -> str:
@@ -386,6 +391,11 @@ class Views:
     def audit_mark(self, volume: VolumeId) -> AuditMarkRecord | None:
         """Return the position up to which a volume's journal is in the audit trail, or None."""
         return self._find(audit_mark_key(volume), AuditMarkRecord)
+
+    def guard(self, volume: VolumeId) -> int:
+        """Return what protects a volume against deletion."""
+        record = self._find(guard_key(volume), GuardRecord)
+        return NO_GUARD if record is None else record.guard
 
     def next_id(self, counter: str) -> int:
         """Return the next unused ID of a counter without allocating it."""

@@ -24,7 +24,7 @@ from blockstore.codec.files.control_record import (
     Transaction,
     VolumeRecord,
 )
-from blockstore.codec.messages import RecallSettings
+from blockstore.codec.messages import NO_GUARD, RecallSettings
 from blockstore.control.assignment import choose_owner, owner_load
 from blockstore.control.capacities import DiskSpace, changed_disks
 from blockstore.control.state.archive_names import check_not_archived, staging_name
@@ -58,6 +58,7 @@ from blockstore.control.transactions.deleted_parents import (
     retain_deleted_parent,
 )
 from blockstore.control.transactions.disk_classes import accept_class
+from blockstore.control.transactions.guards import check_policy_unlocked, inherit_guard
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, kind_words, replaced
 from blockstore.ids import BY_NAME, DiskId, NodeId, RequestId, VolumeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions
@@ -237,6 +238,7 @@ def change_policy(
     target: int = 0,
     assumptions: Assumptions = DEFAULT_ASSUMPTIONS,
     prefer_zones: bool = False,
+    is_operator: bool = False,
 ) -> Transaction | None:
     """Build a transaction that changes a volume's policy or durability target from its next epoch on.
 
@@ -257,13 +259,15 @@ def change_policy(
     if (text, target) == (volume.policy, volume.target) and not changes_origin:
         return None
     check_move_protects_clones(views, volume, text)
+    if not is_operator:
+        check_policy_unlocked(draft, views, volume)
     volume = replace(volume, policy_origin=origin)
     draft.put(volume_key(volume.volume), replace(volume, policy=text, target=target, epoch=volume.epoch + 1))
     return draft.finish(request)
 
 
 def delete_volume(
-    views: Views, *, name: str, request: RequestId, expected: VolumeId = BY_NAME
+    views: Views, *, name: str, request: RequestId, expected: VolumeId = BY_NAME, overrides: int = NO_GUARD
 ) -> Transaction:
     """Build a transaction that deletes a volume and frees its name immediately.
 
@@ -275,9 +279,10 @@ def delete_volume(
     draft.rely_on(name_key(name))
     draft.rely_on(counter_key("volume"))  # conflicts if a clone was created in the meantime
     if volume.volume in views.bases():
-        retain_deleted_parent(draft, views, volume)
+        retain_deleted_parent(draft, views, volume, overrides)
     else:
-        drop_volume(draft, views, volume)  # does not compare the record: the owner may update the journal
+        # This does not compare the volume's record, because the owner may update the journal.
+        drop_volume(draft, views, volume, overrides)
     return draft.finish(request)
 
 
@@ -341,6 +346,7 @@ def create_clone(
     draft.put(volume_key(volume), replace(record, policy_origin=parent.policy_origin))
     bases = (CloneBase(parent.volume, anchor), *lineage.bases)
     draft.put(clone_key(volume), CloneRecord(volume, parent.name, snapshot, bases))
+    inherit_guard(draft, views, parent.volume, volume)
     return draft.finish(request)
 
 

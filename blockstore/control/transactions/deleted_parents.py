@@ -18,7 +18,7 @@ from blockstore.codec.files.control_record import (
     Transaction,
     VolumeRecord,
 )
-from blockstore.codec.messages import SETTING_NAMES
+from blockstore.codec.messages import NO_GUARD, SETTING_NAMES
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import (
     Views,
@@ -36,6 +36,7 @@ from blockstore.control.state.views import (
     settings_base_key,
     volume_key,
 )
+from blockstore.control.transactions.guards import remove_guard
 from blockstore.control.transactions.pairings import keep_unpaired
 from blockstore.ids import RequestId, VolumeId
 
@@ -45,13 +46,16 @@ def is_deleted_parent(record: VolumeRecord) -> bool:
     return record.kind == DELETED
 
 
-def retain_deleted_parent(draft: TransactionBuilder, views: Views, volume: VolumeRecord) -> None:
+def retain_deleted_parent(
+    draft: TransactionBuilder, views: Views, volume: VolumeRecord, overrides: int = NO_GUARD
+) -> None:
     """Turn a volume into a deleted parent and free its name immediately.
 
     The new epoch stops the current owner, and the next owner discards the contents. If the volume is itself a
     clone, it then needs no bases, so it is marked for flattening.
     """
     name = f"{volume.name}#{volume.volume}"
+    remove_guard(draft, views, volume, overrides)
     draft.delete(name_key(volume.name))
     draft.put(name_key(name), NameRecord(volume.volume))
     draft.put(volume_key(volume.volume), replace(volume, name=name, kind=DELETED, epoch=volume.epoch + 1))
@@ -79,8 +83,11 @@ def remove_deleted_parent(views: Views, *, volume: VolumeId, request: RequestId)
     return draft.finish(request)
 
 
-def drop_volume(draft: TransactionBuilder, views: Views, volume: VolumeRecord) -> None:
+def drop_volume(
+    draft: TransactionBuilder, views: Views, volume: VolumeRecord, overrides: int = NO_GUARD
+) -> None:
     """Replace the volume's records with a tombstone, which lets nodes reclaim its space."""
+    remove_guard(draft, views, volume, overrides)
     draft.delete(name_key(volume.name))
     draft.delete(volume_key(volume.volume))
     if views.clone(volume.volume) is not None:

@@ -31,7 +31,8 @@ from blockstore.codec.files.run_file import (
     RunIndex,
     RunInfo,
 )
-from blockstore.codec.messages import Extent, Placement
+from blockstore.codec.messages import VERSIONING_SETTING, Extent, Placement
+from blockstore.codec.versions import VersioningSetting, encode_versioning
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.runtime.loop.slices import Sliced
 from blockstore.volume.chunks.table import RUN, ChunkTable
@@ -302,6 +303,7 @@ def encode_clone_head(state: VolumeState, runs: tuple[RunInfo, ...], anchor: Anc
     sessions or journal. A run that already has `as_of` belongs to a base of this volume and is unchanged.
     """
     volume, at = state.volume, anchor.at
+    versioning = VERSIONING_SETTING, encode_versioning(VersioningSetting(origin=at))
     head = CheckpointManifest(
         at,
         NO_JOURNAL,
@@ -311,6 +313,7 @@ def encode_clone_head(state: VolumeState, runs: tuple[RunInfo, ...], anchor: Anc
         (),
         (),
         anchor.keys,
+        settings=() if state.versioning is None else (versioning,),
         marks=marks_for_clone(state.marks, state.changed, at),
     )
     with closing(state.chunks.snapshot()) as table:

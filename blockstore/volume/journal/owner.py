@@ -43,8 +43,9 @@ from blockstore.placement.policy import Policy
 from blockstore.volume.chunks.allocator import ChunkAllocator
 from blockstore.volume.chunks.table import DATA, RUN, ChunkEntry
 from blockstore.volume.journal.marks import NO_PROMISE
-from blockstore.volume.journal.state import VolumeState, keys_of
+from blockstore.volume.journal.state import VolumeState, changes_versioning, keys_of
 from blockstore.volume.journal.writer import CommittedBatch, Journal
+from blockstore.volume.versions.changes import with_slots
 
 OnResult = Callable[[Result | BlockStoreError], None]
 REFUSED_SECONDS = 5.0
@@ -101,6 +102,8 @@ class OwnerCore:
         self._expected: dict[RequestId, int] = {}  # Sizes of requests not yet in the journal.
         self._expected_bytes = 0
         self._purge_from: bytes | None = None
+        self.may_be_versioned = state.versioning is not None
+        """Whether versioning may be enabled by the time at which a record that is queued now is applied."""
         self.on_applied: Callable[[int, JournalRecord], None] | None = None
         """Called with the sequence and the record after each record is applied."""
         first = EpochRecord(epoch, wall) if promise == NO_PROMISE else MarkedEpochRecord(epoch, wall, promise)
@@ -152,8 +155,12 @@ class OwnerCore:
         """
         keys = keys_of(record)
         if keys:
+            if self.may_be_versioned:
+                keys = with_slots(keys)
             self.state.map.pin(keys)
             self._keys[request] = keys
+        elif changes_versioning(record):
+            self.may_be_versioned = True
         self._expected_bytes -= self._expected.pop(request, 0)
         self.journal.add(record, value, request)
 

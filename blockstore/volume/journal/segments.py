@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from blockstore.codec.files.run_file import StoredVersion, decode_version
-from blockstore.codec.messages import FIRST_VISIBLE_KEY
+from blockstore.codec.messages import VERSION_KEYS
 from blockstore.codec.segments import SEGMENT_MARK, SEGMENTS, STAGED, is_segmented, segment_key
 from blockstore.volume.lsm.versioned_map import VersionedMap
 
@@ -67,8 +67,8 @@ class SegmentSweep:
                 self._children[key] = _references_of((newest,))
             elif older or SEGMENT_MARK in newest:
                 self._roots.update(_references_of((newest, *older)))
-        # Hidden keys sort first, so a volume without segments needs no further scan.
-        return bool(self._start) and (bool(self._children) or self._start < FIRST_VISIBLE_KEY)
+        # Segments sort before all objects and versions, so a volume without segments needs no further scan.
+        return bool(self._start) and (bool(self._children) or self._start < VERSION_KEYS)
 
     def finish(self) -> list[bytes]:
         """End the completed pass and return the keys of the unreachable segments."""

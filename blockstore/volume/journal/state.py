@@ -8,7 +8,7 @@ Conditions are evaluated when a record is applied, so the journal orders concurr
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 import msgspec
@@ -23,6 +23,7 @@ from blockstore.codec.files.journal_record import (
     ChangeRecord,
     ChunkDroppedRecord,
     ChunkSealedRecord,
+    ClockRecord,
     ControlCopyRecord,
     DeleteRecord,
     EpochRecord,
@@ -34,6 +35,7 @@ from blockstore.codec.files.journal_record import (
     MarkedEpochRecord,
     MarkRecord,
     MirroredChangeRecord,
+    MirroredVersionsRecord,
     MovedRecord,
     PlacedRecord,
     PutRecord,
@@ -49,6 +51,7 @@ from blockstore.codec.files.journal_record import (
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
+    VersionsRecord,
     next_sequence,
 )
 from blockstore.codec.files.run_file import (
@@ -66,6 +69,11 @@ from blockstore.codec.messages import (
     ANY,
     FIRST_VISIBLE_KEY,
     QUOTA_SETTING,
+    SUSPENDED,
+    UNDO_LOG,
+    UNVERSIONED,
+    VERSIONED,
+    VERSIONING_SETTING,
     Extent,
     Failed,
     Granted,
@@ -79,6 +87,7 @@ from blockstore.codec.messages import SnapshotRecord as SnapshotAnswer
 from blockstore.codec.quota import Quota, decode_quota
 from blockstore.codec.segments import SEGMENTS, build_reference, is_segmented, segment_key
 from blockstore.codec.snapshot_slots import OWN_SNAPSHOTS_MAX, ROLE_SNAPSHOTS_MAX, SNAPSHOTS_MAX, find_limit
+from blockstore.codec.versions import VersioningSetting, decode_versioning, encode_versioning, object_key
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED, RoleState
 from blockstore.errors import (
     AlreadyExists,
@@ -109,6 +118,8 @@ from blockstore.volume.lsm.versioned_map import (
     are_identical,
     have_equal_checksums,
 )
+from blockstore.volume.versions.changes import KeyUpdate, check_names, plan_steps, plan_write, stamp_of
+from blockstore.volume.versions.locks import next_setting, protect_mirrored
 
 VIEWS_MAX = 64
 """Limit for concurrent multi-page listings that each keep a consistent view."""
@@ -117,10 +128,13 @@ ANCHORS_MAX = 1_000
 """Limit for dependent clones, because every checkpoint head lists their anchors."""
 
 _OK = Ok()
+_CLOCK = (
+    "clock"  # The name under which a checkpoint stores the time of the last `ClockRecord` with the settings.
+)
 _AUDITED = frozenset(AUDITED_TYPES.values())
 
 
-CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, JoinRecord, RestoreRecord)
+CHANGES = (PutRecord, DeleteRecord, BatchRecord, ChangeRecord, JoinRecord, RestoreRecord, VersionsRecord)
 """The record types that modify keys."""
 
 
@@ -146,6 +160,9 @@ class VolumeState:
         self.audit_outbox: list[OutboxEntry] = []
         self.settings: Mapping[str, bytes] = {}
         self.quota: Quota | None = None  # The decoded setting, unless the volume is read-only.
+        self.versioning: VersioningSetting | None = None  # The decoded setting.
+        self._versioning_state = UNVERSIONED
+        self.clock = 0.0
         self.role = RoleState()
         self.marks: StoredMarks | None = None
 
@@ -233,6 +250,8 @@ class VolumeState:
         elif isinstance(record, FlattenedRecord):
             if not self._being_cloned:
                 self.chunks.foreign.clear()
+        elif isinstance(record, ClockRecord):
+            self.clock = record.time
         elif isinstance(record, MarkRecord):
             self.marks = begin_period(self.marks, record.until, self.changed)
         elif not isinstance(record, ControlCopyRecord | SkipRecord):
@@ -257,6 +276,8 @@ class VolumeState:
                 self.changed = sequence
             elif refusal := find_refusal(self.role, record):
                 raise refusal
+            if self.versioning is not None:
+                check_names(keys_of(record))
         if isinstance(record, PutRecord):
             return self._put(record, sequence, chunk, value_offset)
         if isinstance(record, DeleteRecord):
@@ -291,6 +312,8 @@ class VolumeState:
             return self._restore(record, sequence)
         if isinstance(record, JoinRecord):
             return self._join(record, sequence)
+        if isinstance(record, VersionsRecord):
+            return self._change_versions(record, sequence)
         if isinstance(record, SettingRecord):
             return self._change_setting(record)
         if isinstance(record, RoleRecord):
@@ -315,6 +338,41 @@ class VolumeState:
         self.chunks.open_chunk(record.chunk, entry)
         return Granted(record.chunk, record.chunk.epoch, record.placement, record.capacity)
 
+    def check_quota(self, sizes: Iterable[tuple[bytes, int | None]]) -> None:
+        """Raise `QuotaExceeded` unless the keys may get these sizes. None stands for a deletion."""
+        if self.quota is not None:
+            check_quota(self.quota, self.map, sizes, self.versioning)
+
+    def _store(self, key: bytes, version: StoredVersion) -> None:
+        """Store the outcome of an ordinary change, whose references the caller has added."""
+        if self.versioning is None or key < FIRST_VISIBLE_KEY:
+            self._free_versions(self.map.put(key, version, self.newest_seen))
+        else:
+            self._update(plan_write(self.versioning, self.map, key, version, self.clock))
+
+    def _update(self, updates: Sequence[KeyUpdate]) -> None:
+        """Apply the updates of a versioned bucket."""
+        for update in updates:
+            if update.is_moved:  # A sweep or flattening may have passed the new key already.
+                self._add_references(update.key, update.version)
+                self._count_foreign(update.version.extents)
+        for update in updates:
+            if update.is_new_key:
+                self.map.insert(update.key, update.version)
+            else:
+                self._free_versions(self.map.put(update.key, update.version, self.newest_seen))
+
+    def _change_versions(self, record: VersionsRecord, sequence: int) -> WriteResponse:
+        """Check all conditions and locks, then apply the steps atomically."""
+        if self.versioning is None:
+            raise InvalidRequest(
+                "The bucket has no versions. Enable them with `blockstore bucket versioning`."
+            )
+        for key, expected in (*record.conditions, *((step.key, step.expected) for step in record.steps)):
+            self._check_expected(key, expected)
+        self._update(plan_steps(self.versioning, self.map, record, sequence, self.clock))
+        return WriteResponse(sequence, self._versioning_state)
+
     def _put(self, record: PutRecord, sequence: int, chunk: ChunkId, value_offset: int) -> WriteResponse:
         """Check a put's condition and extents, then store the new version."""
         extents = record.extents
@@ -329,12 +387,12 @@ class VolumeState:
         else:
             self._check_referable(extents)
         if self.quota is not None:
-            check_quota(self.quota, self.map, ((record.key, record.size),))
+            self.check_quota(((record.key, record.size),))
         self.chunks.add_live(extents)
         version = StoredVersion(sequence, record.meta, record.size, record.crc, extents)
         self.segments.on_stored(record.key, version)
-        self._free_versions(self.map.put(record.key, version, self.newest_seen))
-        return WriteResponse(sequence)
+        self._store(record.key, version)
+        return WriteResponse(sequence, self._versioning_state)
 
     def _batch(self, record: BatchRecord, sequence: int, chunk: ChunkId, value_offset: int) -> WriteResponse:
         """Check all conditions of a batch, then apply its puts and deletes atomically."""
@@ -352,7 +410,7 @@ class VolumeState:
             self._check_referable(change.extents)
         if self.quota is not None:
             sizes = ((change.key, None if change.meta is None else change.size) for change in record.changes)
-            check_quota(self.quota, self.map, sizes)
+            self.check_quota(sizes)
         for change in record.changes:
             extents = change.extents
             if change.size and not extents:
@@ -360,8 +418,8 @@ class VolumeState:
                 value_offset += change.size
             self.chunks.add_live(extents)
             version = StoredVersion(sequence, change.meta, change.size, change.crc, extents)
-            self._free_versions(self.map.put(change.key, version, self.newest_seen))
-        return WriteResponse(sequence)
+            self._store(change.key, version)
+        return WriteResponse(sequence, self._versioning_state)
 
     def _change(
         self, record: ChangeRecord, sequence: int, chunk: ChunkId, value_offset: int
@@ -385,12 +443,12 @@ class VolumeState:
                 change.key for change in record.mutations if change.at and change.source == change.key
             }
             sizes = ((key, _size_of(version)) for key, version in versions if key not in rolled_back)
-            check_quota(self.quota, self.map, sizes)
+            self.check_quota(sizes)
         for key, version in versions:  # Add references before freeing any, because keys may swap values.
             self._add_references(key, version)
         for key, version in versions:
-            self._free_versions(self.map.put(key, version, self.newest_seen))
-        return WriteResponse(sequence)
+            self._store(key, version)
+        return WriteResponse(sequence, self._versioning_state)
 
     def _outcome(
         self, mutation: KeyMutation, sequence: int, chunk: ChunkId, value_offset: int
@@ -402,6 +460,12 @@ class VolumeState:
             source_version = self.map.find(mutation.source, mutation.at)
             if source_version is None or source_version.meta is None:
                 raise no_object(mutation.source)
+            if (
+                source_version.stamp
+                and stamp_of(source_version).is_marker
+                and mutation.key >= FIRST_VISIBLE_KEY
+            ):
+                raise no_object(object_key(mutation.source))
             meta = with_numbers(
                 source_version.meta if mutation.meta is None else mutation.meta, mutation.numbers
             )
@@ -430,17 +494,15 @@ class VolumeState:
                 raise no_object(key)
         version = join_versions(record, sequence, self.map, self.chunks)
         if self.quota is not None:
-            check_quota(
-                self.quota, self.map, {record.key: version.size, **dict.fromkeys(record.deletes)}.items()
-            )
+            self.check_quota({record.key: version.size, **dict.fromkeys(record.deletes)}.items())
         self._count_foreign(version.extents)
         if isinstance(record, SegmentedJoinRecord):
             version = self._store_segment(record.request, version)
         self._add_references(record.key, version)
-        self._free_versions(self.map.put(record.key, version, self.newest_seen))
+        self._store(record.key, version)
         for key in record.deletes:
-            self._free_versions(self.map.put(key, StoredVersion(sequence, None), self.newest_seen))
-        return WriteResponse(sequence)
+            self._store(key, StoredVersion(sequence, None))
+        return WriteResponse(sequence, self._versioning_state)
 
     def _store_segment(self, request: RequestId, version: StoredVersion) -> StoredVersion:
         """Store the version's extents as a new segment, and return a version that refers to it."""
@@ -490,8 +552,8 @@ class VolumeState:
         self._check_expected(record.key, record.expected)
         if self.map.find(record.key) is None:
             raise no_object(record.key)
-        self._free_versions(self.map.put(record.key, StoredVersion(sequence, None), self.newest_seen))
-        return WriteResponse(sequence)
+        self._store(record.key, StoredVersion(sequence, None))
+        return WriteResponse(sequence, self._versioning_state)
 
     def _move(self, record: MovedRecord) -> None:
         """Point relocated versions to their new extents and free the old ones."""
@@ -511,7 +573,7 @@ class VolumeState:
         if self.quota is not None and record.targets:  # Only copies are checked. A rollback always passes.
             copies = (pair for pair in zip(record.keys, record.targets, strict=True) if pair[0] != pair[1])
             sizes = ((target, _size_of(self.map.find(key, at))) for key, target in copies)
-            check_quota(self.quota, self.map, sizes)
+            self.check_quota(sizes)
         is_restored = are_identical if isinstance(record, ExactRestoreRecord) else have_equal_checksums
         for key, target in zip(record.keys, record.targets or record.keys, strict=True):
             snapshot_version = self.map.find(key, at)
@@ -529,8 +591,8 @@ class VolumeState:
                     snapshot_version.crc,
                     snapshot_version.extents,
                 )
-            self._free_versions(self.map.put(target, version, self.newest_seen))
-        return WriteResponse(sequence)
+            self._store(target, version)
+        return WriteResponse(sequence, self._versioning_state)
 
     def _change_setting(self, record: SettingRecord) -> Ok:
         """Check the record's condition, then replace or remove the setting."""
@@ -539,13 +601,21 @@ class VolumeState:
                 f"The setting {record.name!r} was changed by another client. Read it again and retry."
             )
         settings = {**self.settings, record.name: record.value}
+        if record.name == VERSIONING_SETTING:
+            requested, usage = decode_versioning(record.value or b""), self.map.usage
+            is_empty = usage.is_known and not (self.map.n_live or usage.n_versions)
+            setting = next_setting(self.versioning, requested, self.role, self.sequence, is_empty=is_empty)
+            settings[record.name] = encode_versioning(setting)
         self.settings = {name: value for name, value in settings.items() if value is not None}
-        self._note_quota()
+        self._note_settings()
         return _OK
 
-    def _note_quota(self) -> None:
+    def _note_settings(self) -> None:
         value = self.settings.get(QUOTA_SETTING)
         self.quota = None if value is None or self.role.published else decode_quota(value)
+        if (value := self.settings.get(VERSIONING_SETTING)) is not None:
+            self.versioning = decode_versioning(value)
+            self._versioning_state = SUSPENDED if self.versioning.is_suspended else VERSIONED
 
     def _check_referable(self, extents: Sequence[Extent]) -> None:
         """Raise `StaleEpoch` if the extents can no longer be referenced."""
@@ -598,7 +668,11 @@ class VolumeState:
 
     def role_after(self, record: RoleRecord, sequence: int) -> RoleState:
         """Return the role that the record would produce, or raise `PreconditionFailed`."""
-        is_empty = not (self.map.n_live or self.snapshots or self.anchors)
+        if self.versioning is not None and record.step == "freeze":
+            raise PreconditionFailed(
+                "A versioned bucket cannot be archived, because an archive holds only current objects."
+            )
+        is_empty = not (self.map.n_live or self.snapshots or self.anchors or self.versioning)
         return next_role(self.role, record, sequence, is_empty=is_empty)
 
     def _change_role(self, record: RoleRecord, sequence: int) -> Ok:
@@ -620,7 +694,7 @@ class VolumeState:
             self.marks = StoredMarks(0, (), self.marks.until)  # They must not cover the source's sequences.
         self.role = role
         self._note_snapshots()
-        self._note_quota()
+        self._note_settings()
         return _OK
 
     def _name_published(self, record: RoleRecord, role: RoleState) -> None:
@@ -643,7 +717,9 @@ class VolumeState:
             self.chunks.mark_claimed(mutation.extents)
         check_transfer(self.role, record.until)
         versions: list[tuple[bytes, StoredVersion]] = []
-        for mutation, source_sequence in zip(record.mutations, record.sequences, strict=True):
+        stamps = self._find_stamps(record)
+        for mutation, source_sequence, stamp in zip(record.mutations, record.sequences, stamps, strict=True):
+            self._check_expected(mutation.key, mutation.expected)
             current = self.map.find(mutation.key)
             if current is None and mutation.meta is None and not mutation.source:
                 continue
@@ -651,12 +727,25 @@ class VolumeState:
             version, value_offset = self._outcome(mutation, sequence, chunk, value_offset)
             # Packing identifies a version by its key and sequence, so a stored one is never rewritten.
             if current is None or current.sequence != sequence or version.meta is None:
-                versions.append((mutation.key, version))
+                versions.append((mutation.key, msgspec.structs.replace(version, stamp=stamp)))
+        # A forced promotion only reverts to the published state, and the source has no part in it.
+        is_locked = self.versioning is not None and self.versioning.is_locked and not self.role.is_forcing
+        if is_locked and isinstance(record, MirroredVersionsRecord):
+            versions = protect_mirrored(self.map, versions, record.now)
         for key, version in versions:
             self._add_references(key, version)
         for key, version in versions:
             self._free_versions(self.map.put(key, version, self.newest_seen))
         return WriteResponse(record.until)
+
+    def _find_stamps(self, record: MirroredChangeRecord) -> Sequence[bytes]:
+        """Return the stamps of a mirrored write, which must have them exactly if the bucket is versioned."""
+        if isinstance(record, MirroredVersionsRecord):
+            if self.versioning is not None:
+                return record.stamps
+        elif self.versioning is None or all(change.key.startswith(UNDO_LOG) for change in record.mutations):
+            return [b""] * len(record.mutations)
+        raise PreconditionFailed("The copier and the mirror disagree on whether the bucket has versions.")
 
     # --- clones
 
@@ -738,6 +827,7 @@ class VolumeState:
         self, journal_chunk: ChunkId, journal_offset: int, runs: tuple[RunInfo, ...]
     ) -> CheckpointManifest:
         """Return a checkpoint head with all current state except the index and the chunk table."""
+        clock = {_CLOCK: self.clock.hex().encode()} if self.clock else {}
         return CheckpointManifest(
             self.sequence,
             journal_chunk,
@@ -748,7 +838,7 @@ class VolumeState:
             (),
             self.map.n_live,
             tuple(self.anchors.values()),
-            settings=tuple(sorted(self.settings.items())),
+            settings=tuple(sorted({**self.settings, **clock}.items())),
             marks=self.marks,
             usage=self.map.usage.to_stored(),
             role=None if self.role == RoleState() else self.role,
@@ -764,8 +854,10 @@ class VolumeState:
         self.snapshots = {snapshot.name: snapshot for snapshot in head.snapshots}
         self.anchors = {anchor.anchor: anchor for anchor in head.anchors}
         self._note_anchors()
-        self.settings, self.marks = dict(head.settings), head.marks
-        self._note_quota()
+        settings = dict(head.settings)
+        self.clock = float.fromhex(settings.pop(_CLOCK, b"0").decode())
+        self.settings, self.marks = settings, head.marks
+        self._note_settings()
         self.sessions.load(head.sessions)
         self.load_chunks(head.chunks)
         self.chunks.load_foreign(head.foreign)
@@ -795,7 +887,17 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
         return [key for key, _, _ in record.moves]
     if isinstance(record, RestoreRecord):
         return (*record.keys, *record.targets)
+    if isinstance(record, VersionsRecord):
+        keys = {
+            key for step in record.steps for key in (step.key, step.successor, object_key(step.key)) if key
+        }
+        return keys.union(key for key, _ in record.conditions)
     return ()
+
+
+def changes_versioning(record: JournalRecord) -> bool:
+    """Return True if the records after this one may be applied with versioning."""
+    return isinstance(record, SettingRecord) and record.name == VERSIONING_SETTING
 
 
 def _size_of(version: StoredVersion | None) -> int | None:

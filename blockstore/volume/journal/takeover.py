@@ -47,9 +47,10 @@ from blockstore.codec.messages import Extent, FragmentState, Placement
 from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId
 from blockstore.volume.chunks.table import DATA, OPEN
-from blockstore.volume.journal.state import VolumeState, keys_of
+from blockstore.volume.journal.state import VolumeState, changes_versioning, keys_of
 from blockstore.volume.lsm.block_cache import HeldBlocks
 from blockstore.volume.lsm.sorted_run import BlocksMissing
+from blockstore.volume.versions.changes import with_slots
 
 REPLAY_WINDOW_BYTES = 4 * MiB
 YIELD_RECORDS = 500
@@ -317,6 +318,8 @@ class JournalReplay:
         block = view[HEADER_BYTES : HEADER_BYTES + header.n_block]
         records = decode_records(header, block, f"journal chunk {chunk} at {position}")
         keys = [key for record in records for key in keys_of(record)]
+        if state.versioning is not None or any(map(changes_versioning, records)):
+            keys = with_slots(keys)
         yield from self._pin(keys)
         sequences, offsets = sequences_of(header.base_sequence, records), value_offsets(header, records)
         for record, sequence, value_offset in zip(records, sequences, offsets, strict=True):

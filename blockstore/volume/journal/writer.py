@@ -40,6 +40,7 @@ from blockstore.codec.files.journal_record import (
     PlacedRecord,
     PutRecord,
     RestoreRecord,
+    VersionsRecord,
     adds_data,
     build_batch,
     encode_header,
@@ -388,4 +389,7 @@ def _cost(record: JournalRecord, value: bytes | memoryview | None) -> int:
         cost += sum(len(key) + KEY_BYTES for key, _ in (*record.sources, *record.conditions))
     elif isinstance(record, RestoreRecord):
         cost += sum(len(key) + KEY_BYTES for key in (*record.keys, *record.targets))
+    elif isinstance(record, VersionsRecord):
+        cost += sum(len(step.key) + len(step.successor) + len(step.meta) + KEY_BYTES for step in record.steps)
+        cost += sum(len(key) + KEY_BYTES for key, _ in record.conditions)
     return cost

@@ -11,6 +11,7 @@ from blockstore.codec.files.chunk_set import ChunkSet
 from blockstore.codec.files.run_file import (
     HEADER_BYTES,
     PURGED_SEQUENCE,
+    SEQUENCE_BYTES,
     RunEntry,
     RunIndex,
     chunks_of,
@@ -28,6 +29,7 @@ _ENTRY_BYTES = 13
 """Overhead per entry in a block: 8 bytes of MessagePack, its mark and its offset."""
 
 _key = itemgetter(0)
+_sequence_bytes = itemgetter(SEQUENCE_BYTES)
 
 
 class RunBuilder:
@@ -119,8 +121,9 @@ class RunBuilder:
         self._first_keys.append(entries[0][0])
         self._ends.append(self.size)
         newest = [packed for _, packed, _ in entries if packed is not None]
-        # Encoded versions sort by sequence.
         is_any_gone = len(newest) < len(entries)
-        self._newest.append(PURGED_SEQUENCE if is_any_gone else decode_version(max(newest)).sequence)
+        self._newest.append(
+            PURGED_SEQUENCE if is_any_gone else decode_version(max(newest, key=_sequence_bytes)).sequence
+        )
         self._with_history.append(any(older for _, _, older in entries))
         return block

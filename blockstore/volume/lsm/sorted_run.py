@@ -20,6 +20,7 @@ from operator import itemgetter
 from typing import NamedTuple
 
 from blockstore.codec.files.run_file import (
+    SEQUENCE_BYTES,
     RunEntry,
     RunIndex,
     RunInfo,
@@ -203,10 +204,10 @@ class SortedRun:
         A key that did not exist then counts as deleted, regardless of older runs.
         """
         key, newest, older = entry
-        if newest is None or (not older and newest < self._hidden_from):
+        if newest is None or (not older and newest[SEQUENCE_BYTES] < self._hidden_from):
             return entry
         for packed in (newest, *older):
-            if packed < self._hidden_from:
+            if packed[SEQUENCE_BYTES] < self._hidden_from:
                 return key, packed if decode_version(packed).meta is not None else None, ()
         return key, None, ()
 

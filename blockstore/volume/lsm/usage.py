@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from blockstore.codec.files.run_file import StoredUsage
-from blockstore.codec.messages import FIRST_VISIBLE_KEY, HIDDEN
+from blockstore.codec.messages import FIRST_VISIBLE_KEY, HIDDEN, VERSION_KEYS
 from blockstore.codec.segments import SEGMENTS
 
 SizeChange = tuple[bytes, int | None, int | None]
@@ -30,6 +30,7 @@ class UsageCounter:
 
     def __init__(self) -> None:
         self.n_bytes = 0
+        self.n_versions = 0  # Noncurrent versions and delete markers.
         self.counted_to: bytes | None = None  # None once all keys are counted.
         self.n_scanned_objects = 0  # The visible keys below `counted_to`.
         self.is_stored = True
@@ -64,6 +65,9 @@ class UsageCounter:
             self.n_bytes += growth
             if self.counted_to is not None:
                 self.n_scanned_objects += (new_size is not None) - (old_size is not None)
+        elif key.startswith(VERSION_KEYS):
+            self.n_bytes += growth
+            self.n_versions += (new_size is not None) - (old_size is not None)
         elif key.startswith(_UPLOADS):
             self.n_bytes += growth
             if new_size is None and key in self._uploads:
@@ -98,7 +102,10 @@ class UsageCounter:
         if not self.is_known:
             return None
         return StoredUsage(
-            self.n_bytes, tuple(sorted(self._uploads)), tuple(sorted(self._part_bytes.items()))
+            self.n_bytes,
+            tuple(sorted(self._uploads)),
+            tuple(sorted(self._part_bytes.items())),
+            self.n_versions,
         )
 
     def load(self, stored: StoredUsage | None) -> None:
@@ -106,7 +113,7 @@ class UsageCounter:
         if stored is None:
             self.counted_to, self.is_stored = b"", False
         else:
-            self.n_bytes = stored.n_bytes
+            self.n_bytes, self.n_versions = stored.n_bytes, stored.n_versions
             self._uploads, self._part_bytes = set(stored.uploads), dict(stored.part_bytes)
 
 

@@ -27,6 +27,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 import msgspec
 
 from blockstore.codec.files.run_file import (
+    SEQUENCE_BYTES,
     RunEntry,
     StoredUsage,
     StoredVersion,
@@ -304,11 +305,22 @@ class VersionedMap:
                 if cut >= 0:
                     common_prefix = key[: cut + len(delimiter)]
                     entries.append(Entry(common_prefix, 0, b"", 0, 0, ()))
-                    restart = _successor(common_prefix)
+                    restart = successor(common_prefix)
                     if restart is None:
                         return entries, b""
                     break
-                entries.append(Entry(key, version.sequence, version.meta, version.size, version.crc, extents))
+                entries.append(
+                    Entry(
+                        key,
+                        version.sequence,
+                        version.meta,
+                        version.size,
+                        version.crc,
+                        extents,
+                        -1,
+                        version.stamp,
+                    )
+                )
             begin = restart
         return entries, b""
 
@@ -354,7 +366,7 @@ class VersionedMap:
             if n_examined > CHANGES_EXAMINED_MAX:
                 return changes, key
             n_examined += SKIPPED_WEIGHT if state is None else 1
-            if state is None or state[0] is None or state[0] < bound:
+            if state is None or state[0] is None or state[0][SEQUENCE_BYTES] < bound:
                 continue
             old, new = _visible(state, since), _visible(state, until)
             n_examined += CHANGED_WEIGHT
@@ -365,6 +377,18 @@ class VersionedMap:
                 return changes, key
             changes.append((key, old, new))
         return changes, b""
+
+    def scan_prefix(
+        self, prefix: bytes, start: bytes, at: int
+    ) -> Iterator[tuple[bytes, StoredVersion | None]]:
+        """Yield the keys with `prefix` from `start`, each with its version at `at` or None if it has none.
+
+        The caller bounds the scan. May raise `BlocksMissing`.
+        """
+        for key, state in self._scan(start, self._runs):
+            if not key.startswith(prefix):
+                return
+            yield key, None if state is None else _visible(state, at)
 
     def versions_in_chunks(
         self, chunks: Collection[ChunkId], start: bytes, n_keys: int
@@ -461,6 +485,11 @@ class VersionedMap:
         else:
             self.usage.on_change(key, old_size, None if version.meta is None else version.size)
         return freed
+
+    def insert(self, key: bytes, version: StoredVersion) -> None:
+        """Store a hidden key that has never existed. It is not looked up, so it needs no pin."""
+        self._set(key, (encode_version(version), ()))
+        self.usage.on_change(key, None, version.size)
 
     def count_some(self, n_keys: int) -> bool:
         """Add up to `n_keys` uncounted keys to the usage, and return True if more remain.
@@ -656,11 +685,11 @@ def _first_key_after(prefix: bytes, after: bytes, delimiter: bytes) -> bytes | N
     if not after or after < prefix:
         return prefix
     if delimiter and after.find(delimiter, len(prefix)) >= 0:
-        return _successor(after)  # The previous page ended with this common prefix.
+        return successor(after)  # The previous page ended with this common prefix.
     return after + b"\0"
 
 
-def _successor(prefix: bytes) -> bytes | None:
+def successor(prefix: bytes) -> bytes | None:
     """Return the lowest key above all keys with this prefix, or None if there is none."""
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None

@@ -44,14 +44,19 @@ class UsageService:
         setting = self._state.settings.get(QUOTA_SETTING)  # A read-only volume has a quota but ignores it.
         quota = None if setting is None else decode_quota(setting)
         limits = (None, None) if quota is None else (quota.n_bytes, quota.n_objects)
+        n_versions = keys.usage.n_versions
         if role.published and role.n_bytes >= 0:
-            return UsageResponse(role.n_bytes, role.n_keys, *limits)
-        return UsageResponse(keys.usage.n_bytes, keys.n_live, *limits)
+            return UsageResponse(role.n_bytes, role.n_keys + n_versions, *limits, n_versions)
+        return UsageResponse(keys.usage.n_bytes, keys.n_live + n_versions, *limits, n_versions)
 
     def admit_quota(self, value: bytes) -> None:
         """Raise `InvalidRequest` if the quota is invalid, or `Busy` until replay could enforce it."""
         if decode_quota(value).is_tree != (self._kind == "tree"):
             raise InvalidRequest("Invalid request from the client: the quota is for another kind of volume.")
+        self.require_stored_count()
+
+    def require_stored_count(self) -> None:
+        """Raise `Busy` until the outcome of a record may depend on the usage, which replay must then know."""
         self._require_count()
         if not self._state.map.usage.is_stored:
             self._begin_journal()  # The checkpoint needs an open journal.

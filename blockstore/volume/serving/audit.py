@@ -31,15 +31,18 @@ from blockstore.codec.files.journal_record import (
     AuditedRoleRecord,
     AuditedSettingRecord,
     AuditedSnapshotDeleteRecord,
+    AuditedVersionsRecord,
     AuditStamp,
     JournalRecord,
 )
 from blockstore.codec.messages import (
     HIDDEN,
     QUOTA_SETTING,
+    VERSIONING_SETTING,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
+    ChangeVersions,
     Delete,
     KeyMutation,
     KeyWrite,
@@ -53,6 +56,7 @@ from blockstore.codec.messages import (
     WriteMany,
 )
 from blockstore.codec.snapshot_slots import is_mirroring_snapshot
+from blockstore.codec.versions import COMPLIANCE, decode_versioning, object_key
 from blockstore.ids import NodeId
 from blockstore.volume.journal.audit_outbox import OutboxEntry
 from blockstore.volume.journal.sessions import SessionTable
@@ -68,6 +72,7 @@ AUDITABLE_OPS: Final = (
     ChangeSetting,
     ChangeRole,
     ReviseSnapshots,
+    ChangeVersions,
 )
 
 RUN_SECONDS_MAX: Final = 3_600.0
@@ -123,7 +128,9 @@ def _is_removal(revision: SnapshotRevision) -> bool:
 
 
 def is_configuration(op: object) -> bool:
-    """Return True if the request changes a setting or the volume's role."""
+    """Return True if the request changes a setting or the volume's role, or weakens a lock."""
+    if isinstance(op, ChangeVersions):
+        return op.bypasses or any(step.action == "release" for step in op.steps)
     return isinstance(op, ChangeSetting) or (isinstance(op, ChangeRole) and op.step in _ROLE_EVENTS)
 
 
@@ -175,6 +182,8 @@ def find_deleted_names(change: object, kind: str) -> list[bytes]:
         renamed = {mutation.source for mutation in change.mutations if _is_name(mutation.key, kind)}
         written = [mutation for mutation in change.mutations if not mutation.source]
         keys = (key for key in _deleted_keys(written) if key not in renamed)
+    elif isinstance(change, ChangeVersions | AuditedVersionsRecord):
+        keys = (object_key(step.key) for step in change.steps if step.action in ("mark", "delete"))
     return [key for key in keys if _is_name(key, kind)]
 
 
@@ -250,7 +259,11 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
     if isinstance(record, AuditedRevisionRecord):
         for revision in filter(_is_removal, record.revisions):
             yield stamped("snapshot-deleted" if revision.new is None else "hold-released", revision.old.name)
-    if isinstance(record, AuditedSettingRecord):
+    if isinstance(record, AuditedVersionsRecord):
+        yield from (stamped(*event) for event in _lock_events(record))
+    if isinstance(record, AuditedSettingRecord) and record.name == VERSIONING_SETTING:
+        yield stamped("versioning", record.name, _describe_versioning(record.value or b""))
+    elif isinstance(record, AuditedSettingRecord):
         code = "quota-changed" if record.name == QUOTA_SETTING else "expiry-rules"
         yield stamped(code, record.name, "removed" if record.value is None else "set")
     if isinstance(record, AuditedRoleRecord):
@@ -265,3 +278,21 @@ def _events_of(entry: OutboxEntry, volume: str, kind: str) -> Iterator[AuditReco
         directory = f" in the directory with inode {int.from_bytes(key[1:prefix_bytes], 'big')}"
         name = key[prefix_bytes:].decode(errors="backslashreplace")
         yield stamped("object-deleted", name, directory if prefix_bytes else "")
+
+
+def _lock_events(record: AuditedVersionsRecord) -> Iterator[tuple[str, str, str]]:
+    """Yield the code, subject and detail of one event for each way in which a record weakens locks."""
+    bypassing = ("delete", "amend", "retain") if record.bypasses else ()
+    for code, actions in (("retention-bypassed", bypassing), ("legal-hold-released", ("release",))):
+        if names := [object_key(step.key) for step in record.steps if step.action in actions]:
+            others = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+            yield code, names[0].decode(errors="backslashreplace"), others
+
+
+def _describe_versioning(value: bytes) -> str:
+    setting = decode_versioning(value)
+    if not setting.is_locked:
+        return "suspended" if setting.is_suspended else "enabled"
+    mode = "COMPLIANCE" if setting.mode == COMPLIANCE else "GOVERNANCE"
+    default = f"a {setting.days}-day {mode} retention" if setting.mode else "no default retention"
+    return f"enabled with Object Lock and {default}"

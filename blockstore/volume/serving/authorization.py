@@ -23,6 +23,7 @@ from blockstore.bounded_cache import BoundedDict
 from blockstore.codec.messages import (
     AcceptLoss,
     ChangeRole,
+    ChangeVersions,
     ReviseSnapshots,
     SnapshotAlias,
     SnapshotCreate,
@@ -36,6 +37,7 @@ from blockstore.codec.snapshot_slots import is_mirroring_snapshot
 from blockstore.ids import RequestId, SessionId
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
+from blockstore.volume.versions.requests import find_destructive_action
 
 WRITERS = ("admin", "node", "write")
 EDITORS = (*WRITERS, "edit")
@@ -98,6 +100,8 @@ class VolumeAuthorizer:
                 self._taken[op.name] = replace(self._taken[op.name], undone_by=message.request)
             else:
                 self._taken.pop(op.name, None)  # A later snapshot of this name is unrelated.
+        elif isinstance(op, ChangeVersions) and (action := find_destructive_action(op)):
+            check_role(peer, f"{action} ({op_name})", WRITERS)
         else:
             check_role(peer, op_name, EDITORS)
 

@@ -13,6 +13,7 @@ from blockstore.codec.messages import (
     FIRST_VISIBLE_KEY,
     UNDO_LOG,
     UNDO_LOG_END,
+    VERSION_KEYS,
     ChangePage,
     Entry,
     KeyChange,
@@ -32,7 +33,7 @@ VERSION_BYTES = 640
 
 
 def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> ChangePage:
-    """Return a page of changed keys, excluding hidden ones unless a copier requests the undo log.
+    """Return a page of changed keys, excluding hidden ones unless a copier requests them.
 
     The page is exact only at a feature `level` whose restore record is also exact. Otherwise a rollback would
     see keys that its records skip, and would never finish.
@@ -45,7 +46,7 @@ def list_changes(op: ListChanges, state: VolumeState, level: int = LEVEL) -> Cha
     check_retained(op.since, state)
     check_retained(op.until, state)
     exact = level >= LEVEL_WITH_EXACT_DIFFS
-    start = max(op.start, FIRST_VISIBLE_KEY)
+    start = max(op.start, VERSION_KEYS if op.with_versions else FIRST_VISIBLE_KEY)
     if op.by_sequence and op.end == UNDO_LOG_END:
         start = max(op.start, UNDO_LOG)
     changes, rest = state.map.changes(
@@ -64,7 +65,7 @@ def _entry(version: StoredVersion | None) -> Entry | None:
     """Return a metadata-only entry for the version, or None if it is absent or deleted."""
     if version is None or version.meta is None:
         return None
-    return Entry(b"", version.sequence, version.meta, version.size, version.crc, ())
+    return Entry(b"", version.sequence, version.meta, version.size, version.crc, (), -1, version.stamp)
 
 
 def key_history(op: KeyHistory, state: VolumeState) -> KeyVersions:
@@ -111,4 +112,5 @@ def _key_version(version: StoredVersion, is_head: bool, seen_by: list[SnapshotRe
         len(seen_by),
         first,
         last,
+        version.stamp,
     )

@@ -11,10 +11,22 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from blockstore.codec.messages import FIRST_VISIBLE_KEY, HIDDEN, KeyPage, ListKeys
+from blockstore.codec.messages import (
+    FIRST_VISIBLE_KEY,
+    HIDDEN,
+    VERSION_KEYS,
+    FindVersions,
+    KeyPage,
+    ListKeys,
+    ListVersions,
+    LookupManyResponse,
+    VersionPage,
+)
 from blockstore.codec.segments import is_segmented
 from blockstore.volume.journal.state import VolumeState
-from blockstore.volume.serving.requests import check_read
+from blockstore.volume.serving.requests import check_limit, check_read, check_retained
+from blockstore.volume.versions.listing import find_versions, list_versions
+from blockstore.volume.versions.requests import check_version_read
 
 VIEW_SECONDS = 60.0
 """Maximum time between two pages."""
@@ -29,9 +41,9 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
         BlocksMissing: Fetch the blocks and call again.
     """
     check_read(op, state)
-    start = op.start
-    if not op.prefix and (start or op.after) < FIRST_VISIBLE_KEY:
-        start = FIRST_VISIBLE_KEY
+    start, first = op.start, VERSION_KEYS if op.with_versions else FIRST_VISIBLE_KEY
+    if not op.prefix and (start or op.after) < first:
+        start = first
     shown = op.at or (0 if op.prefix.startswith(HIDDEN) else state.role.published)
     entries, rest = state.map.page(
         op.prefix, op.after, op.delimiter, op.limit, shown, start, op.end, with_extents=op.with_extents
@@ -45,3 +57,13 @@ def list_keys(op: ListKeys, state: VolumeState, now: float) -> KeyPage:
         at = state.open_view(now + VIEW_SECONDS)
     placements = state.chunks.placements_of(extent for entry in entries for extent in entry.extents)
     return KeyPage(tuple(entries), bool(rest), at, rest, placements)
+
+
+def read_versions(op: ListVersions | FindVersions, state: VolumeState) -> VersionPage | LookupManyResponse:
+    """Return the response to a request for object versions. It raises like `list_keys`."""
+    check_retained(op.at, state)
+    check_version_read(op)
+    if isinstance(op, FindVersions):
+        return find_versions(op, state.map)
+    check_limit(op.limit)
+    return list_versions(op, state.map)

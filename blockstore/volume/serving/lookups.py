@@ -225,7 +225,7 @@ class _MultiLookupResponse:
         Otherwise many entries would not fit one response.
         """
         meta = (version.meta or b"") if self._op.want_meta else b""
-        return Entry(b"", version.sequence, meta, version.size, version.crc, extents, n_bytes)
+        return Entry(b"", version.sequence, meta, version.size, version.crc, extents, n_bytes, version.stamp)
 
     def _refer(self, index: int, version: StoredVersion) -> None:
         """Resolve a key with the location of its value instead of the bytes."""
@@ -270,10 +270,12 @@ def _check_reads_segments(op: Lookup | LookupMany, key: bytes) -> None:
 def _inline_entry(key: bytes, version: StoredVersion, n_bytes: int) -> Entry:
     """Build an entry without extents that has `n_bytes` in the payload, or -1 for no data."""
     assert version.meta is not None
-    return Entry(key, version.sequence, version.meta, version.size, version.crc, (), n_bytes)
+    return Entry(key, version.sequence, version.meta, version.size, version.crc, (), n_bytes, version.stamp)
 
 
 def _reference_entry(key: bytes, version: StoredVersion) -> Entry:
     """Build an entry that lists the value's extents."""
     assert version.meta is not None
-    return Entry(key, version.sequence, version.meta, version.size, version.crc, version.extents)
+    return Entry(
+        key, version.sequence, version.meta, version.size, version.crc, version.extents, -1, version.stamp
+    )

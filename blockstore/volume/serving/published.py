@@ -1,7 +1,7 @@
 """Reads of a read-only volume, which see its published snapshot instead of the latest state.
 
-Hidden keys are exempt. Snapshots do not retain segments, and a copier must find the keys that it has staged.
-The module performs no I/O.
+Hidden keys other than object versions are exempt. Snapshots do not retain segments, and a copier must find
+the keys that it has staged. The module performs no I/O.
 """
 
 from __future__ import annotations
@@ -10,7 +10,17 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from blockstore.codec.messages import HIDDEN, KeyHistory, ListChanges, ListKeys, Lookup, LookupMany
+from blockstore.codec.messages import (
+    HIDDEN,
+    VERSION_KEYS,
+    FindVersions,
+    KeyHistory,
+    ListChanges,
+    ListKeys,
+    ListVersions,
+    Lookup,
+    LookupMany,
+)
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 
 Op = TypeVar("Op")
@@ -18,9 +28,11 @@ Op = TypeVar("Op")
 
 def at_published(op: Op, published: int) -> Op:
     """Return the request with `published` in place of the latest state. `listing.py` handles listings."""
-    if isinstance(op, Lookup) and not op.at and not op.key.startswith(HIDDEN):
+    if isinstance(op, Lookup) and not op.at and op.key >= VERSION_KEYS:
         return replace(op, at=published)
-    if isinstance(op, LookupMany) and not op.at and not all(key.startswith(HIDDEN) for key in op.keys):
+    if isinstance(op, LookupMany) and not op.at and any(key >= VERSION_KEYS for key in op.keys):
+        return replace(op, at=published)
+    if isinstance(op, ListVersions | FindVersions) and not op.at:
         return replace(op, at=published)
     if isinstance(op, ListChanges):
         return replace(op, since=op.since or published, until=op.until or published)
@@ -32,7 +44,7 @@ def reads_first_copy(op: object) -> bool:
 
     The copier reads at the target of its transfer, which is allowed.
     """
-    if isinstance(op, Lookup | LookupMany):
+    if isinstance(op, Lookup | LookupMany | ListVersions | FindVersions):
         return op.at == NOTHING_PUBLISHED
     if isinstance(op, ListKeys):
         return op.at <= NOTHING_PUBLISHED and not op.prefix.startswith(HIDDEN)

@@ -22,7 +22,16 @@ it.
 
 from __future__ import annotations
 
-from blockstore.codec.messages import ChangeKeys, ChangeRole, Delete, JoinKeys, Put, Restore, WriteMany
+from blockstore.codec.messages import (
+    ChangeKeys,
+    ChangeRole,
+    ChangeVersions,
+    Delete,
+    JoinKeys,
+    Put,
+    Restore,
+    WriteMany,
+)
 from blockstore.errors import Busy, InvalidRequest, PreconditionFailed
 
 READ_LEASE_SECONDS = 0.02
@@ -36,7 +45,7 @@ IDLE_BEFORE_LEASE_SECONDS = 1.0
 
 HOLD_SECONDS_MAX = 5.0
 
-CHANGES = (Put, Delete, WriteMany, ChangeKeys, JoinKeys, Restore, ChangeRole)
+CHANGES = (Put, Delete, WriteMany, ChangeKeys, JoinKeys, Restore, ChangeRole, ChangeVersions)
 """The requests that modify keys or publish them."""
 
 

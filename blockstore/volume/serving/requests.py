@@ -6,7 +6,7 @@ The module performs no I/O. Lengths, ranges and names are untrusted until they h
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import assert_never
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from blockstore.codec.feature_level import (
     LEVEL_WITH_HANDOVERS,
     LEVEL_WITH_SEQUENCE_SKIPS,
     LEVEL_WITH_SNAPSHOT_NOTES,
+    LEVEL_WITH_VERSIONS,
     LEVEL_WITH_VOLUME_ROLES,
 )
 from blockstore.codec.files.journal_record import (
@@ -28,6 +29,7 @@ from blockstore.codec.files.journal_record import (
     JoinRecord,
     JournalRecord,
     MirroredChangeRecord,
+    MirroredVersionsRecord,
     PutRecord,
     ReservedSnapshotRecord,
     RestoreRecord,
@@ -40,18 +42,22 @@ from blockstore.codec.files.journal_record import (
     SnapshotCreateRecord,
     SnapshotDeleteRecord,
     SnapshotHoldRecord,
+    VersionsRecord,
 )
 from blockstore.codec.messages import (
     ANY,
     CONFIRMED_HOLD,
+    FIRST_VISIBLE_KEY,
     HIDDEN,
     NO_HOLD,
     REVISIONS_MAX,
     SEQUENCE_SKIP_MAX,
     UNDO_LOG,
+    VERSION_KEYS,
     ChangeKeys,
     ChangeRole,
     ChangeSetting,
+    ChangeVersions,
     Delete,
     Extent,
     JoinKeys,
@@ -70,6 +76,7 @@ from blockstore.codec.messages import (
     VolumeCall,
     WriteMany,
     WriteMirrored,
+    WriteMirroredVersions,
     condition_keys,
 )
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, SEGMENTS, STAGED
@@ -86,6 +93,7 @@ from blockstore.errors import Busy, Corrupt, InvalidRequest, NotFound
 from blockstore.runtime.interfaces import ExpectedRefusal
 from blockstore.volume.journal.roles import HANDOVER_STEPS, STEPS
 from blockstore.volume.journal.state import VolumeState, keys_of
+from blockstore.volume.versions.requests import check_mirrored_stamps, check_steps, check_version_key
 
 KEY_BYTES_MAX = 1_024
 META_BYTES_MAX = 16 * 1_024
@@ -111,15 +119,17 @@ Write = (
     | ChangeRole
     | SnapshotAlias
     | ReviseSnapshots
+    | ChangeVersions
 )
 
 
 def to_record(
-    call: VolumeCall, payload: memoryview, wall: float, level: int = LEVEL
+    call: VolumeCall, payload: memoryview, wall: float, level: int = LEVEL, cluster_time: float = 0.0
 ) -> tuple[JournalRecord, memoryview | None]:
     """Return the journal record for a write, and its inline value.
 
-    `level` is the cluster's feature level. Raises InvalidRequest or Corrupt.
+    `level` is the cluster's feature level, and `cluster_time` decides whether a retention has ended.
+    Raises InvalidRequest or Corrupt.
     """
     op, request, settled = call.op, call.request, call.settled
     assert isinstance(op, Write)
@@ -136,6 +146,14 @@ def to_record(
         case WriteMany():
             _check_batch(op, call, payload)
             return BatchRecord(request, settled, op.changes, op.conditions), payload
+        case WriteMirroredVersions():
+            _check_level(level, LEVEL_WITH_VERSIONS)
+            _check_change(op, call, payload, check_version_key)
+            check_mirrored_stamps(op)
+            transfer = op.until, op.sequences, op.stamps
+            return MirroredVersionsRecord(
+                request, settled, op.mutations, (), (), *transfer, cluster_time
+            ), payload
         case WriteMirrored():
             _check_level(level, LEVEL_WITH_VOLUME_ROLES)
             _check_change(op, call, payload)
@@ -201,6 +219,13 @@ def to_record(
             return SnapshotDeleteRecord(request, settled, op.name), None
         case ChangeSetting():
             return SettingRecord(request, settled, op.name, op.value, op.is_conditional, op.expected), None
+        case ChangeVersions():
+            _check_level(level, LEVEL_WITH_VERSIONS)
+            check_steps(op, META_BYTES_MAX)
+            _check_conditions(
+                len(op.steps), [step.key for step in op.steps], [key for key, _ in op.conditions]
+            )
+            return VersionsRecord(request, settled, op.steps, op.bypasses, op.conditions, cluster_time), None
         case _:
             assert_never(op)
 
@@ -220,6 +245,7 @@ def depends_on_level(op: object) -> bool:
             SnapshotCreate,
             SnapshotAlias,
             ReviseSnapshots,
+            ChangeVersions,
         ),
     )
 
@@ -295,6 +321,13 @@ def check_key(key: bytes) -> None:
         raise InvalidRequest(f"An index key must be 1 to {KEY_BYTES_MAX} bytes long, not {len(key)}.")
     if key.startswith(SEGMENTS):
         raise InvalidRequest("Invalid request from the client: the key is reserved for segments.")
+    if key < FIRST_VISIBLE_KEY and key >= VERSION_KEYS:
+        raise InvalidRequest("Invalid request from the client: the key is reserved for object versions.")
+
+
+def _check_read_key(key: bytes) -> None:
+    """Validate a key that a change only reads, which may be that of a version."""
+    (check_version_key if key.startswith(VERSION_KEYS) else check_key)(key)
 
 
 def _check_batch(op: WriteMany, call: VolumeCall, payload: memoryview) -> None:
@@ -305,7 +338,9 @@ def _check_batch(op: WriteMany, call: VolumeCall, payload: memoryview) -> None:
     _check_values(op.changes, call, payload)
 
 
-def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None:
+def _check_change(
+    op: ChangeKeys, call: VolumeCall, payload: memoryview, check_target: Callable[[bytes], None] = check_key
+) -> None:
     """Validate the mutations, conditions and values of a `ChangeKeys` request."""
     _check_conditions(
         len(op.mutations), [change.key for change in op.mutations], condition_keys(op.conditions, op.bounds)
@@ -319,7 +354,7 @@ def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None
             )
         meta, extents, size, crc = mutation.meta, mutation.extents, mutation.size, mutation.crc
         if mutation.source:
-            check_key(mutation.source)
+            _check_read_key(mutation.source)
             if size or extents:
                 raise InvalidRequest(
                     "Invalid request from the client: a change cannot have both a value and a source key."
@@ -328,7 +363,7 @@ def _check_change(op: ChangeKeys, call: VolumeCall, payload: memoryview) -> None
         elif meta is None and (mutation.numbers or mutation.at):
             raise InvalidRequest("Invalid request from the client: a deletion cannot change numeric fields.")
         values.append(KeyWrite(mutation.key, meta, size, crc, ANY, extents))
-    _check_values(values, call, payload)
+    _check_values(values, call, payload, check_target)
 
 
 def _check_mirrored(op: WriteMirrored) -> None:
@@ -385,8 +420,10 @@ def _check_join(op: JoinKeys, payload: memoryview) -> None:
             f"An object can be assembled from 1 to {BATCH_KEYS_MAX:,} parts, not {len(op.sources):,}."
         )
     keys = [*changed, *(key for key, _ in op.sources)]
-    for key in keys:
+    for key in changed:
         check_key(key)
+    for key, _ in op.sources:
+        _check_read_key(key)
     if len(op.meta) > META_BYTES_MAX:
         raise InvalidRequest(f"The metadata has {len(op.meta)} bytes, but the limit is {META_BYTES_MAX}.")
     if op.size > VALUE_BYTES_MAX:
@@ -409,14 +446,19 @@ def _check_conditions(n_changes: int, changed: Sequence[bytes], conditions: Sequ
             f"A batch can have at most {CONDITIONS_MAX} conditions, not {len(conditions):,}."
         )
     for key in conditions:
-        check_key(key)
+        _check_read_key(key)
 
 
-def _check_values(changes: Sequence[KeyWrite], call: VolumeCall, payload: memoryview) -> None:
+def _check_values(
+    changes: Sequence[KeyWrite],
+    call: VolumeCall,
+    payload: memoryview,
+    check_target: Callable[[bytes], None] = check_key,
+) -> None:
     """Check each write's key, metadata, size and checksum against the limits and the payload."""
     start = n_bytes = 0
     for change in changes:
-        check_key(change.key)
+        check_target(change.key)
         size, meta = change.size, change.meta
         if len(meta or b"") > META_BYTES_MAX:
             raise InvalidRequest(

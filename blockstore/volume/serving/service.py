@@ -24,12 +24,14 @@ from blockstore.chunk.client import DataWriter
 from blockstore.chunk.writer_driver import RequestGrant
 from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.files.control_record import VolumeRecord
-from blockstore.codec.files.journal_record import MarkRecord, RoleRecord, adds_data
+from blockstore.codec.files.journal_record import ClockRecord, MarkRecord, RoleRecord, adds_data
 from blockstore.codec.files.run_file import Result
 from blockstore.codec.messages import (
     QUOTA_SETTING,
+    VERSIONING_SETTING,
     AcceptLoss,
     ChangeKeys,
+    ChangeRole,
     ChangeSetting,
     CheckQuota,
     ExplainChunks,
@@ -37,11 +39,13 @@ from blockstore.codec.messages import (
     FetchRole,
     FetchSetting,
     FetchUsage,
+    FindVersions,
     Grant,
     HoldChanges,
     KeyHistory,
     ListChanges,
     ListKeys,
+    ListVersions,
     Lookup,
     LookupMany,
     Ok,
@@ -57,11 +61,13 @@ from blockstore.codec.messages import (
     Watch,
     WriteMirrored,
 )
+from blockstore.codec.versions import decode_versioning
 from blockstore.codec.wire.role_messages import NOTHING_PUBLISHED
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
     BlockStoreError,
+    Busy,
     InvalidRequest,
     NotOwner,
     PreconditionFailed,
@@ -80,9 +86,9 @@ from blockstore.volume.journal.block_fetcher import RunBlockFetcher
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
 from blockstore.volume.journal.marks import NO_PROMISE, UNKNOWN_TIME, list_marks
-from blockstore.volume.journal.owner import OwnerCore
+from blockstore.volume.journal.owner import OnResult, OwnerCore
 from blockstore.volume.journal.owner_context import OwnerContext
-from blockstore.volume.journal.quota import check_quota
+from blockstore.volume.journal.state import changes_versioning
 from blockstore.volume.journal.takeover_driver import TakeoverResult
 from blockstore.volume.journal.value_cache import ValueCache
 from blockstore.volume.journal.writer import Journal
@@ -102,8 +108,10 @@ from blockstore.volume.serving.activity import Phase, VolumeActivity
 from blockstore.volume.serving.audit import AUDITABLE_OPS, with_stamp
 from blockstore.volume.serving.audit_driver import VolumeAuditor
 from blockstore.volume.serving.authorization import VolumeAuthorizer
+from blockstore.volume.serving.guard_driver import GuardKeeper
 from blockstore.volume.serving.history import key_history, list_changes
-from blockstore.volume.serving.listing import list_keys
+from blockstore.volume.serving.listing import list_keys, read_versions
+from blockstore.volume.serving.lock_clock import LockClock, may_end_retention
 from blockstore.volume.serving.lookups import LookupHandler
 from blockstore.volume.serving.memory import OwnerMemory
 from blockstore.volume.serving.owner_lease import OwnerLease
@@ -130,6 +138,8 @@ same sequences.
 PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, FetchRole)
 """Requests that create no work and fill no cache, so that they neither wake a volume nor keep it awake."""
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
+CLOCK_STEP_SECONDS = 0.001
+"""The resolution of versions' times. S3 clients order delete markers among versions by them."""
 LEVEL_WITH_MUTATIONS = 2
 LEVEL_WITH_UPLOADS = 4
 
@@ -148,6 +158,8 @@ ReadOp = (
     | FetchUsage
     | CheckQuota
     | FetchRole
+    | ListVersions
+    | FindVersions
 )
 
 
@@ -221,6 +233,8 @@ class VolumeService:
         self.journal.seal_closed_chunks()
         self._records = RecordSubmitter(tenure, self.journal, self._blocks)
         self._auditor = VolumeAuditor(tenure)
+        self._guard, self._lock_clock = GuardKeeper(tenure), LockClock(world, serve_waiting)
+        self._dated_at = 0.0  # The wall clock at the last `ClockRecord`.
         self._usage = UsageService(tenure, self.journal.begin)
         control_record.before_root = lambda: this._auditor.flush()
         self.checkpointer = Checkpointer(
@@ -266,6 +280,7 @@ class VolumeService:
             nursery.start_soon(self._resume_writes)
             nursery.start_soon(self._watches.run)
             self._auditor.attach(nursery)
+            self._lock_clock.nursery = nursery
             self._on_phase(self, self.activity.phase)
             # Reads need no open journal chunk, so they work even with too few members for one.
             self._serve_waiting()
@@ -273,6 +288,7 @@ class VolumeService:
             if self._control_record.holds_journal:
                 await upkeep.register_journal()
                 self._serve_waiting()
+            self._guard.attach(nursery)
             nursery.start_soon(self.memory.run, upkeep.checkpoint)
             nursery.start_soon(self.activity.run_tasks)
             nursery.start_soon(self.activity.run_inspections)
@@ -331,6 +347,7 @@ class VolumeService:
                 or self._flattening.has_work()
                 or self._clones.has_work()
                 or self._usage.has_work
+                or self._guard.has_work
                 or bool(self.state.audit_outbox)
                 or self.repair.has_work()
                 or self.maintenance.has_work()
@@ -372,8 +389,9 @@ class VolumeService:
         self._stop_error, self._records.is_stopped = error, True
         for on_result in self.core.abandon_all():
             on_result(error)
-        for on_result in self._auditor.abandon_all():
+        for on_result in (*self._auditor.abandon_all(), *self._guard.abandon_all()):
             on_result(error)
+        self._lock_clock.nursery = None
         for on_fetched in self._blocks.abandon_all():
             on_fetched(error)
         for call in self._watches.abandon_all():
@@ -412,6 +430,8 @@ class VolumeService:
         is_held = is_change and self._read_leases.must_wait(now)
         if is_held:
             self._change_waits.set()
+        elif self.state.versioning and self.state.versioning.is_locked and may_end_retention(message.op):
+            is_held = self._lock_clock.must_wait(now)
         return is_held or (
             self._control_record.holds_journal and not isinstance(message.op, POSITION_FREE_OPS)
         )
@@ -446,8 +466,10 @@ class VolumeService:
             self._read(call, op, {})
             return
         self._authorizer.check(call.peer, message, self.state.snapshots, self._services.clock.now())
-        if isinstance(op, Write):
-            self._write(call, message)
+        if isinstance(op, ChangeSetting) and op.name == VERSIONING_SETTING:
+            self._change_versioning(call, message, op)
+        elif isinstance(op, Write):
+            self._write(call, message, partial(send_result, call))
         elif isinstance(op, Grant):
             self._records.grant(call, message, op)
         elif isinstance(op, HoldChanges):
@@ -459,6 +481,29 @@ class VolumeService:
                 self._clones.take(message, op, lambda result: send_result(call, result))
         else:
             assert_never(op)
+
+    def _change_versioning(self, call: IncomingCall, message: VolumeCall, op: ChangeSetting) -> None:
+        """Journal the setting once the control plane guards the bucket accordingly."""
+        check_setting_change(op, call.peer, self.record.kind, self._services.control.views.common_level())
+        requested = decode_versioning(op.value or b"")
+
+        def write(reply: OnResult) -> None:
+            if self.state.versioning and self.state.versioning.is_locked and not requested.is_locked:
+                self._usage.require_stored_count()
+            self._write(call, message, reply)
+
+        self._guard.change(requested, write, partial(send_result, call))
+
+    def _journal_time(self, wall: float) -> None:
+        """Date the following versions. A single slow clock must not shorten their default retention."""
+        if abs(wall - self._dated_at) < CLOCK_STEP_SECONDS:
+            return
+        time, setting = self._services.control.heartbeats.estimate_time(), self.state.versioning
+        if time is None and (self._guard.has_work or (setting and setting.mode)):
+            raise Busy("the node that serves the bucket has not yet heard the other machines' clocks")
+        self._dated_at = wall if time else 0.0
+        self.journal.core.add(ClockRecord(float(time or wall)), None, None)
+        self.journal.wake()
 
     def _discard_lost_writes(self, call: IncomingCall) -> None:
         """Release the fragments that hold writes which a takeover has lost."""
@@ -516,6 +561,8 @@ class VolumeService:
                 self.lookups.lookup_many(call, op)
             case ListKeys():
                 call.respond(list_keys(op, self.state, self._services.clock.now()))
+            case ListVersions() | FindVersions():
+                call.respond(read_versions(op, self.state))
             case SnapshotList():
                 call.respond(SnapshotRecords(tuple(self.state.snapshots.values())))
             case ListChanges():
@@ -535,19 +582,18 @@ class VolumeService:
             case FetchUsage():
                 call.respond(self._usage.report())
             case CheckQuota():
-                if self.state.quota is not None:
-                    check_quota(self.state.quota, self.state.map, ((op.key, op.size),))
+                self.state.check_quota(((op.key, op.size),))
                 call.respond(Ok())
             case VolumeInfo():
                 call.respond(VolumeStatsResponse(self.stats()))
             case _:
                 assert_never(op)
 
-    def _write(self, call: IncomingCall, message: VolumeCall) -> None:
+    def _write(self, call: IncomingCall, message: VolumeCall, reply: OnResult) -> None:
         """Check a write for duplicates, feature level and space, then submit it to the journal."""
         stamp = None
         if isinstance(message.op, AUDITABLE_OPS) and not isinstance(message.op, WriteMirrored):
-            respond = self._auditor.after_publishing(partial(send_result, call))
+            respond = self._auditor.after_publishing(reply)
             if self.core.handle_duplicate(message.request, self._services.clock.now(), respond):
                 return
             if isinstance(message.op, ChangeSetting):
@@ -567,7 +613,7 @@ class VolumeService:
                 "Some nodes run an older release that does not support this operation. Upgrade them first."
             )
         wall = self._services.clock.wall()
-        record, value = to_record(message, call.payload.view, wall, level)
+        record, value = to_record(message, call.payload.view, wall, level, self._lock_clock.time)
         if is_multipart_record(record) and self._services.control.views.common_level() < LEVEL_WITH_UPLOADS:
             raise InvalidRequest(
                 "Some nodes run an older release that does not support multipart uploads. Upgrade them first."
@@ -575,6 +621,11 @@ class VolumeService:
         if isinstance(record, RoleRecord):  # A step that is refused must not move the journal's sequence.
             self._lease.check()  # The refusal is a read of the role.
             self.state.role_after(record, self.state.sequence + 1)
+            knows_versions = isinstance(message.op, ChangeRole) and message.op.knows_versions
+            if self.state.versioning and record.step in ("begin", "force") and not knows_versions:
+                raise InvalidRequest(
+                    "The bucket has object versions. Use release 0.4.0 or later for its mirror."
+                )
         if adds_data(record) and self.journal.is_full:
             raise self._context.no_space()
         self.maintenance.check_journal_space()
@@ -582,6 +633,8 @@ class VolumeService:
         if self._promises is not None and (promise := self._promises.renew(self._services.clock.now(), wall)):
             self.journal.core.add(MarkRecord(promise), None, None)
             self.journal.wake()
+        if self.core.may_be_versioned or changes_versioning(record):
+            self._journal_time(wall)
         queued_bytes = self.memory.admit_write(record, value)
 
         def on_result(result: Result | BlockStoreError) -> None:
@@ -592,7 +645,7 @@ class VolumeService:
                 self._authorizer.on_taken(
                     call.peer, message.request.session, result, self._services.clock.now()
                 )
-            send_result(call, result)
+            reply(result)
 
         if stamp is None:
             self._records.submit(message.request, record, value, on_result)

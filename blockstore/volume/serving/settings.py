@@ -1,30 +1,39 @@
 """Validation of changes to a volume's settings.
 
 Settings are named values outside the keys, so listings, diffs, snapshots and rollbacks neither see nor change
-them, and a clone starts without any. The module performs no I/O.
+them, and a clone inherits only versioning. The module performs no I/O.
 """
 
 from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
-from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING, VOLUME_SETTING_BYTES_MAX, ChangeSetting
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS, LEVEL_WITH_VOLUME_SETTINGS
+from blockstore.codec.messages import (
+    EXPIRY_SETTING,
+    QUOTA_SETTING,
+    VERSIONING_SETTING,
+    VOLUME_SETTING_BYTES_MAX,
+    ChangeSetting,
+)
+from blockstore.codec.versions import decode_versioning
 from blockstore.errors import Busy, InvalidRequest, kind_words
 from blockstore.runtime.interfaces import Peer
 from blockstore.runtime.roles import check_role
-from blockstore.volume.serving.authorization import WRITERS
+from blockstore.volume.serving.authorization import OPERATORS, WRITERS
 
 
 class _Setting(NamedTuple):
     title: str
     kinds: tuple[str, ...]
     roles: tuple[str, ...]
+    level: int = LEVEL_WITH_VOLUME_SETTINGS
 
 
 _SETTINGS: Final = {
     QUOTA_SETTING: _Setting("a quota", ("bucket", "tree"), ("admin", "node")),
     EXPIRY_SETTING: _Setting("expiry rules", ("bucket",), WRITERS),
+    VERSIONING_SETTING: _Setting("versioning", ("bucket",), WRITERS, LEVEL_WITH_VERSIONS),
 }
 
 
@@ -47,5 +56,10 @@ def check_setting_change(op: ChangeSetting, peer: Peer, kind: str, level: int) -
         raise InvalidRequest(
             f"The setting {op.name!r} has {n_bytes:,} bytes, but the limit is {VOLUME_SETTING_BYTES_MAX:,}."
         )
-    if level < LEVEL_WITH_VOLUME_SETTINGS:
+    if op.name == VERSIONING_SETTING:
+        if op.value is None:
+            raise InvalidRequest("Versioning cannot be removed from a bucket. Suspend it instead.")
+        if decode_versioning(op.value).origin:
+            check_role(peer, "mirroring versions", OPERATORS)
+    if level < setting.level:
         raise Busy("the node that serves the volume has not yet learned that the cluster upgrade is complete")

@@ -28,7 +28,8 @@ LAYERS = (
     "node.disk", "node",
     "chunk",
     "volume.memory",
-    "volume.lsm", "volume.chunks", "volume.journal", "volume.maintenance", "volume.serving", "volume",
+    "volume.lsm", "volume.versions",
+    "volume.chunks", "volume.journal", "volume.maintenance", "volume.serving", "volume",
     "models",
     "daemon.setup", "daemon",
     "client",
@@ -122,6 +123,7 @@ PURE_MODULES = {
         state tail takeover value_cache writer
     """,
     "volume/lsm": "*",
+    "volume/versions": "*",
     "volume/maintenance": "owner_affinity packing",
     "volume/memory": "budget cache_pool shares",
     "volume/serving": """

@@ -1,0 +1,58 @@
+"""The cluster time by which an owner lets retention end (decision 0062).
+
+A request that may end a retention waits for a recent reading of the nodes' clocks. An older reading is only
+too early, so it never ends a lock before its date. An idle bucket reads no clocks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import trio
+
+from blockstore.chunk.cluster_clocks import fetch_majority_time
+from blockstore.codec.messages import ChangeVersions, WriteMirroredVersions
+from blockstore.config import ATTEMPT_SECONDS
+from blockstore.volume.chunks.node_services import OwnerServices
+
+READING_SECONDS = 0.25
+"""How long a reading is used."""
+
+
+def may_end_retention(op: object) -> bool:
+    """Return True if the outcome of the request can depend on whether a retention has ended."""
+    if isinstance(op, ChangeVersions):
+        return any(step.action in ("delete", "amend", "retain") for step in op.steps)
+    return isinstance(op, WriteMirroredVersions)
+
+
+class LockClock:
+    def __init__(self, services: OwnerServices, on_read: Callable[[], None]) -> None:
+        self._services, self._on_read = services, on_read
+        self.time = 0.0
+        """The latest reading, or 0 if too few nodes responded."""
+        self.nursery: trio.Nursery | None = None
+        self._read_at = -math.inf
+        self._is_reading = False
+
+    def must_wait(self, now: float) -> bool:
+        """Return True if the reading is outdated. `on_read` is then called when there is a new one."""
+        if now - self._read_at <= READING_SECONDS:
+            return False
+        if not self._is_reading and self.nursery is not None:
+            self._is_reading = True
+            self.nursery.start_soon(self._read)
+        return True
+
+    async def _read(self) -> None:
+        services, clock = self._services, self._services.clock
+        machines = {node.node: node.machine for node in services.control.views.nodes()}
+        peers = (node for node in machines if node != services.me and services.control.may_live(node))
+        addresses = {node: address for node in peers if (address := services.nodes.address_of_node(node))}
+        deadline = services.caller.now() + ATTEMPT_SECONDS
+        time = await fetch_majority_time(
+            services.caller, machines, addresses, {services.me: clock.wall()}, deadline
+        )
+        self.time, self._read_at, self._is_reading = time or 0.0, clock.now(), False
+        self._on_read()
