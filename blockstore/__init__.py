@@ -71,6 +71,7 @@ if TYPE_CHECKING:
         NoSpace,
         NotAStore,
         NotFound,
+        ObjectLocked,
         PermissionDenied,
         PreconditionFailed,
         QuorumLost,
@@ -88,7 +89,15 @@ if TYPE_CHECKING:
     from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
     from blockstore.models.block import RangeChange
     from blockstore.models.bucket import CommonPrefix, ObjectInfo
-    from blockstore.models.object_history import Change, MissingRestoreResult, ObjectVersion, Restored
+    from blockstore.models.object_history import (
+        Change,
+        MissingRestoreResult,
+        ObjectVersion,
+        Restored,
+        UndeleteResult,
+        VersionInfo,
+        Versioning,
+    )
     from blockstore.objects.object_file import ObjectReader, ObjectWriter
     from blockstore.runtime.machine.malloc_tuning import keep_freed_memory
 
@@ -128,6 +137,9 @@ _EXPORT_MODULES = {
     "ObjectVersion": "blockstore.models.object_history",
     "MissingRestoreResult": "blockstore.models.object_history",
     "Restored": "blockstore.models.object_history",
+    "Versioning": "blockstore.models.object_history",
+    "VersionInfo": "blockstore.models.object_history",
+    "UndeleteResult": "blockstore.models.object_history",
     "Sharing": "blockstore.client.cloning",
     "MigratedVolume": "blockstore.migration.results",
     "Migration": "blockstore.migration.results",
@@ -152,6 +164,7 @@ _EXPORT_MODULES = {
     "ReadOnlyVolume": "blockstore.errors",
     "NotAStore": "blockstore.errors",
     "NotFound": "blockstore.errors",
+    "ObjectLocked": "blockstore.errors",
     "PermissionDenied": "blockstore.errors",
     "PreconditionFailed": "blockstore.errors",
     "QuorumLost": "blockstore.errors",
@@ -236,6 +249,7 @@ __all__ = [
     "NotAStore",
     "NotFound",
     "ObjectInfo",
+    "ObjectLocked",
     "ObjectReader",
     "ObjectVersion",
     "ObjectWriter",
@@ -261,6 +275,9 @@ __all__ = [
     "TakenOver",
     "TreePath",
     "Unavailable",
+    "UndeleteResult",
+    "VersionInfo",
+    "Versioning",
     "VolumeBackup",
     "VolumeUsage",
     "VolumeView",

@@ -32,6 +32,7 @@ from blockstore.errors import (
     NoSpace,
     NotAStore,
     NotFound,
+    ObjectLocked,
     PermissionDenied,
     PreconditionFailed,
     QuorumLost,
@@ -49,7 +50,15 @@ from blockstore.mirroring.results import MirrorStatus, MirrorSync, Peer
 from blockstore.mirroring.site_results import MirrorCheck, MirroredSite, MirrorFinding, SiteResult
 from blockstore.models.block import RangeChange
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
-from blockstore.models.object_history import Change, MissingRestoreResult, ObjectVersion, Restored
+from blockstore.models.object_history import (
+    Change,
+    MissingRestoreResult,
+    ObjectVersion,
+    Restored,
+    UndeleteResult,
+    VersionInfo,
+    Versioning,
+)
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.object_reader import ObjectReader
 from blockstore.objects.reading import Listing
@@ -90,6 +99,7 @@ __all__ = [
     "NotAStore",
     "NotFound",
     "ObjectInfo",
+    "ObjectLocked",
     "ObjectReader",
     "ObjectVersion",
     "Peer",
@@ -113,6 +123,9 @@ __all__ = [
     "TreeEntry",
     "TreeFile",
     "Unavailable",
+    "UndeleteResult",
+    "VersionInfo",
+    "Versioning",
     "VolumeUsage",
     "connect",
     "open",

@@ -26,6 +26,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.hidden_names import HidesNames
 from blockstore.ids import BY_NAME, VolumeId
 from blockstore.models.bucket import CommonPrefix, ObjectInfo
+from blockstore.models.object_history import VersionId
 from blockstore.objects import reading as async_reading
 from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
 from blockstore.objects.object_file import ObjectReader, read_text
@@ -72,14 +73,22 @@ class BlockingReadMethods(HidesNames):
 
     @documented_by(async_reading.ReadMethods.get)
     def get(
-        self, name: str, *, start: int = 0, end: int | None = None, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        start: int = 0,
+        end: int | None = None,
+        version: VersionId | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> bytes:
         is_whole = end is None and type(start) is int and not start
-        if is_whole and not self._at and (timeout is None or timeout > 0):
+        if is_whole and version is None and not self._at and (timeout is None or timeout > 0):
             value = self._bridge.read_direct(self._volume, name)
             if value is not None:
                 return value
-        return self._read(lambda objects: objects.get(name, start=start, end=end, timeout=timeout))
+        return self._read(
+            lambda objects: objects.get(name, start=start, end=end, version=version, timeout=timeout)
+        )
 
     @overload
     def open(
@@ -111,10 +120,12 @@ class BlockingReadMethods(HidesNames):
         check_read_only(file_mode)
         return self._open_to_read(name, file_mode, timeout)
 
-    def _open_to_read(self, name: str, mode: FileMode, timeout: TimeLimit) -> ObjectReader | io.TextIOWrapper:
+    def _open_to_read(
+        self, name: str, mode: FileMode, timeout: TimeLimit, version: VersionId | None = None
+    ) -> ObjectReader | io.TextIOWrapper:
         """Open an object for reading as a binary or text file, depending on `mode`."""
         file = ObjectReader(
-            self._run_in_session, self._read(lambda objects: objects._open_version(name, timeout))
+            self._run_in_session, self._read(lambda objects: objects._open_version(name, timeout, version))
         )
         return read_text(file, mode) if mode.is_text else file
 

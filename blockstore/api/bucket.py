@@ -13,6 +13,7 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import BinaryIO, Literal, Self, cast, overload
 
+from blockstore.api.bucket_versions import VersionMethods
 from blockstore.api.snapshot import Snapshot
 from blockstore.api.volumes.quotas import QuotaVolume
 from blockstore.api.volumes.volume import ignore_progress
@@ -21,7 +22,6 @@ from blockstore.client.history import (
     ChangeCursor,
     Changes,
     SnapshotSelector,
-    fetch_log,
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
@@ -51,13 +51,20 @@ from blockstore.models.bucket import (
     etag_of,
     key_of,
 )
-from blockstore.models.object_history import MissingRestoreResult, ObjectVersion, Restored
+from blockstore.models.object_history import MissingRestoreResult, ObjectVersion, Restored, VersionId
 from blockstore.objects import write_buffer
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.async_source import AsyncData, AsyncPieces, is_async_data
 from blockstore.objects.batch import BatchChanges, commit, delete_many, expected_version
 from blockstore.objects.copying import copy, rename
-from blockstore.objects.file_mode import FileMode, ReadText, WriteBytes, WriteText, parse_mode
+from blockstore.objects.file_mode import (
+    FileMode,
+    ReadText,
+    WriteBytes,
+    WriteText,
+    check_no_version,
+    parse_mode,
+)
 from blockstore.objects.file_uploads import FileUploads
 from blockstore.objects.object_file import open_writer
 from blockstore.objects.object_reader import ObjectReader
@@ -111,7 +118,7 @@ class Batch(BatchChanges, NeedsAsyncWith, NeedsNoAwait):
 
 
 @public("blockstore.aio")
-class Bucket(ReadMethods, QuotaVolume[Snapshot]):
+class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
     """A collection of named objects.
 
     Get one from `Store.bucket` or `Store.create_bucket`. Every write is durable when its method returns.
@@ -168,7 +175,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             if_etag: Write only if the object still has this etag.
 
         Returns:
-            Information about the new object, including its etag.
+            Information about the new object, including its etag. Its `sequence` can be passed as `version`.
 
         Raises:
             PreconditionFailed: The `if_absent` or `if_etag` condition failed. Nothing was written.
@@ -214,7 +221,12 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
 
     @overload
     async def open(
-        self, name: str, mode: Literal["rb", "br"] = "rb", *, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        mode: Literal["rb", "br"] = "rb",
+        *,
+        version: VersionId | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> ObjectReader: ...
     @overload
     async def open(
@@ -225,6 +237,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
+        version: VersionId | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> AwaitedFile: ...
     @explain_missing_await("async with await bucket.open(...) as file:")
@@ -236,6 +249,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         encoding: str | None = None,
         errors: str | None = None,
         newline: str | None = None,
+        version: VersionId | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> ObjectReader | AwaitedFile:
         """Open an object as a file.
@@ -250,6 +264,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
             encoding: The encoding in text mode. Defaults to UTF-8.
             errors: How to handle encoding errors, as for the built-in `open`.
             newline: How to translate line endings, as for the built-in `open`.
+            version: Read this version instead of the current one, as in `get`.
             timeout: The time limit in seconds for each read and part, and for storing the object on close.
 
         Raises:
@@ -260,7 +275,8 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
         """
         file_mode = parse_mode(mode, encoding, errors, newline)
         if not file_mode.writes:
-            return await self._open_to_read(name, file_mode, timeout)
+            return await self._open_to_read(name, file_mode, timeout, version)
+        check_no_version(version)
         draft = await self._begin_draft(name, file_mode, timeout)
 
         def close(draft: ObjectWriteBuffer) -> ObjectInfo:
@@ -288,7 +304,7 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
     async def delete(
         self, name: str, *, if_etag: str | None = None, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
-        """Delete an object atomically. Existing snapshots still contain it.
+        """Delete an object atomically. Snapshots still contain it, and a versioned bucket keeps it.
 
         Args:
             name: The name of the object.
@@ -504,12 +520,14 @@ class Bucket(ReadMethods, QuotaVolume[Snapshot]):
     async def log(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> Sequence[ObjectVersion]:
         """Return the versions of an object, newest first.
 
-        The result covers the current version and every version in a snapshot. A version that was both written
-        and overwritten between two snapshots is not retained.
+        The result covers the current state, which comes first, every state in a snapshot, and the versions
+        and delete markers of a versioned bucket.
 
         Raises:
             NotFound: Neither the bucket nor any snapshot contains the object.
         """
+        from blockstore.objects.versions.log import fetch_log
+
         try:
             return await fetch_log(self._session, name, timeout)
         except NotFound as error:

@@ -27,8 +27,8 @@ from blockstore.codec.messages import (
 )
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, ProtocolViolation
 from blockstore.formatting import format_datetime
-from blockstore.models.bucket import check_snapshot_name, key_of, prefix_key
-from blockstore.models.object_history import Change, ObjectVersion, change_of, versions_of
+from blockstore.models.bucket import check_snapshot_name, prefix_key
+from blockstore.models.object_history import Change, change_of
 from blockstore.public import public
 
 SnapshotSelector = str | datetime
@@ -223,16 +223,15 @@ async def fetch_real_changes(
     return ChangePage(changes, page.next, page.exact)
 
 
-async def fetch_log(session: VolumeSession, name: str, timeout: TimeLimit) -> Sequence[ObjectVersion]:
-    """Return the versions of an object, newest first. The owner's `NotFound` propagates."""
-    key = key_of(name)
+async def fetch_key_history(session: VolumeSession, key: bytes, timeout: TimeLimit) -> list[KeyVersion]:
+    """Return a key's current and snapshotted states, newest first. The owner's `NotFound` propagates."""
     versions: list[KeyVersion] = []
     before = 0
     while True:
         page = await session.request(KeyHistory(key, before), timeout)
         versions += page.versions
         if not page.next:
-            return versions_of(key, versions)
+            return versions
         if before and page.next >= before:
             raise ProtocolViolation(
                 "Invalid response from the node that serves the volume: the listing does not advance."

@@ -12,6 +12,9 @@ from blockstore.models.bucket import ObjectInfo, info_of, name_of
 from blockstore.public import public
 
 ChangeKind = Literal["added", "changed", "removed"]
+RetentionMode = Literal["governance", "compliance"]
+VersionId = str | int
+"""The `id` of a `VersionInfo`, or the `sequence` in the result of the write that created the version."""
 
 
 @public("blockstore")
@@ -32,6 +35,61 @@ class Change(msgspec.Struct, frozen=True, gc=False):
 
 
 @public("blockstore")
+class Versioning(msgspec.Struct, frozen=True, gc=False):
+    """The versioning and Object Lock settings of a bucket.
+
+    Attributes:
+        state: `"off"` if the bucket was never versioned, and otherwise `"enabled"` or `"suspended"`.
+        is_locked: True if the bucket has Object Lock.
+        mode: The mode of the default retention, or None.
+        days: The length of the default retention, or None.
+    """
+
+    state: Literal["off", "enabled", "suspended"]
+    is_locked: bool = False
+    mode: RetentionMode | None = None
+    days: int | None = None
+
+
+@public("blockstore")
+class VersionInfo(msgspec.Struct, frozen=True, gc=False):
+    """A version of an object, or a delete marker.
+
+    Attributes:
+        name: The object's name.
+        id: 16 hexadecimal digits, or `"null"` if it was written while versioning was off or suspended.
+        info: The size, metadata and modification time, or None for a delete marker.
+        is_current: True for the newest version of the name.
+        created: The Unix time of the write by the cluster's clocks, or 0 if versioning was off.
+        mode: The mode of the retention, or None.
+        retain_until: The Unix time at which the retention ends or has ended, or None.
+        legal_hold: True if the version has a legal hold.
+    """
+
+    name: str
+    id: str
+    info: ObjectInfo | None
+    is_current: bool
+    created: float
+    mode: RetentionMode | None
+    retain_until: float | None
+    legal_hold: bool
+
+
+@public("blockstore")
+class UndeleteResult(msgspec.Struct, frozen=True, gc=False):
+    """The result of `undelete`. For a dry run, it describes what would happen.
+
+    Attributes:
+        added: The number of objects that were brought back.
+        blocked: The names that were skipped, because another client changed them during the call.
+    """
+
+    added: int
+    blocked: tuple[str, ...]
+
+
+@public("blockstore")
 class ObjectVersion(msgspec.Struct, frozen=True, gc=False):
     """An entry in the history of an object.
 
@@ -43,6 +101,8 @@ class ObjectVersion(msgspec.Struct, frozen=True, gc=False):
         first_snapshot: The name of the oldest of these snapshots, or `""` if there are none.
         last_snapshot: The name of the newest of these snapshots, or `""` if there are none.
         first_taken: The Unix time of the oldest of these snapshots, or 0 if there are none.
+        version: The ID and the locks, or None if the bucket is not versioned or only snapshots have this
+            state.
     """
 
     name: str
@@ -52,6 +112,7 @@ class ObjectVersion(msgspec.Struct, frozen=True, gc=False):
     first_snapshot: str
     last_snapshot: str
     first_taken: float
+    version: VersionInfo | None = None
 
 
 @public("blockstore")

@@ -72,3 +72,9 @@ def check_read_only(mode: FileMode) -> None:
         raise InvalidRequest(
             "Snapshots are read-only. Open the object for reading, or write to the bucket instead."
         )
+
+
+def check_no_version(version: object) -> None:
+    """Refuse a version ID for a file that is opened for writing."""
+    if version is not None:
+        raise InvalidRequest("A version cannot be changed. Open it for reading, or omit `version`.")

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 
 from blockstore.client.reads.index_fetch import PAGE_KEYS
 from blockstore.client.reads.snapshot_reader import VersionSource
+from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.messages import Entry, ListKeys
 from blockstore.config import OPERATION_SECONDS
@@ -28,6 +29,7 @@ from blockstore.models.bucket import (
     name_of,
     prefix_key,
 )
+from blockstore.models.object_history import VersionId
 from blockstore.objects.async_file import AwaitedFile, text_file
 from blockstore.objects.file_mode import FileMode, ReadText, check_read_only, parse_mode
 from blockstore.objects.object_reader import ObjectReader, OpenVersion
@@ -53,7 +55,13 @@ class ReadMethods(HidesNames):
         self._at = at
 
     async def get(
-        self, name: str, *, start: int = 0, end: int | None = None, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        start: int = 0,
+        end: int | None = None,
+        version: VersionId | None = None,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> bytes:
         """Read an object, or a byte range of it.
 
@@ -62,11 +70,17 @@ class ReadMethods(HidesNames):
             start: The offset of the first byte to read.
             end: The offset at which to stop (exclusive). As with slicing, a range that extends beyond the
                 object is truncated.
+            version: Read this version instead of the current one. Pass its `id`, or the `sequence` that `put`
+                returned. Snapshots do not accept it.
 
         Raises:
             NotFound: The object does not exist.
         """
         first, last = _checked_range(start, end)
+        if version is not None:
+            from blockstore.objects.versions.reading import read_version, ref_of
+
+            return await read_version(self._live_session(), ref_of(name, version), first, last, timeout)
         try:
             _, data = await self._versions.fetch(key_of(name), self._at, first, last, timeout)
         except NotFound as error:
@@ -117,18 +131,24 @@ class ReadMethods(HidesNames):
         return await self._open_to_read(name, file_mode, timeout)
 
     async def _open_to_read(
-        self, name: str, mode: FileMode, timeout: TimeLimit
+        self, name: str, mode: FileMode, timeout: TimeLimit, version_id: VersionId | None = None
     ) -> ObjectReader | AwaitedFile:
         """Open an object for reading as an async binary or text file, depending on `mode`."""
-        version = await self._open_version(name, timeout)
+        version = await self._open_version(name, timeout, version_id)
         return (
             text_file(self._versions, version, mode)
             if mode.is_text
             else ObjectReader(self._versions, version)
         )
 
-    async def _open_version(self, name: str, timeout: TimeLimit) -> OpenVersion:
+    async def _open_version(
+        self, name: str, timeout: TimeLimit, version_id: VersionId | None = None
+    ) -> OpenVersion:
         """Look up the object version that an open file will read."""
+        if version_id is not None:
+            from blockstore.objects.versions.reading import open_version, ref_of
+
+            return await open_version(self._live_session(), ref_of(name, version_id), timeout)
         try:
             version, inline = await self._versions.fetch_inline(key_of(name), self._at, 0, -1, timeout)
         except NotFound as error:
@@ -196,12 +216,18 @@ class ReadMethods(HidesNames):
             raise NotFound(describe_object(self._versions.name, name_of(missing)), "object", name_of(missing))
         return values
 
-    async def stat(self, name: str, *, timeout: TimeLimit = OPERATION_SECONDS) -> ObjectInfo:
-        """Return the size, etag, modification time and metadata of an object.
+    async def stat(
+        self, name: str, *, version: VersionId | None = None, timeout: TimeLimit = OPERATION_SECONDS
+    ) -> ObjectInfo:
+        """Return the size, etag, modification time and metadata of an object. `version` is as in `get`.
 
         Raises:
             NotFound: The object does not exist.
         """
+        if version is not None:
+            from blockstore.objects.versions.reading import ref_of, stat_version
+
+            return await stat_version(self._live_session(), ref_of(name, version), timeout)
         try:
             entry = await self._versions.fetch_entry(key_of(name), self._at, timeout)
         except NotFound as error:
@@ -246,6 +272,14 @@ class ReadMethods(HidesNames):
             timeout: The time limit in seconds for each page.
         """
         return Listing(self._versions, PageCursor(prefix, delimiter, self._at), timeout)
+
+    def _live_session(self) -> VolumeSession:
+        """Return the session for a read by version ID, which a snapshot refuses."""
+        if self._at or not isinstance(self._versions, VolumeSession):
+            raise InvalidRequest(
+                "A snapshot has one version of each object. Read other versions from its bucket."
+            )
+        return self._versions
 
     def _not_found(self, name: str, error: NotFound) -> NotFound:
         """Reword a missing-key error with the object's name. Bucket and snapshot errors are unchanged."""

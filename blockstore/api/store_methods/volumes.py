@@ -97,21 +97,29 @@ class VolumeMethods(StoreBase):
         return sorted(volumes, key=lambda volume: volume.name)
 
     async def delete_bucket(
-        self, name: str, *, even_held: bool = False, timeout: TimeLimit = OPERATION_SECONDS
+        self,
+        name: str,
+        *,
+        even_held: bool = False,
+        even_locked: bool = False,
+        timeout: TimeLimit = OPERATION_SECONDS,
     ) -> None:
-        """Delete a bucket with all its objects and snapshots.
+        """Delete a bucket with all its objects, versions and snapshots.
 
         Args:
             name: The name of the volume.
             even_held: Skip the check for held snapshots. This also works while the volume's owner is
                 unavailable.
+            even_locked: Delete a bucket that has Object Lock and versions. This needs the role `admin` and is
+                audited.
 
         Raises:
             NotFound: The volume does not exist.
             SnapshotHeld: One of the snapshots is held. Nothing was deleted.
+            ObjectLocked: The bucket has Object Lock and at least one version. Nothing was deleted.
         """
         check_bucket_name(name)
-        await self._delete(name, KIND, even_held, timeout)
+        await self._delete(name, KIND, even_held, timeout, even_locked=even_locked)
 
     # --- Block devices
 
@@ -329,7 +337,14 @@ class VolumeMethods(StoreBase):
         return CreateVolume(name, kind, policy or "", exist_ok, request, target, prefer_zones=True)
 
     async def _delete(
-        self, name: str, kind: str, even_held: bool, timeout: TimeLimit, force: bool = False
+        self,
+        name: str,
+        kind: str,
+        even_held: bool,
+        timeout: TimeLimit,
+        force: bool = False,
+        *,
+        even_locked: bool = False,
     ) -> None:
         """Delete a volume, refusing if it has a held snapshot unless `even_held` is set."""
         session, _ = await self._ready.volumes.find(name, kind, timeout)
@@ -337,6 +352,11 @@ class VolumeMethods(StoreBase):
             for snapshot in await fetch_snapshots(session, timeout):
                 if snapshot.held:
                     raise SnapshotHeld(f"Snapshot {snapshot.name!r} of {kind_words(kind)} {name!r}")
+        if kind == KIND:
+            from blockstore.objects.versions.locks import delete_bucket
+
+            await delete_bucket(self._ready.volumes, session, timeout, even_locked=even_locked)
+            return
         guard = (
             guard_deletion(session, timeout, force=force, even_unserved=even_held)
             if kind == block.KIND

@@ -25,12 +25,14 @@ class VolumeUsage:
             not the number of files.
         quota_bytes: The limit for `bytes`, or None.
         quota_objects: The limit for `objects`, or None.
+        versions: The number of noncurrent versions and delete markers. `bytes` and `objects` include them.
     """
 
     bytes: int
     objects: int
     quota_bytes: int | None
     quota_objects: int | None
+    versions: int = 0
 
 
 class QuotaVolume(VolumeBase[SnapshotT]):
@@ -75,4 +77,6 @@ class QuotaVolume(VolumeBase[SnapshotT]):
 async def fetch_volume_usage(session: VolumeSession, timeout: TimeLimit) -> VolumeUsage:
     await session.cluster.require_level(LEVEL_WITH_VOLUME_SETTINGS, "usage counters", timeout)
     usage = await session.request(FetchUsage(), timeout)
-    return VolumeUsage(usage.n_bytes, usage.n_objects, usage.quota_bytes, usage.quota_objects)
+    return VolumeUsage(
+        usage.n_bytes, usage.n_objects, usage.quota_bytes, usage.quota_objects, usage.n_versions
+    )
