@@ -110,11 +110,11 @@ async def read_file(kernel: SimKernel, node: int) -> bytes:
     return data
 
 
-async def list_idle_files(kernel: SimKernel, tree: aio.FileTree) -> list[int]:
-    """Create and list files that contain their names, and return their nodes once leases are granted."""
+async def list_idle_files(kernel: SimKernel, tree: aio.FileTree, content: bytes = b"") -> list[int]:
+    """Create and list files of `content` or their names, and return their nodes once leases are granted."""
     names = [f"{number:02}" for number in range(N_FILES)]
     for name in names:
-        await tree.write(f"/{name}", name.encode())
+        await tree.write(f"/{name}", content or name.encode())
     await trio.sleep(1.5)
     await kernel.list(1)
     return [await kernel.look_up(1, name) for name in names]
@@ -167,6 +167,41 @@ def test_open_sees_changes_to_prefetched_files(pause_seconds, monkeypatch) -> No
         for node in nodes[6:8]:
             with pytest.raises(OSError, match="Stale file handle"):
                 await read_file(kernel, node)
+
+    with_mount(work, REAL_SIZES)
+
+
+@pytest.mark.parametrize("pause_seconds", [0.0, 1.5])
+def test_reopened_files_share_requests_without_data_and_show_changes(pause_seconds, monkeypatch) -> None:
+    content, payloads, call = b"x" * 4_000, [], OwnerSession.call
+
+    async def metered_call(session, op, *args):
+        response = await call(session, op, *args)
+        if type(op).__name__ == "LookupMany":
+            payloads.append(len(response.payload))
+        return response
+
+    async def keeps_pages(kernel: SimKernel, node: int) -> bool:
+        reply = await kernel.request(FuseOp.OPEN, node, p.OPEN_IN.pack(os.O_RDONLY, 0))
+        handle, mode, _ = p.OPEN_OUT.unpack_from(reply)
+        await kernel.close(handle)
+        return mode == p.OPEN_KEEP_CACHE
+
+    async def work(kernel, tree, *_) -> None:
+        *nodes, unread = await list_idle_files(kernel, tree, content)
+        for node in reversed(nodes):
+            assert await read_file(kernel, node) == content
+        stop_watching(monkeypatch)
+        monkeypatch.setattr(OwnerSession, "call", metered_call)
+        assert all([await keeps_pages(kernel, node) for node in nodes[:-2]])
+        assert payloads == [0, 0]
+        assert await read_file(kernel, unread) == content  # Only its inode was prefetched.
+        handle = await tree.open_file(f"/{len(nodes) - 1}", os.O_RDWR)
+        await handle.write(0, memoryview(b"y"))
+        await handle.close()
+        await trio.sleep(pause_seconds)
+        assert [await keeps_pages(kernel, node) for node in nodes[-2:]] == [True, False]
+        assert await read_file(kernel, nodes[-1]) == b"y" + content[1:]
 
     with_mount(work, REAL_SIZES)
 

@@ -2,7 +2,7 @@
 
 Opening a file must show what other clients have closed, which costs one request to the owner. When a process
 opens two consecutive small files of a listing, that request also fetches the following ones and asks for a
-read lease (`volume/serving/read_leases.py`).
+read lease (`volume/serving/read_leases.py`). If the kernel has the pages, only inodes are fetched.
 
 A prefetched file is served only while a lease lasts that was granted at the same last change of the tree. The
 owner applies no change from any client, including this mount, during a lease, so the file is exactly what a
@@ -48,10 +48,10 @@ class SmallFileReadAhead:
         self._access = access
         self._successors: BoundedDict[bytes, tuple[bytes, int]] = BoundedDict(LISTED_FILES_MAX)
         """The key and size of the small file that follows each one in its listing."""
-        self._expected: BoundedDict[bytes, None] = BoundedDict(READERS_MAX)
-        """The successors of recently opened files."""
-        self._prefetched: BoundedDict[bytes, FetchedVersion] = BoundedDict(PREFETCHED_FILES_MAX)
-        """Versions that were current when `_changed` was the tree's last change."""
+        self._expected: BoundedDict[bytes, bool] = BoundedDict(READERS_MAX)
+        """The successors of recently opened files, and whether those opens needed data."""
+        self._prefetched: BoundedDict[bytes, tuple[FetchedVersion, bool]] = BoundedDict(PREFETCHED_FILES_MAX)
+        """Versions that were current when `_changed` was the tree's last change, and if they have data."""
         self._changed, self._lease_until = 0, float("-inf")  # from the latest response
         self._was_leased = True
 
@@ -64,22 +64,26 @@ class SmallFileReadAhead:
                     self._successors.keep(previous, (storage_key, inode.size))
                 previous = storage_key
 
-    async def find(self, node: InodeHandle) -> tuple[FetchedVersion, VersionedInode] | None:
-        """Return the current version of a file that is being opened, with all its data or their location.
+    async def find(
+        self, node: InodeHandle, *, with_data: bool
+    ) -> tuple[FetchedVersion, VersionedInode] | None:
+        """Return the current version of a file that is being opened, or None if the caller must look it up.
 
-        Return None if the caller must look the file up itself.
+        With `with_data`, the version includes all its data or their location.
         """
         key = node.storage_key
-        is_expected = key in self._expected
-        self._expected.pop(key, None)
+        is_expected = self._expected.pop(key, None) == with_data  # one changed file must not refetch others
         if (successor := self._successors.get(key)) is not None:
-            self._expected.keep(successor[0], None)
-        fetched = self._prefetched.pop(key, None)
+            self._expected.keep(successor[0], with_data)
+        fetched, has_data = self._prefetched.pop(key, (None, False))
+        if with_data and not has_data:
+            fetched = None
         if fetched is None:
             if is_expected:
-                fetched = await self._fetch(key, self._list_following(key) if self._was_leased else [])
+                following = self._list_following(key) if self._was_leased else []
+                fetched = await self._fetch(key, following, with_data=with_data)
         elif self._access.now() >= self._lease_until:
-            fetched = await self._fetch(key, [])  # renews the lease for the other prefetched files
+            fetched = await self._fetch(key, [], with_data=with_data)  # renews the lease for the other files
         if fetched is None or fetched.size > FILE_BYTES_MAX:
             return None
         inode = decode_inode(fetched.meta, "an inode")
@@ -99,10 +103,11 @@ class SmallFileReadAhead:
             keys.append(key)
         return keys
 
-    async def _fetch(self, key: bytes, following: list[bytes]) -> FetchedVersion | None:
+    async def _fetch(self, key: bytes, following: list[bytes], *, with_data: bool) -> FetchedVersion | None:
         """Fetch `key`, prefetch `following` and request a lease. Return None if `key` was not fetched."""
         keys, requested_at = (key, *following), self._access.now()
-        op = LookupMany(keys, 0, ((0, FILE_BYTES_MAX),) * len(keys), want_lease=True, want_meta=True)
+        byte_range = 0, FILE_BYTES_MAX if with_data else 0
+        op = LookupMany(keys, 0, (byte_range,) * len(keys), want_lease=True, want_meta=True)
         try:
             response = await self._access.session.call(op, (), requested_at + TIMEOUT_SECONDS)
             try:
@@ -119,5 +124,5 @@ class SmallFileReadAhead:
         self._lease_until = requested_at + result.still * LEASE_FRACTION_USED
         for other_key, version in zip(following, versions[1:], strict=True):
             if version is not None:
-                self._prefetched.keep(other_key, version)
+                self._prefetched.keep(other_key, (version, with_data))
         return versions[0]

@@ -24,7 +24,7 @@ from blockstore.gateway.fuse.handlers.resizing import allocate, truncate
 from blockstore.gateway.fuse.mpi_ranks import is_parallel_writer
 from blockstore.gateway.fuse.protocol import FuseOp, FuseRequest
 from blockstore.gateway.fuse.state import FuseFileHandle, HandlerTable, MountState, Reply
-from blockstore.ids import KiB, MiB
+from blockstore.ids import MiB
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import (
     SPAN_BYTES,
@@ -40,8 +40,8 @@ DIRTY_BYTES_MAX = 64 * MiB
 FILE_DIRTY_BYTES_MAX = 16 * MiB
 """Limit on the buffered writes of one file. Further writes wait for a flush."""
 SYNC_FLAGS = os.O_SYNC | os.O_DSYNC
-TINY_FILE_BYTES = 4 * KiB
-"""Live files up to this size are fetched at every open, where batching saves more than their data costs."""
+TINY_FILE_BYTES = 256
+"""Live files up to this size are fetched at every open, because the response is as large as their data."""
 CREATE_ATTEMPTS_MAX = 16
 """How often CREATE starts again because other clients create and remove the name."""
 
@@ -239,8 +239,8 @@ class FileHandlers:
         """Fetch the file's current version, or raise ESTALE to make the kernel repeat the lookup."""
         await node.access.wait_until_stored(node.storage_key)
         result, is_live = None, not node.access.at
-        if flags & os.O_ACCMODE == os.O_RDONLY and is_live and with_data:
-            result = await self._state.small_files.find(node)
+        if flags & os.O_ACCMODE == os.O_RDONLY and is_live:
+            result = await self._state.small_files.find(node, with_data=with_data)
         result = result or await node.access.find(node, (0, SPAN_BYTES if with_data else 0))
         if result is None:
             refuse(errno.ESTALE)
