@@ -66,6 +66,11 @@ def migrate(
     if finish + cancel + status > 1 or (dry_run and cancel):
         raise click.UsageError("Choose one of --finish, --cancel and --status. --dry-run excludes --cancel.")
     if cancel or status:
+        if create or any(value is not None for value in (to, to_credentials, policy)):
+            raise click.UsageError(
+                "--cancel and --status act on this store's volumes, whatever their target. "
+                "Omit --to, --to-credentials, --create and --policy."
+            )
         _show_states(volumes, cancels=cancel)
         return
     if not to:

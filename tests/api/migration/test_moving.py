@@ -137,6 +137,8 @@ def test_command_and_its_access_key_commands(source, tmp_path, command) -> None:
     assert command(*move, "--create").json()["volumes"][0]["policy"].startswith("replicated(1")
     assert command.run(*move, "--finish").code
     command(*move, "--finish", "--dry-run")
+    for option in ("--to=elsewhere", "--to-credentials=admin.pem", "--policy=replicated(1)", "--create"):
+        assert [command.run(*base, action, option).code for action in ("--cancel", "--status")] == [64, 64]
     assert command(*base, "--status").json()["states"] == {"data": "copying"}
     assert command(*base, "--cancel").json() == {"canceled": ["data"], "states": {}}
     [pipeline] = command(*move, "--finish", "--yes").json()["access_key_commands"]
