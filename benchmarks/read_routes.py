@@ -32,6 +32,8 @@ from tests.system.s3.gateways import S3GatewayProcess, ServedStore
 
 FILE_BYTES, N_FILES = 110_000, 6_000
 N_NODES, N_THREADS, N_ROUNDS, BATCH_FILES = 6, 4, 3, 50
+EPOCH_FILES = 300
+"""Few enough to be read twice before a machine that reclaims idle memory evicts them."""
 POLICIES = {"replicated": "replicated(3)", "coded": "ec(4,2)"}
 RESNET_FILES_PER_SECOND = 1_786
 ROUTES = (
@@ -57,6 +59,8 @@ class ReadCost(NamedTuple):
     requests_per_file: float
     sent_bytes: list[float]
     cpu_seconds_per_file: list[float]
+    client_bytes: float
+    """The bytes of all responses, except those to other nodes."""
 
 
 def name_of(number: int) -> str:
@@ -90,6 +94,11 @@ def running(directory: Path) -> Iterator[LocalCluster]:
         yield cluster
 
 
+def copy_through_mount(cluster: LocalCluster, tree: str, source: Path, folder: Path) -> None:
+    with mounted(cluster, tree, folder, ()) as directory:
+        shutil.copytree(source, directory, dirs_exist_ok=True, copy_function=shutil.copyfile)
+
+
 def write_volumes(policy: str, n_files: int, folder: Path) -> None:
     with local_files(n_files) as source, LocalCluster.create(folder / "cluster", N_NODES) as cluster:
         wait_until_settled(cluster)
@@ -98,8 +107,7 @@ def write_volumes(policy: str, n_files: int, folder: Path) -> None:
             trees = [store.create_file_tree(name, policy=policy) for name in ("copied", "mounted")]
             bucket.copy_in(source)
             trees[0].copy_in(source)
-            with mounted(cluster, "mounted", folder, ()) as directory:
-                shutil.copytree(source, directory, dirs_exist_ok=True, copy_function=shutil.copyfile)
+            copy_through_mount(cluster, "mounted", source, folder)
             bucket.snapshot("v1")
             for tree in trees:
                 tree.snapshot("v1")
@@ -141,13 +149,24 @@ def open_route(
     return RouteClient(get, read_counter)
 
 
+def fetch_response_bytes(addresses: Sequence[str]) -> tuple[list[float], float]:
+    """Return the response bytes that each node has sent, and how many of them all went to clients.
+
+    Nodes also send requests to each other, as in packing, which can exceed what a client reads.
+    """
+    pages = [scrape_metrics(address) for address in addresses]
+
+    def parse(direction: str, side: str) -> list[float]:
+        pattern = rf'(?m)^blockstore_lane_{direction}_bytes_total\S*side="{side}"\S* (\S+)'
+        return [sum(map(float, re.findall(pattern, page))) for page in pages]
+
+    sent = parse("sent", "server")
+    return sent, sum(sent) - sum(parse("received", "client"))
+
+
 def measure_reads(cluster: LocalCluster, client: RouteClient, numbers: Sequence[int]) -> ReadCost:
     with connect(cluster) as store:
         addresses = [node.told.metrics for node in store.vitals()]
-
-    def fetch_sent() -> list[float]:
-        pattern = re.compile(r"^blockstore_lane_sent_bytes_total\S* (\S+)", re.MULTILINE)
-        return [sum(map(float, pattern.findall(scrape_metrics(address)))) for address in addresses]
 
     def read(start: int) -> None:
         batch = numbers[start : start + BATCH_FILES]
@@ -155,14 +174,39 @@ def measure_reads(cluster: LocalCluster, client: RouteClient, numbers: Sequence[
             if len(data) != FILE_BYTES or not data.startswith(COUNT.pack(number)):
                 raise RuntimeError(f"{name_of(number)} has the wrong content.")
 
-    sent, n_requests = fetch_sent(), client.count_requests()
+    (sent, client_bytes), n_requests = fetch_response_bytes(addresses), client.count_requests()
     cpu, began = {node.pid: read_cpu_seconds(node.pid) for node in cluster.nodes}, time.monotonic()
     with ThreadPoolExecutor(N_THREADS) as pool:
         list(pool.map(read, range(0, len(numbers), BATCH_FILES)))
     rate = len(numbers) / (time.monotonic() - began)
     used = [(read_cpu_seconds(pid) - before) / len(numbers) for pid, before in cpu.items()]
-    sent = [after - before for before, after in zip(sent, fetch_sent(), strict=True)]
-    return ReadCost(rate, (client.count_requests() - n_requests) / len(numbers), sent, used)
+    sent_after, client_bytes_after = fetch_response_bytes(addresses)
+    sent = [after - before for before, after in zip(sent, sent_after, strict=True)]
+    requests_per_file = (client.count_requests() - n_requests) / len(numbers)
+    return ReadCost(rate, requests_per_file, sent, used, client_bytes_after - client_bytes)
+
+
+def read_eviction_counts() -> list[int]:
+    """Return how many file pages the machine has reclaimed, and how many it has had to read again.
+
+    The second count misses pages that were evicted together with their inode.
+    """
+    counts = dict(map(str.split, Path("/proc/vmstat").read_text().splitlines()))
+    return [int(counts[name]) for name in ("pgsteal_file", "workingset_refault_file")]
+
+
+def measure_second_epochs(cluster: LocalCluster, client: RouteClient, numbers: Sequence[int]) -> list[str]:
+    """Read separate sets of files twice in a new mount, and return a cell for each but the first set."""
+    cells = []
+    for offset in range(N_ROUNDS + 1):
+        epoch = numbers[offset :: N_ROUNDS + 1][:EPOCH_FILES]
+        reclaimed_before, _ = read_eviction_counts()
+        first = measure_reads(cluster, client, epoch)
+        _, refaulted_before = read_eviction_counts()
+        ratio = measure_reads(cluster, client, epoch).client_bytes / first.client_bytes
+        reclaimed, refaulted = read_eviction_counts()
+        cells.append(f"{ratio:.2%} ({reclaimed - reclaimed_before:,} / {refaulted - refaulted_before:,})")
+    return cells[1:]
 
 
 def format_row(label: str, costs: Sequence[ReadCost]) -> list[str]:
@@ -180,26 +224,30 @@ def format_row(label: str, costs: Sequence[ReadCost]) -> list[str]:
 
 
 def measure_routes(
-    cluster: LocalCluster, folder: Path, n_files: int, repeats: list[float]
-) -> list[list[str]]:
-    """Return a row for each route, and add each mount's ratio of second-epoch bytes to `repeats`."""
+    cluster: LocalCluster, folder: Path, n_files: int
+) -> tuple[list[list[str]], list[list[str]]]:
+    """Return a row for each route, and a row for the second epochs of each mount."""
     served, rows = ServedStore(cluster, folder, key=f"bench-{time.time_ns()}"), []
     numbers = random.Random(1).sample(range(n_files), n_files)
+    epoch_rows = []
     wait_until_idle([node.pid for node in cluster.nodes])
     for label, interface, volume, snapshot in ROUTES:
         with ExitStack() as stack:
             client = open_route(stack, cluster, served, interface, volume, snapshot)
             costs = [measure_reads(cluster, client, numbers[n :: N_ROUNDS + 1]) for n in range(N_ROUNDS + 1)]
-            if interface == "mount":
-                second = measure_reads(cluster, client, numbers)
-                repeats.append(sum(second.sent_bytes) / sum(sum(cost.sent_bytes) for cost in costs))
         rows.append(format_row(label, costs[1:]))
         report_progress(" | ".join(rows[-1]))
-    return rows
+        if interface == "mount":
+            with ExitStack() as stack:
+                client = open_route(stack, cluster, served, interface, volume, snapshot)
+                epoch_rows.append([label, *measure_second_epochs(cluster, client, numbers)])
+            report_progress(" | ".join(epoch_rows[-1]))
+    return rows, epoch_rows
 
 
 def measure(n_files: int = N_FILES) -> str:
-    tables, repeats = [], list[float]()
+    tables, epoch_tables = [], []
+    runs = [f"Run {number + 1}" for number in range(N_ROUNDS)]
     header = [
         "Busiest node's bytes", "Owner requests per file", "One client (files/s)", "Accelerators (computed)",
         "Volume (files/s, computed)", "Accelerators (computed)",
@@ -211,19 +259,20 @@ def measure(n_files: int = N_FILES) -> str:
             tempfile.TemporaryDirectory() as folder,
             running(data / "cluster") as cluster,
         ):
-            tables.append(
-                table([f"`{policy}`", *header], measure_routes(cluster, Path(folder), n_files, repeats))
-            )
+            rows, epoch_rows = measure_routes(cluster, Path(folder), n_files)
+        tables.append(table([f"`{policy}`", *header], rows))
+        epoch_tables.append(table([f"Second epoch, `{policy}`", *runs], epoch_rows))
     method = f"""One remote client, mount or gateway reads {n_files:,} files of 110 KB from six nodes, in
         random order and with four threads. The first quarter loads the index, and each other quarter is one
         run. Bytes and requests are from the worst run. The volume's limit is computed as the rate at which
         its busiest node would use one core, and ignores disks and networks. An accelerator is
         {RESNET_FILES_PER_SECOND:,} files per second, as in MLPerf Storage's ResNet-50 workload. These are not
         MLPerf results."""
-    epochs = (
-        f"In every mount, a second epoch transferred at most {max(repeats):.2%} of the first one's bytes."
-    )
-    return section("Reading one volume", method, *tables, paragraph(epochs))
+    epochs = f"""In each of the following runs, a mount reads {min(EPOCH_FILES, n_files // (N_ROUNDS + 1))}
+        new files twice. The figure is the second epoch's bytes as a share of the first one's, without traffic
+        between nodes. In parentheses are the pages that the whole machine reclaimed during the run, and the
+        evicted pages that it read again during the second epoch. One evicted page costs a whole file."""
+    return section("Reading one volume", method, *tables, paragraph(epochs), *epoch_tables)
 
 
 def main() -> None:

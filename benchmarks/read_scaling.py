@@ -1,6 +1,10 @@
 """How the rate of a tree's `dataset()` grows with the cluster, if each daemon has the same CPU quota.
 
 The quota makes a daemon stand for a slow machine. This needs root, and the CPU controller of cgroups.
+
+An owner sends the small values that its own node stores, and only locates the others. A mount writes through
+the journal, so the node that owns the tree at that time stores every value. After `copy_in` or a change of
+owner, it stores about 3/N of them, and even a client that asks it for every file gains from more nodes.
 """
 
 from __future__ import annotations
@@ -22,14 +26,14 @@ from unittest.mock import patch
 
 from benchmarks.markdown import section, spread, table
 from benchmarks.prepared_data import prepared, read_cpu_seconds, report_progress, wait_until_idle
-from benchmarks.read_routes import connect, local_files, running
+from benchmarks.read_routes import connect, copy_through_mount, local_files, running
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
 from tests.support.processes.release import released
 
 SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 12_000, 3
 PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
-READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 10
+READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 30
 CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
 
 READER = """
@@ -68,8 +72,12 @@ def write_tree(n_nodes: int, n_files: int, folder: Path) -> None:
         wait_until_settled(cluster)
         with connect(cluster) as store:
             tree = store.create_file_tree("data", policy="replicated(3)")
-            tree.copy_in(source)
+            _, owner, epoch = fetch_roles(cluster)
+            copy_through_mount(cluster, "data", source, folder)
             tree.snapshot("v1")
+        if fetch_roles(cluster)[1:] != (owner, epoch):
+            raise RuntimeError(f"The owner changed while the tree was written. Remove {folder} and retry.")
+        (folder / "owner").write_text(str(owner))
         wait_until_idle([node.pid for node in cluster.nodes])
 
 
@@ -124,22 +132,25 @@ def run_reader(cluster: LocalCluster, commit: str) -> ThrottledRun:
         return ThrottledRun(rate, counts, (read_idle_seconds() - idle) / (time.monotonic() - began))
 
 
-def measure_client(cluster: LocalCluster, commit: str) -> ThrottledRun:
-    """Return a run in which a daemon was throttled, and the owner neither changed nor was the leader."""
+def measure_client(cluster: LocalCluster, commit: str, first_owner: int) -> ThrottledRun:
+    """Return a run in which a daemon was throttled, and `first_owner` was the owner but not the leader."""
     for _ in range(ATTEMPTS_MAX):
         roles = leader, owner, _ = fetch_roles(cluster)
-        if leader == owner:
-            [node] = [node for node in cluster.nodes if node.node == leader]
-            node.stop()
-            fetch_roles(cluster)  # Wait until other nodes have taken both roles.
-            node.start()
+        if owner != first_owner or owner == leader:
+            report_progress(f"restarting, because the roles are {roles}")
+            if owner == first_owner:
+                cluster.stop()  # This causes an election without a handover of the tree.
+            else:
+                next(node for node in cluster.nodes if node.node == owner).stop()
+                fetch_roles(cluster)  # Wait until another node owns the tree.
+            cluster.start()
             wait_until_settled(cluster)
             continue
         run = run_reader(cluster, commit)
         report_progress(f"{len(cluster.nodes)} nodes, {commit or 'current'}, roles {roles}: {run}")
         if any(run.n_throttled) and fetch_roles(cluster) == roles:
             return run
-    raise RuntimeError("No run had a throttled daemon and a stable owner.")
+    raise RuntimeError("No run had a throttled daemon and the owner that wrote the tree.")
 
 
 def measure_idle_share(cluster: LocalCluster) -> float:
@@ -172,20 +183,22 @@ def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
     runs, idle_shares = defaultdict[tuple[str, int], list[ThrottledRun]](list), []
     with ExitStack() as stack, patch.dict(os.environ, BLOCKSTORE_REMOTE="1"):
         folders = [
-            stack.enter_context(prepared(f"scaling-{size}-{n_files}", partial(write_tree, size, n_files)))
+            stack.enter_context(prepared(f"journal-{size}-{n_files}", partial(write_tree, size, n_files)))
             for size in SIZES
         ]
         for folder in folders * n_rounds:
+            first_owner = int((folder / "owner").read_text())
             with running(folder / "cluster") as cluster:
                 wait_until_idle([node.pid for node in cluster.nodes])
                 idle_shares.append(measure_idle_share(cluster))
                 for label, commit in CLIENTS.items():
-                    runs[label, len(cluster.nodes)].append(measure_client(cluster, commit))
+                    runs[label, len(cluster.nodes)].append(measure_client(cluster, commit, first_owner))
     rows = [format_row(label, n, runs[label, n], runs[label, SIZES[0]]) for label in CLIENTS for n in SIZES]
     method = f"""Each daemon is limited to 10% of a core, in periods of 20 ms, and uses
         {statistics.median(idle_shares):.1%} when idle. Three remote ranks in one unlimited process read the
         `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
-        `replicated(3)`, and its owner is not the leader. Sizes and clients alternate for {n_rounds} rounds,
+        `replicated(3)`, written through a mount. Its owner is the node that received those writes, and is not
+        the leader. Sizes and clients alternate for {n_rounds} rounds,
         with the same daemons for both clients. The old client has one rank, which saturates the owner.
         With three, the throttled owner keeps being replaced. This shows whether one process limits the
         rate, and says nothing about disks or networks."""
