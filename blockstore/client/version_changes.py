@@ -38,7 +38,7 @@ DeletionOutcome = Entry | ObjectLocked | None
 """The deleted version, the reason why it stays, or None if it did not exist."""
 
 STEPS_MAX = 250
-"""So many steps without metadata fit one request, even with the longest names."""
+"""The number of steps without metadata that fit one request, even with the longest names."""
 
 
 async def add_markers(

@@ -17,6 +17,7 @@ from blockstore.codec.messages import (
     KeyMutation,
     RoleState,
     WriteMirrored,
+    WriteMirroredVersions,
 )
 from blockstore.errors import InvalidRequest
 from blockstore.runtime.interfaces import Buffer
@@ -83,6 +84,7 @@ async def write_mirrored(
     changes: Sequence[tuple[KeyMutation, int]],
     timeout: TimeLimit,
     payload: Sequence[Buffer] = (),
+    stamps: Sequence[bytes] | None = None,
 ) -> None:
     """Atomically write up to 1,000 keys of the transfer to `until`. Readers see them once it is published.
 
@@ -92,12 +94,17 @@ async def write_mirrored(
             key has no effect. A value in segments is first stored under a staged key, which ordinary
             requests may write and delete on a mirror, and then named as the mutation's `source`.
         payload: The values that have no extents, in order.
+        stamps: The stamp for each change, if the mirror is a versioned bucket.
 
     Raises:
         PreconditionFailed: This transfer is no longer in progress. Nothing was written.
+        ObjectLocked: The changes would lose or weaken a COMPLIANCE version. Nothing was written.
     """
     mutations, sequences = tuple(change[0] for change in changes), tuple(change[1] for change in changes)
-    await session.request(WriteMirrored(mutations, until=until, sequences=sequences), timeout, payload)
+    op = WriteMirrored(mutations, until=until, sequences=sequences)
+    if stamps is not None:
+        op = WriteMirroredVersions(mutations, until=until, sequences=sequences, stamps=tuple(stamps))
+    await session.request(op, timeout, payload)
 
 
 async def publish(

@@ -20,7 +20,7 @@ from blockstore.mirroring.window import Window
 
 
 class VolumeComparison:
-    """Compares the keys, sequences, metadata and bytes of two volumes. A later call reads only new values."""
+    """Compares the keys, sequences, metadata, locks and bytes of two volumes, reading each value once."""
 
     def __init__(
         self, source: VolumeSession, target: VolumeSession, progress: Callable[[int, int], None]
@@ -46,7 +46,7 @@ class VolumeComparison:
         while True:
             for session, cursor in zip(self._sessions, cursors, strict=True):
                 while cursor.needs_page:
-                    cursor.add(await fetch_diff_page(session, base, until, cursor.start))
+                    cursor.add(await fetch_diff_page(session, base, until, cursor.start, with_versions=True))
             if not ours.changes or not theirs.changes:
                 break
             entries, n_bytes = list[Entry](), 0
@@ -88,4 +88,6 @@ class VolumeComparison:
 
 def _identify(change: KeyChange) -> tuple[object, ...]:
     new = change.new
-    return (change.key,) if new is None else (change.key, new.sequence, new.meta, new.size, new.crc)
+    return (
+        (change.key,) if new is None else (change.key, new.sequence, new.meta, new.size, new.crc, new.stamp)
+    )

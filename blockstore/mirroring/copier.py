@@ -24,6 +24,7 @@ from blockstore.mirroring.retention import SourceListing, has_unconfirmed_hold
 from blockstore.mirroring.retention_driver import follow_snapshots
 from blockstore.mirroring.transfer import REQUEST_SECONDS, Source, Tally, Transfer, fetch_diff_page
 from blockstore.mirroring.undo_log import copy_undo_log
+from blockstore.mirroring.versions_driver import PairVersioning, follow_versioning
 from blockstore.mirroring.window import Window
 
 __all__ = ["CycleProgress", "CycleResult", "run_cycle"]
@@ -84,6 +85,7 @@ class _Cycle:
         self._delay_seconds = delay_seconds
         self._has_notes = False  # The mirror has feature level 6.
         self._skipped: dict[str, None] = {}
+        self._versioning = PairVersioning(None, None)
 
     async def run(self) -> CycleResult:
         """Make one attempt, from the current state of both sides."""
@@ -99,6 +101,7 @@ class _Cycle:
         self._has_notes = await self._mirror.cluster.supports_level(
             LEVEL_WITH_SNAPSHOT_NOTES, REQUEST_SECONDS
         )
+        self._versioning = await follow_versioning(session, self._mirror, REQUEST_SECONDS, may_enable=False)
         listing, published = SourceListing(records, role.is_read_only), self._role.published
         await self._follow_snapshots(listing, local)
         has_new_hold = self._has_notes and has_unconfirmed_hold(records, local, published)
@@ -145,9 +148,11 @@ class _Cycle:
             return False
         if published not in self._common:
             return False
-        start = b""
+        if not self._versioning.has_versions_of(published):
+            return False
+        session, start, is_versioned = self._source.session, b"", self._versioning.mirror is not None
         while changed > published:  # A takeover or a refused write also advances `changed`.
-            page = await fetch_diff_page(self._source.session, published, 0, start, limit=1)
+            page = await fetch_diff_page(session, published, 0, start, limit=1, with_versions=is_versioned)
             if page.changes or not page.next:
                 return not page.changes
             start = page.next
@@ -197,10 +202,17 @@ class _Cycle:
     async def _transfer(self, target: SnapshotRecord, base: int) -> None:
         """Make the mirror's unpublished state equal to `target`."""
         self._tally.snapshot = target.name
-        self._is_full |= not base
         await begin_transfer(self._mirror, target.sequence, REQUEST_SECONDS)
+        self._versioning = await follow_versioning(
+            self._source.session, self._mirror, REQUEST_SECONDS, may_enable=True
+        )
+        base = base if self._versioning.has_versions_of(base) else 0
+        self._is_full |= not base
+        is_versioned = self._versioning.mirror is not None
         try:
-            await Transfer(self._source, self._mirror, base, target.sequence, self._tally).run()
+            await Transfer(
+                self._source, self._mirror, base, target.sequence, self._tally, with_versions=is_versioned
+            ).run()
         except Corrupt as error:
             error.next_step = "Restore or delete the damaged data at the source."
             if snapshots.is_cycle_snapshot(target):  # Otherwise, later cycles would never see the repair.

@@ -13,6 +13,7 @@ from blockstore.client import volume_roles
 from blockstore.client.history import fetch_changes, fetch_snapshots
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.client.versions import fetch_versioning
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS
 from blockstore.codec.messages import ChangeKeys, KeyMutation, ListKeys, MirrorView, RoleState
@@ -27,6 +28,7 @@ from blockstore.mirroring.fetcher import LocalValues
 from blockstore.mirroring.pair import PairStep
 from blockstore.mirroring.retention_driver import record_handover
 from blockstore.mirroring.settings_driver import sync_settings
+from blockstore.mirroring.transfer import fetch_diff_page
 from blockstore.mirroring.undo_log import revert_undo_log
 from blockstore.mirroring.window import Window
 from blockstore.models import block, tree
@@ -267,8 +269,13 @@ async def _revert_unpublished(session: VolumeSession, local: RoleState, timeout:
     """Return every key to its published version, except that a device's writer token is replaced."""
     await revert_undo_log(session, local)
     is_device, start = session.kind == block.KIND, b""
+    is_versioned = await fetch_versioning(session, timeout) is not None
     while True:
-        page = await fetch_changes(session, local.published, local.until, start, b"", timeout)
+        if is_versioned:
+            page = await fetch_diff_page(session, local.published, local.until, start, with_versions=True)
+        else:
+            page = await fetch_changes(session, local.published, local.until, start, b"", timeout)
+        old_stamps = {change.key: change.old.stamp for change in page.changes if change.old}
         reverts = [
             (KeyMutation(key, source=key, at=local.published) if change.old else KeyMutation(key), 0)
             for change in page.changes
@@ -276,7 +283,8 @@ async def _revert_unpublished(session: VolumeSession, local: RoleState, timeout:
         ]
         for index in range(0, len(reverts), KEYS_PER_REQUEST):
             batch = reverts[index : index + KEYS_PER_REQUEST]
-            await volume_roles.write_mirrored(session, local.until, batch, timeout)
+            stamps = [old_stamps.get(mutation.key, b"") for mutation, _ in batch] if is_versioned else None
+            await volume_roles.write_mirrored(session, local.until, batch, timeout, (), stamps)
         if not (start := page.next):
             break
     if is_device:

@@ -25,6 +25,7 @@ from blockstore.mirroring.pair_driver import sync_pair
 from blockstore.mirroring.settings_driver import sync_settings
 from blockstore.mirroring.site_driver import SitePairer, report_failures
 from blockstore.mirroring.status import MirrorMonitor
+from blockstore.mirroring.versions_driver import fetch_omits_versions
 from blockstore.mirroring.window import Window
 
 LIST_SECONDS = 2.0
@@ -165,6 +166,7 @@ class PeerJob:
         if result.diverged or (result.cycle and not result.cycle.is_idle):
             monitor.on_snapshots(await fetch_snapshots(local, OPERATION_SECONDS))
         await self._observe(remote, local, monitor)
+        monitor.on_versions(are_omitted=await fetch_omits_versions(local, remote, OPERATION_SECONDS))
         monitor.on_peer_mirror(await control_requests.fetch_mirror(remote, OPERATION_SECONDS))
 
     async def _observe(self, remote: VolumeSession, local: VolumeSession, monitor: MirrorMonitor) -> None:

@@ -10,12 +10,13 @@ merges the source's diff from the base with the mirror's own diff from it:
 
 This one rule covers the first copy, resuming, an abandoned transfer and failback. Without a base, the diffs
 are complete listings. Two versions are the same only if sequence, metadata, size and checksum are all equal.
+In a versioned bucket, the stamps must be equal too (`versions.py`).
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -34,6 +35,11 @@ class Step(NamedTuple):
 
     mutation: KeyMutation
     sequence: int = 0  # The version's sequence at the source, or 0 for the transfer's target.
+    version: Entry | None = None  # The source's version, if it has a stamp.
+
+    @property
+    def stamp(self) -> bytes:
+        return b"" if self.version is None else self.version.stamp
 
     @property
     def entry(self) -> Entry:
@@ -84,28 +90,35 @@ def listing_as_diff(entries: Iterable[Entry], next_key: bytes) -> ChangePage:
     return ChangePage(changes, next_key, exact=True)
 
 
-def merge_diffs(source: DiffCursor, mirror: DiffCursor, base: int) -> Iterator[Step]:
-    """Consume both diffs and yield their steps in key order, until one needs a page or both have ended."""
+def merge_diffs(
+    source: DiffCursor, mirror: DiffCursor, base: int, *, is_moved: bool = False
+) -> Iterator[Step]:
+    """Consume both diffs and yield their steps in key order, until one needs a page or both have ended.
+
+    `is_moved` says that the mirror's versions were moved, and have the source's sequences where possible.
+    """
     theirs, ours = source.changes, mirror.changes
     while (theirs or ours) and not source.needs_page and not mirror.needs_page:
         if not theirs or (ours and ours[0].key < theirs[0].key):
             step = _plan_revert(ours.popleft(), base)
         elif ours and ours[0].key == theirs[0].key:
             change, present = theirs.popleft(), ours.popleft()
-            step = None if _is_same_version(change.new, present.new) else _plan_copy(change, base)
+            step = None if _is_same_version(change.new, present.new, is_moved) else _plan_copy(change, base)
             if step is not None and present.new is not None and present.new.sequence == step.sequence:
                 # A restored source has reused the sequence, and the owner would skip the write as a repeat.
-                step = Step(step.mutation)
+                step = step._replace(sequence=0)
         else:
             step = _plan_copy(theirs.popleft(), base)
         if step is not None:
             yield step
 
 
-def _is_same_version(theirs: Entry | None, ours: Entry | None) -> bool:
+def _is_same_version(theirs: Entry | None, ours: Entry | None, is_moved: bool) -> bool:
     if theirs is None or ours is None:
         return theirs is ours
-    is_same_write = theirs.sequence == ours.sequence
+    if theirs.stamp != ours.stamp:
+        return False
+    is_same_write = theirs.sequence == ours.sequence or (is_moved and bool(theirs.stamp))
     return is_same_write and (theirs.meta, theirs.size, theirs.crc) == (ours.meta, ours.size, ours.crc)
 
 
@@ -114,9 +127,10 @@ def _plan_copy(change: KeyChange, base: int) -> Step:
     key, new = change.key, change.new
     if new is None:
         return Step(KeyMutation(key))
+    stamped = new if new.stamp else None
     if change.same_value:
-        return Step(KeyMutation(key, new.meta, source=key, at=base), new.sequence)
-    return Step(KeyMutation(key, new.meta, new.size, new.crc), new.sequence)
+        return Step(KeyMutation(key, new.meta, source=key, at=base), new.sequence, stamped)
+    return Step(KeyMutation(key, new.meta, new.size, new.crc), new.sequence, stamped)
 
 
 def _plan_revert(change: KeyChange, base: int) -> Step | None:
@@ -124,9 +138,14 @@ def _plan_revert(change: KeyChange, base: int) -> Step | None:
     key, old, new = change.key, change.old, change.new
     if old is None:
         return Step(KeyMutation(key))
-    if new is not None and change.same_value and old.meta == new.meta:
+    if new is not None and change.same_value and (old.meta, old.stamp) == (new.meta, new.stamp):
         return None
-    return Step(KeyMutation(key, source=key, at=base))
+    return Step(KeyMutation(key, source=key, at=base), 0, old if old.stamp else None)
+
+
+def split_steps(steps: Sequence[Step]) -> tuple[list[tuple[KeyMutation, int]], list[bytes]]:
+    """Return the changes and the stamps that `write_mirrored` takes."""
+    return [(step.mutation, step.sequence) for step in steps], [step.stamp for step in steps]
 
 
 def batch_steps(steps: Iterable[Step]) -> Iterator[list[Step]]:

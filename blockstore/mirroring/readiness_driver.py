@@ -17,6 +17,7 @@ from blockstore.mirroring import readiness, settings, site_requests, snapshots
 from blockstore.mirroring.settings_driver import fetch_side
 from blockstore.mirroring.site_driver import SitePairer
 from blockstore.mirroring.site_results import MirrorFinding
+from blockstore.mirroring.versions_driver import fetch_omits_versions
 
 
 class ReadinessProbe:
@@ -98,6 +99,8 @@ class ReadinessProbe:
         peer = await fetch_role(remote, timeout)
         lag = await self._fetch_lag(record, session, local, peer)
         self.findings += readiness.check_pair(record, local, peer, peer_record, lag)
+        if await fetch_omits_versions(session, remote, timeout):
+            self.findings.append(readiness.describe_omitted_versions(record))
         if MIRROR in (local.role, peer.role) and local.lineage == peer.lineage:
             ours, theirs = await fetch_side(session, timeout), await fetch_side(remote, timeout)
             differing = settings.find_differing(ours, theirs)

@@ -63,6 +63,7 @@ class MirrorStatus:
         snapshot_count: The number of local snapshots. A volume can have 3,000.
         renamed: The reused snapshot names that have older data here, as in `MirrorSync`.
         differing_settings: The settings of a mirror that were made here, and differ from the primary's.
+        omits_versions: Only current objects are mirrored, without locks, because a site runs release 0.3.0.
     """
 
     name: str
@@ -84,6 +85,7 @@ class MirrorStatus:
     snapshot_count: int = 0
     renamed: tuple[tuple[str, str], ...] = ()
     differing_settings: tuple[str, ...] = ()
+    omits_versions: bool = False
 
     @property
     def is_near_snapshot_limit(self) -> bool:
@@ -171,4 +173,5 @@ async def fetch_status(cluster: ClusterSession, record: MirrorView, timeout: Tim
         n_snapshots,
         renamed,
         differing_settings=await fetch_differing(session, timeout) if role == "mirror" else (),
+        omits_versions=report.omits_versions,
     )

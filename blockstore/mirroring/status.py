@@ -64,6 +64,9 @@ class MirrorMonitor:
                 self.report, pending_bytes=theirs.pending_bytes, bytes_per_second=theirs.bytes_per_second
             )
 
+    def on_versions(self, *, are_omitted: bool) -> None:
+        self.report = replace(self.report, omits_versions=are_omitted)
+
     def on_snapshots(self, snapshots: Sequence[SnapshotRecord]) -> None:
         """Note which local snapshots hold diverged writes or have a reused name, and their number."""
         reused_name = next((name for name, _ in find_reused(snapshots)), "")
@@ -112,4 +115,12 @@ def _summarize(report: MirrorReport) -> tuple[object, ...]:
     """Return the parts of a report whose change is stored immediately."""
     flags = map(bool, (report.error, report.equal_at, report.pending_bytes, report.copied_bytes))
     snapshots = report.reused_name, report.n_snapshots >= SNAPSHOTS_WARNING
-    return report.role, report.peer_role, report.is_one_way, report.diverged, snapshots, *flags
+    return (
+        report.role,
+        report.peer_role,
+        report.is_one_way,
+        report.omits_versions,
+        report.diverged,
+        snapshots,
+        *flags,
+    )

@@ -22,7 +22,8 @@ from blockstore.errors import BlockStoreError, StaleEpoch, Unavailable
 from blockstore.ids import KiB, MiB
 from blockstore.mirroring.cycle import CycleProgress, OnProgress
 from blockstore.mirroring.fetcher import ValueFetcher
-from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs
+from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs, split_steps
+from blockstore.mirroring.versions_driver import move_versions
 from blockstore.mirroring.window import Window
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 
@@ -73,9 +74,13 @@ class Source:
         self.session, self.fetcher = session, fetcher
         self._window = window
 
-    async def fetch_page(self, base: int, until: int, start: bytes) -> ChangePage:
+    async def fetch_page(
+        self, base: int, until: int, start: bytes, *, with_versions: bool = False
+    ) -> ChangePage:
         """Fetch a page of the source's diff, and wait until the rate limit has paid for it."""
-        return await self.charge(await fetch_diff_page(self.session, base, until, start))
+        return await self.charge(
+            await fetch_diff_page(self.session, base, until, start, with_versions=with_versions)
+        )
 
     async def charge(self, page: ChangePage) -> ChangePage:
         """Return a page once the rate limit has paid for it."""
@@ -90,19 +95,35 @@ class Source:
 
 
 async def fetch_diff_page(
-    session: VolumeSession, base: int, until: int, start: bytes, limit: int = PAGE_CHANGES
+    session: VolumeSession,
+    base: int,
+    until: int,
+    start: bytes,
+    limit: int = PAGE_CHANGES,
+    *,
+    with_versions: bool = False,
 ) -> ChangePage:
-    """Fetch a page of the keys whose versions differ between two sequences. Base 0 is the empty volume."""
-    if not base:
-        listing = await session.fetch_page(ListKeys(limit=limit, at=until, start=start), REQUEST_SECONDS)
-        return listing_as_diff(listing.entries, listing.next)
-    op = ListChanges(base, until, start, limit=limit, by_sequence=True)
-    page = await session.request(op, REQUEST_SECONDS)
+    """Fetch a page of the keys whose versions differ between two sequences. Base 0 is the empty volume.
+
+    Only `with_versions` does the page have the noncurrent versions and the stamps of a versioned bucket.
+    """
+    if base:
+        op = ListChanges(base, until, start, limit=limit, by_sequence=True, with_versions=with_versions)
+        page = await session.request(op, REQUEST_SECONDS)
+    else:
+        request = ListKeys(limit=limit, at=until, start=start, with_versions=with_versions)
+        listing = await session.fetch_page(request, REQUEST_SECONDS)
+        page = listing_as_diff(listing.entries, listing.next)
     if not page.exact:
         raise Unavailable(
             f"The node that now serves {session.name!r} has not yet learned that the cluster upgrade is "
             "complete. Try again."
         )
+    if not with_versions and any(change.new and change.new.stamp for change in page.changes):
+        changes = (
+            replace(change, new=change.new and replace(change.new, stamp=b"")) for change in page.changes
+        )
+        page = replace(page, changes=tuple(changes))
     return page
 
 
@@ -130,9 +151,18 @@ class Transfer:
     The caller begins the transfer at the mirror before `run`, and publishes it afterwards.
     """
 
-    def __init__(self, source: Source, mirror: VolumeSession, base: int, until: int, tally: Tally) -> None:
+    def __init__(
+        self,
+        source: Source,
+        mirror: VolumeSession,
+        base: int,
+        until: int,
+        tally: Tally,
+        *,
+        with_versions: bool = False,
+    ) -> None:
         self._source, self._mirror, self._tally = source, mirror, tally
-        self._base, self._until = base, until
+        self._base, self._until, self._with_versions = base, until, with_versions
         self._listed, self._values = _Budget(LISTED_BYTES_MAX), _Budget(VALUES_BYTES_MAX)
         self._commits = trio.Semaphore(COMMITS_MAX)
         self._error: Exception | None = None
@@ -140,6 +170,8 @@ class Transfer:
     async def run(self) -> None:
         """Write all steps, or raise the first error."""
         self._tally.pending_bytes = 0
+        if self._with_versions:
+            await self._move_versions()
         sender, batches = trio.open_memory_channel[list[Step]](LISTED_BYTES_MAX // STEP_BYTES)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._guard, nursery, partial(self._list, sender))
@@ -157,16 +189,39 @@ class Transfer:
             self._error = self._error or error
             nursery.cancel_scope.cancel()
 
+    async def _fetch_next_page(self, theirs: DiffCursor, ours: DiffCursor) -> None:
+        base, until, with_versions = self._base, self._until, self._with_versions
+        if ours.needs_page:
+            ours.add(
+                await fetch_diff_page(self._mirror, base, until, ours.start, with_versions=with_versions)
+            )
+        else:
+            theirs.add(await self._source.fetch_page(base, until, theirs.start, with_versions=with_versions))
+
+    async def _move_versions(self) -> None:
+        """Move the versions that the mirror has to the keys that they have at the source."""
+        theirs, ours = DiffCursor(), DiffCursor()
+        await self._fetch_next_page(theirs, ours)
+        if not (self._base or ours.changes or ours.needs_page):
+            return  # The mirror is empty.
+        while theirs.needs_page or ours.needs_page:
+            await self._fetch_next_page(theirs, ours)
+            steps = list(merge_diffs(theirs, ours, self._base))
+            self._tally.add(n_keys=await move_versions(self._mirror, self._until, steps, REQUEST_SECONDS))
+
+    async def _commit(self, session: VolumeSession, steps: Sequence[Step], payload: bytes = b"") -> None:
+        changes, stamps = split_steps(steps)
+        values = (payload,) if payload else ()
+        await write_mirrored(
+            session, self._until, changes, REQUEST_SECONDS, values, stamps if self._with_versions else None
+        )
+
     async def _list(self, batches: trio.MemorySendChannel[list[Step]]) -> None:
         """Merge the two diffs. Writes lie behind the merge, so they do not affect later pages."""
-        base, until = self._base, self._until
         theirs, ours = DiffCursor(), DiffCursor()
         while theirs.needs_page or ours.needs_page:
-            if ours.needs_page:
-                ours.add(await fetch_diff_page(self._mirror, base, until, ours.start))
-            else:
-                theirs.add(await self._source.fetch_page(base, until, theirs.start))
-            if steps := list(merge_diffs(theirs, ours, base)):
+            await self._fetch_next_page(theirs, ours)
+            if steps := list(merge_diffs(theirs, ours, self._base, is_moved=True)):
                 self._tally.add(listed_bytes=sum(step.mutation.size for step in steps))
             for batch in batch_steps(steps):
                 await self._listed.acquire(_listed_bytes(batch))
@@ -189,9 +244,7 @@ class Transfer:
         payload = b"".join(values)
         values.clear()
         async with self._commits:
-            await write_mirrored(
-                self._mirror, self._until, batch, REQUEST_SECONDS, (payload,) if payload else ()
-            )
+            await self._commit(self._mirror, batch, payload)
         self._tally.add(n_keys=len(batch), copied_bytes=len(payload))
 
     async def _write_streamed(self, step: Step) -> None:
@@ -223,7 +276,7 @@ class Transfer:
                 if collector.is_segmented:
                     staged = await collector.commit_staged(mutation.size, mutation.crc)
                     mutation = KeyMutation(mutation.key, mutation.meta, source=staged)
-                await write_mirrored(session, self._until, [(mutation, step.sequence)], REQUEST_SECONDS)
+                await self._commit(session, [step._replace(mutation=mutation)])
                 return
             except StaleEpoch as error:
                 rejections.add(collector.extents, error)

@@ -25,7 +25,7 @@ from blockstore.codec.messages import (
 )
 from blockstore.expiry import control_requests
 from blockstore.expiry.undo_log import is_undo_snapshot
-from blockstore.mirroring.plan import DiffCursor, batch_steps, listing_as_diff, merge_diffs
+from blockstore.mirroring.plan import DiffCursor, batch_steps, listing_as_diff, merge_diffs, split_steps
 from blockstore.mirroring.transfer import REQUEST_SECONDS, Source
 
 
@@ -67,7 +67,7 @@ async def _merge(source: Source | None, mirror: VolumeSession, base: int, until:
         else:
             theirs.add(await source.charge(await _fetch_page(source.session, base, until, theirs.start)))
         for batch in batch_steps(merge_diffs(theirs, ours, base)):
-            await write_mirrored(mirror, until, batch, REQUEST_SECONDS)
+            await write_mirrored(mirror, until, split_steps(batch)[0], REQUEST_SECONDS)
 
 
 async def _fetch_page(session: VolumeSession, base: int, until: int, start: bytes) -> ChangePage:

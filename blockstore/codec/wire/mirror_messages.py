@@ -24,6 +24,7 @@ class MirrorReport(WireStruct, frozen=True):
     diverged: tuple[str, ...] = ()  # The local snapshots that hold diverged writes.
     n_snapshots: int = 0  # The number of local snapshots.
     reused_name: str = ""  # A snapshot name that has older data here than the peer last gave it.
+    omits_versions: bool = False  # One side has object versions that the other's release cannot store.
 
 
 class PeerView(WireStruct, frozen=True):

@@ -108,7 +108,7 @@ from blockstore.volume.serving.activity import Phase, VolumeActivity
 from blockstore.volume.serving.audit import AUDITABLE_OPS, with_stamp
 from blockstore.volume.serving.audit_driver import VolumeAuditor
 from blockstore.volume.serving.authorization import VolumeAuthorizer
-from blockstore.volume.serving.guard_driver import GuardKeeper
+from blockstore.volume.serving.guard_keeper import GuardKeeper
 from blockstore.volume.serving.history import key_history, list_changes
 from blockstore.volume.serving.listing import list_keys, read_versions
 from blockstore.volume.serving.lock_clock import LockClock, may_end_retention

@@ -106,7 +106,7 @@ PURE_MODULES = {
     "migration": "reconciliation results stages",
     "mirroring": """
         continuity cycle pair partner plan readiness retention settings site site_results snapshots status
-        window
+        versions window
     """,
     "models": "*",
     "node": "scrub throttle",
