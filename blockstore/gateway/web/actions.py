@@ -16,7 +16,11 @@ from functools import partial
 from typing import Final
 
 from blockstore.api.store import Store
-from blockstore.codec.messages import ABSENT, ChangeKeys, Delete, KeyMutation
+from blockstore.client.versions import (
+    fetch_version_entry,
+    stamp_of,
+)
+from blockstore.codec.messages import ABSENT, ChangeKeys, Delete, Entry, KeyMutation
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.form import FormReader
@@ -29,6 +33,8 @@ from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import ObjectInfo, check_bucket_name, crc_of_etag, encode_meta, key_of
 from blockstore.models.s3_checksums import find_checksum, with_checksum
 from blockstore.objects.copying import supports_key_mutations
+from blockstore.objects.versions.log import fetch_log
+from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 ACTIONS: Final = ("delete", "restore", "share", "snapshot")
@@ -44,11 +50,16 @@ class ObjectChange:
     current: ObjectInfo | None
     """The version that the change removes, or None if the object does not exist."""
     kept_in: str
-    """The newest snapshot that contains `current`, or "" if the change loses it."""
+    """The newest snapshot that contains `current`, or "" if there is none."""
     restored: ObjectInfo | None
-    """The version in the snapshot, or None for a deletion."""
+    """The version to restore, or None for a deletion."""
     at: int
-    """The sequence number of the snapshot, or 0 for a deletion."""
+    """The sequence number of the snapshot, or 0 if the change reads from none."""
+    source: Entry | None
+    """The entry of a version that is restored by its ID."""
+    kept_as: str
+    """The ID under which a versioned bucket keeps `current`, or "" if it does not."""
+    is_suspended: bool
 
     @property
     def expected(self) -> int:
@@ -58,25 +69,36 @@ class ObjectChange:
     @property
     def token(self) -> str:
         """A value that differs whenever the change would remove or restore something else."""
-        return f"{self.volume}.{self.expected}.{self.at}.{self.kept_in != '':d}"
+        versions = f"{stamp_of(self.source).id if self.source else 0}.{self.kept_as}.{self.is_suspended:d}"
+        return f"{self.volume}.{self.expected}.{self.at}.{self.kept_in != '':d}.{versions}"
 
 
 async def fetch_change(bucket: OpenBucket, web_path: WebPath) -> ObjectChange:
-    """Describe the restore of a file in a snapshot, or the deletion of a current file.
+    """Describe the restore of a version or of a file in a snapshot, or the deletion of a current file.
 
     Raises:
         NotFound: The file or the snapshot does not exist.
     """
-    restored, at = None, 0
+    restored, at, source = None, 0, None
     if web_path.snapshot:
         snapshot = await bucket.bucket.at(web_path.snapshot)
         restored, at = await snapshot.stat(web_path.name), snapshot.sequence
-    newest = (await bucket.bucket.log(web_path.name))[0]
+    elif web_path.version:
+        source = await fetch_version_entry(bucket.session, ref_of(web_path.name, web_path.version), None)
+        check_not_marker(web_path.bucket, source)
+        restored = object_info_of(source)
+    newest = (await fetch_log(bucket.session, web_path.name, None, limit=1))[0]
     current = newest.info if newest.is_current else None
     if current is None and restored is None:
         raise NotFound(f"object {web_path.name!r}", "object", web_path.name)
     kept_in = "" if current is None else newest.last_snapshot
-    return ObjectChange(web_path, bucket.session.volume, current, kept_in, restored, at)
+    is_suspended = (await bucket.bucket.versioning()).state == "suspended"
+    kept_as = newest.version.id if current and newest.version else ""
+    if is_suspended and kept_as == "null":
+        kept_as = ""
+    return ObjectChange(
+        web_path, bucket.session.volume, current, kept_in, restored, at, source, kept_as, is_suspended
+    )
 
 
 async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> ObjectChange:
@@ -96,6 +118,11 @@ async def apply_change(bucket: OpenBucket, web_path: WebPath, token: str) -> Obj
         )
     if change.restored is None:
         await session.request(Delete(key, change.expected), None)
+    elif (source := change.source) is not None:
+        mutation = KeyMutation(
+            key, _encode_as_new(change.restored), expected=change.expected, source=source.key
+        )
+        await session.request(ChangeKeys((mutation,), ((source.key, source.sequence),)), None)
     elif await supports_key_mutations(session, None):
         mutation = KeyMutation(
             key, _encode_as_new(change.restored), expected=change.expected, source=key, at=change.at
@@ -122,9 +149,9 @@ class WebActions:
 
     async def run(self, action: str, request: HttpRequest, viewer: Viewer, web_path: WebPath) -> RouteResult:
         """Confirm or perform one of the `ACTIONS`."""
-        if action == "share" and web_path.is_file:
+        if action == "share" and web_path.is_file and not web_path.version:
             handler = partial(self._share, request, viewer, web_path)
-        elif action == ("restore" if web_path.snapshot else "delete") and web_path.is_file:
+        elif action == ("delete" if web_path.is_writable else "restore") and web_path.is_file:
             handler = partial(_change_object, action, request, web_path)
         elif action == "snapshot" and web_path.is_writable and not web_path.is_file:
             if not viewer.covers(web_path.bucket):

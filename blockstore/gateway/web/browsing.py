@@ -7,28 +7,52 @@ from collections.abc import Sequence
 from typing import Final
 
 from blockstore.client.history import choose_snapshot, fetch_snapshots
-from blockstore.codec.messages import Entry, ListKeys, SnapshotRecord
+from blockstore.client.versions import (
+    fetch_version_page,
+    fetch_versioning,
+    locate_version,
+    stamp_of,
+)
+from blockstore.codec.messages import Entry, KeyPage, ListKeys, ListVersions, SnapshotRecord
+from blockstore.codec.versions import is_head, object_key
 from blockstore.gateway.objects.buckets import OpenBucket
-from blockstore.gateway.objects.reading import FULL_RANGE, ObjectRange, parse_range, read_object, stat_object
+from blockstore.gateway.objects.reading import (
+    FULL_RANGE,
+    ObjectDownload,
+    ObjectRange,
+    parse_range,
+    read_object,
+    stat_object,
+)
 from blockstore.gateway.web import media
 from blockstore.gateway.web.file_page import TEXT_BYTES_MAX, FileDetails
-from blockstore.gateway.web.folder_page import FolderListing
+from blockstore.gateway.web.folder_page import DeletedFile, FolderListing
 from blockstore.gateway.web.security import FILE_POLICY
 from blockstore.gateway.web.urls import WebPath
 from blockstore.gateway.web.viewer import Viewer
-from blockstore.models.bucket import CommonPrefix, ObjectInfo, info_of, name_of, prefix_key
+from blockstore.models.bucket import CommonPrefix, ObjectInfo, name_of, prefix_key
 from blockstore.models.s3_metadata import CONTENT_TYPE
+from blockstore.objects.versions.log import fetch_log
+from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 PAGE_NAMES = 200
 """The number of names on one page, about 80 KB of HTML."""
+
+SIDEBAR_VERSIONS: Final = 10
 
 REQUESTS_PER_PAGE_MAX: Final = 20
 """The maximum number of requests per page. An owner returns few or no names while it skips deleted keys."""
 
 
 async def fetch_folder(
-    bucket: OpenBucket, viewer: Viewer, web_path: WebPath, find: str = "", start: bytes = b""
+    bucket: OpenBucket,
+    viewer: Viewer,
+    web_path: WebPath,
+    find: str = "",
+    start: bytes = b"",
+    *,
+    with_deleted: bool = False,
 ) -> FolderListing:
     """Return the page of a folder that begins at `start`, limited to names that start with `find`.
 
@@ -37,6 +61,8 @@ async def fetch_folder(
     or snapshot raises NotFound.
     """
     snapshots = await fetch_snapshots(bucket.session, None)
+    is_versioned = web_path.is_writable and await fetch_versioning(bucket.session, None) is not None
+    with_deleted = with_deleted and is_versioned
     at, entries, rest = _sequence(web_path, snapshots), list[Entry | CommonPrefix](), start
     pending = deque(_listed_prefixes(viewer, web_path, find, start))
     n_requests = 0
@@ -47,7 +73,9 @@ async def fetch_folder(
         else:
             limit, n_requests = PAGE_NAMES - len(entries), n_requests + 1
             request = ListKeys(prefix, delimiter=b"/", limit=limit, at=at, start=max(rest, prefix))
-            page = await bucket.session.fetch_page(request, None)
+            page = await (
+                _fetch_heads(bucket, request) if with_deleted else bucket.session.fetch_page(request, None)
+            )
             entries += page.entries
             if page.more:
                 rest = page.next
@@ -59,9 +87,18 @@ async def fetch_folder(
     listed = [
         entry if isinstance(entry, CommonPrefix) else _listed(entry)
         for entry in entries
-        if isinstance(entry, CommonPrefix) or entry.key != marker or entry.size
+        if isinstance(entry, CommonPrefix) or object_key(entry.key) != marker or entry.size
     ]
-    return FolderListing(web_path, find, not start, listed, rest, snapshots)
+    return FolderListing(web_path, find, not start, listed, rest, snapshots, is_versioned, with_deleted)
+
+
+async def _fetch_heads(bucket: OpenBucket, request: ListKeys) -> KeyPage:
+    """Answer a listing with current delete markers included, and with folders that have only versions."""
+    listing = ListVersions(request.prefix, request.start, delimiter=request.delimiter, limit=request.limit)
+    entries, following = await fetch_version_page(bucket.session, listing, None)
+    # The next page skips the remaining versions of the last name, however many there are.
+    rest = max(following.name, object_key(entries[-1].key) + b"\x01") if following else b""
+    return KeyPage(tuple(entry for entry in entries if is_head(entry.key)), more=bool(rest), at=0, next=rest)
 
 
 def _listed_prefixes(viewer: Viewer, web_path: WebPath, find: str, start: bytes) -> list[tuple[bytes, bool]]:
@@ -76,19 +113,37 @@ def _listed_prefixes(viewer: Viewer, web_path: WebPath, find: str, start: bytes)
 
 async def fetch_info(bucket: OpenBucket, web_path: WebPath) -> ObjectInfo:
     """Return a file's size, time and metadata, or raise NotFound."""
-    return _info((await stat_object(bucket, web_path.name, await _fetch_sequence(bucket, web_path))).entry)
+    return object_info_of(
+        (await stat_object(bucket, web_path.name, await _fetch_sequence(bucket, web_path))).entry
+    )
 
 
 async def fetch_file(bucket: OpenBucket, web_path: WebPath) -> FileDetails:
     """Return the data for a file's page, or raise NotFound."""
     at = await _fetch_sequence(bucket, web_path)
-    download = await read_object(bucket, web_path.name, at, ObjectRange(0, TEXT_BYTES_MAX))
-    info = _info(download.entry)
+    download = await _read_file(bucket, web_path, at, ObjectRange(0, TEXT_BYTES_MAX))
+    info = object_info_of(download.entry)
     media_type = media.type_of(web_path.name, info.metadata.get(CONTENT_TYPE, ""))
     text = None
     if media.media_kind_of(media_type) == "other":
         text = media.as_text(await download.read(), is_whole=info.size <= TEXT_BYTES_MAX)
-    return FileDetails(web_path, info, media_type, text, await bucket.bucket.log(web_path.name))
+    versions = await fetch_log(bucket.session, web_path.name, None, SIDEBAR_VERSIONS)
+    return FileDetails(web_path, info, media_type, text, versions)
+
+
+async def _read_file(
+    bucket: OpenBucket, web_path: WebPath, at: int, span: ObjectRange = FULL_RANGE
+) -> ObjectDownload:
+    """Open the path's version, or the file at the snapshot sequence `at`."""
+    if not web_path.version:
+        return await read_object(bucket, web_path.name, at, span)
+    lookup, inline = await locate_version(
+        bucket.session, ref_of(web_path.name, web_path.version), 0, -1, None
+    )
+    check_not_marker(web_path.bucket, lookup.entry)
+    return ObjectDownload(
+        bucket.session, 0, lookup, span, inline and inline[slice(*span.within(lookup.entry.size))]
+    )
 
 
 async def send_file(
@@ -100,9 +155,9 @@ async def send_file(
     """
     at = await _fetch_sequence(bucket, web_path)
     span = parse_range(request.headers.get("range", ""))
-    download = await read_object(bucket, web_path.name, at, span or FULL_RANGE)
+    download = await _read_file(bucket, web_path, at, span or FULL_RANGE)
     if span is not None and request.headers.get("if-range", f'"{download.etag}"') != f'"{download.etag}"':
-        span, download = None, await read_object(bucket, web_path.name, at)  # the file was replaced
+        span, download = None, await _read_file(bucket, web_path, at)  # the file was replaced
     media_type = media.type_of(web_path.name, download.metadata.get(CONTENT_TYPE, ""))
     headers = file_headers(web_path, media_type, download.etag, is_opened=is_opened)
     if span is None:
@@ -134,11 +189,8 @@ def _sequence(web_path: WebPath, snapshots: Sequence[SnapshotRecord]) -> int:
     return choose_snapshot(web_path.bucket, snapshots, web_path.snapshot).sequence if web_path.snapshot else 0
 
 
-def _listed(entry: Entry) -> ObjectInfo | CommonPrefix:
-    """Convert a listing entry to an `ObjectInfo` or a `CommonPrefix`."""
-    return _info(entry) if entry.sequence else CommonPrefix(name_of(entry.key))
-
-
-def _info(entry: Entry) -> ObjectInfo:
-    """Convert a listing entry to an `ObjectInfo`."""
-    return info_of(entry.key, entry.sequence, entry.meta, entry.size, entry.crc)
+def _listed(entry: Entry) -> ObjectInfo | CommonPrefix | DeletedFile:
+    """Convert a listing entry to a file, a subfolder or a deleted file."""
+    if entry.stamp and stamp_of(entry).is_marker:
+        return DeletedFile(name_of(object_key(entry.key)), stamp_of(entry).created)
+    return object_info_of(entry) if entry.sequence else CommonPrefix(name_of(entry.key))

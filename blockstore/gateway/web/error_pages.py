@@ -164,10 +164,15 @@ def _missing(error: NotFound, web_path: WebPath) -> ErrorPage:
             "Open the folder to see the available snapshots.",
             way_back=folder,
         )
+    if error.kind == "version":
+        message = f"The file {web_path.name!r} has no content with the version ID {web_path.version}."
+        step = "The version was deleted, has expired or is a delete marker. Choose another version."
+        return ErrorPage(404, "Version not found", message, step, way_back=web_path.above()[-1])
     if error.kind in ("object", "path") and web_path.name:
         message = f"The {web_path.volume_kind} {web_path.bucket!r} has no file {web_path.name!r}"
         message += f" in the snapshot {web_path.snapshot!r}." if web_path.snapshot else "."
         step = "Look for the file in its folder, or in a snapshot of the folder."
+        step += " In a versioned bucket, the folder can show deleted files." * web_path.is_writable
         return ErrorPage(404, "File not found", message, step, way_back=web_path.above()[-1])
     kind = web_path.volume_kind
     message = f"{kind.capitalize()} {web_path.bucket!r} does not exist."

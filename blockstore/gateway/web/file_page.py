@@ -61,23 +61,28 @@ def file_page(file: FileDetails) -> WebPage:
         "detailed_size": format_size(info.size) + exact_size,
         # The S3 gateway stores HTTP headers under keys that start with a colon.
         "metadata": [(key, value) for key, value in info.metadata.items() if not key.startswith(":")],
+        "is_versioned": any(state.version for state in file.versions),
         "versions": _version_links(file),
     }
     return WebPage(title_of(web_path), "file.html", context)
 
 
 def _version_links(file: FileDetails) -> list[VersionLink]:
-    """Build a link to each version of the file, current or in a snapshot."""
+    """Build a link to each version of the file."""
     links = []
     for version in file.versions:
         if version.info is None:
             continue
         snapshot = "" if version.is_current else version.last_snapshot
         suffix = f" and {format_count(version.n_snapshots - 1, 'other')}" if version.n_snapshots > 1 else ""
+        name, web_path = snapshot + suffix if snapshot else "Current", file.web_path.at(snapshot)
+        if version.version is not None and not version.is_current:
+            name = name if snapshot else f"Version {version.version.id.lstrip('0')}"
+            web_path = web_path.at_version(version.version.id)
         links.append(
             VersionLink(
-                name=snapshot + suffix if snapshot else "Current",
-                url=file.web_path.at(snapshot).address(),
+                name=name,
+                url=web_path.address(),
                 is_selected=version.info.sequence == file.info.sequence,
                 info=version.info,
             )

@@ -28,6 +28,14 @@ class SpecialFile:
 
 
 @dataclass(frozen=True, slots=True)
+class DeletedFile:
+    """A name whose current version is a delete marker."""
+
+    name: str
+    deleted: float
+
+
+@dataclass(frozen=True, slots=True)
 class FolderListing:
     """One page of a folder."""
 
@@ -35,11 +43,13 @@ class FolderListing:
     find: str
     """The name prefix that the listing is filtered by, relative to the folder."""
     is_first: bool
-    entries: Sequence[ObjectInfo | CommonPrefix | SpecialFile]
+    entries: Sequence[ObjectInfo | CommonPrefix | SpecialFile | DeletedFile]
     next_start: bytes
     """Where the next page starts; empty on the last."""
     snapshots: Sequence[SnapshotRecord]
     """The bucket's snapshots, oldest first."""
+    is_versioned: bool = False
+    with_deleted: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +76,7 @@ class FolderRow:
     download_url: str | None = None
     kind: str = ""
     """The kind of a special file."""
+    deleted: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,6 +115,9 @@ def folder_page(folder: FolderListing, viewer: Viewer, outcomes: Sequence[Upload
     """Return one page of a folder's listing, preceded by the results of an upload if there are any."""
     web_path = folder.web_path
     search: dict[str, str | bytes] = {"find": folder.find} if folder.find else {}
+    toggled = search if folder.with_deleted else {**search, "deleted": ""}
+    if folder.with_deleted:
+        search = {**search, "deleted": ""}
     sidebar_snapshots = [
         snapshot
         for age, snapshot in enumerate(reversed(folder.snapshots))
@@ -118,6 +132,8 @@ def folder_page(folder: FolderListing, viewer: Viewer, outcomes: Sequence[Upload
         "search": folder.find,
         # The name is percent-encoded because browsers normalize line endings in form values.
         "escaped_folder": quote(web_path.name) if web_path.name_query() else None,
+        "with_deleted": folder.with_deleted,
+        "toggle_deleted_url": web_path.address(toggled) if folder.is_versioned else None,
         "rows": _rows(folder),
         "first_page_url": None if folder.is_first else web_path.address(search),
         "next_page_url": web_path.address({**search, "from": folder.next_start})
@@ -173,11 +189,13 @@ def _rows(folder: FolderListing) -> list[FolderRow]:
     return [_row(folder.web_path, entry) for entry in entries]
 
 
-def _row(web_path: WebPath, entry: ObjectInfo | CommonPrefix | SpecialFile) -> FolderRow:
+def _row(web_path: WebPath, entry: ObjectInfo | CommonPrefix | SpecialFile | DeletedFile) -> FolderRow:
     """Build the table row for one file or subfolder."""
     if isinstance(entry, CommonPrefix):
         return FolderRow(web_path.folder(entry.name), "folder")
     file = web_path.file(entry.name)
+    if isinstance(entry, DeletedFile):
+        return FolderRow(file, "file", deleted=entry.deleted)
     if isinstance(entry, SpecialFile):
         return FolderRow(file, "file", kind=entry.kind)
     icon = "picture" if media.media_kind_of(media.type_of(entry.name)) == "image" else "file"

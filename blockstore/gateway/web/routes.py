@@ -35,6 +35,7 @@ from blockstore.gateway.web.presigning import S3Location
 from blockstore.gateway.web.tree_browsing import show_tree
 from blockstore.gateway.web.uploading import FormUpload
 from blockstore.gateway.web.urls import BUCKETS, TREES, Query, WebPath, parse_query, parse_web_path, text_of
+from blockstore.gateway.web.versions_page import fetch_versions_page
 from blockstore.gateway.web.viewer import Viewer
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
@@ -155,12 +156,15 @@ async def _show(
     """Return the download, file page, snapshot list or folder page for the request."""
     if web_path.is_file and ("open" in query or "download" in query):
         return await send_file(bucket, web_path, request, is_opened="open" in query)
+    if web_path.is_file and "versions" in query:
+        return await fetch_versions_page(bucket, web_path.at(""), text_of(query.get("from", b"")))
     if web_path.is_file:
         return file_page(await fetch_file(bucket, web_path))
     if "states" in query:
         return snapshots_page(web_path, await fetch_snapshots(bucket.session, None))
     find, start = text_of(query.get("find", b"")), query.get("from", b"")
-    return folder_page(await fetch_folder(bucket, viewer, web_path, find, start), viewer)
+    folder = await fetch_folder(bucket, viewer, web_path, find, start, with_deleted="deleted" in query)
+    return folder_page(folder, viewer)
 
 
 def _response_of(result: RouteResult, viewer: Viewer | None) -> HttpResponse:

@@ -3,6 +3,7 @@
     /b/photos/2026/                a folder
     /b/photos@yesterday/2026/      the folder in a snapshot
     /b/photos/2026/a.jpg           a file
+    /b/photos/a.jpg?version=2a     a version of a file
     /b/photos/?folder=a%2F..%2F    a folder name that a path cannot represent
     /b/photos/?file=..             a file name that a path cannot represent
     /t/home@yesterday/anna/        a folder in a file tree
@@ -18,6 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final
 from urllib.parse import quote, unquote_to_bytes
 
+from blockstore.client.versions import parse_version_id
 from blockstore.errors import InvalidRequest
 from blockstore.models.bucket import check_snapshot_name, check_volume_name, key_of, prefix_key
 
@@ -38,11 +40,13 @@ class WebPath:
     """An object name, or a folder's prefix, which is empty or ends with a slash."""
     is_file: bool = False
     is_tree: bool = False
+    version: str = ""
+    """The ID of a file's version. A path has a snapshot or a version, but not both."""
 
     @property
     def is_writable(self) -> bool:
         """Whether the path is in the current state of a bucket."""
-        return not self.snapshot and not self.is_tree
+        return not self.snapshot and not self.version and not self.is_tree
 
     @property
     def volume_kind(self) -> str:
@@ -56,15 +60,19 @@ class WebPath:
 
     def folder(self, name: str) -> WebPath:
         """Return the path of the folder with the full name `name` in this bucket and snapshot."""
-        return replace(self, name=name, is_file=False)
+        return replace(self, name=name, is_file=False, version="")
 
     def file(self, name: str) -> WebPath:
         """Return the path of the file with the full name `name` in this bucket and snapshot."""
-        return replace(self, name=name, is_file=True)
+        return replace(self, name=name, is_file=True, version="")
 
     def at(self, snapshot: str) -> WebPath:
         """Return the same path in `snapshot`, or in the current state if that is empty."""
-        return replace(self, snapshot=snapshot)
+        return replace(self, snapshot=snapshot, version="")
+
+    def at_version(self, version: str) -> WebPath:
+        """Return the path of a version of this file."""
+        return replace(self, snapshot="", version=version)
 
     def above(self) -> list[WebPath]:
         """Return the ancestor folders, starting at the bucket's root."""
@@ -79,9 +87,10 @@ class WebPath:
         volume = f"{self.bucket}@{quote(self.snapshot)}" if self.snapshot else self.bucket
         path = f"/t/{volume}/" if self.is_tree else f"/b/{volume}/"
         name_query = self.name_query()
+        version = {"version": self.version} if self.version else {}
         query = "&".join(
             f"{name}={quote(value, safe='')}" if value else name
-            for name, value in {**name_query, **(options or {})}.items()
+            for name, value in {**name_query, **version, **(options or {})}.items()
         )
         name = quote(self.name, errors="surrogateescape")  # a name in a file tree need not be UTF-8
         return path + ("" if name_query else name) + (f"?{query}" if query else "")
@@ -126,7 +135,12 @@ def parse_web_path(path: bytes, query: Query) -> WebPath:
     if not is_file and name and not name.endswith("/"):
         name += "/"
     (key_of if is_file else prefix_key)(name)
-    return WebPath(bucket, snapshot, name, is_file)
+    version = text_of(query.get("version", b""))
+    if "version" in query:
+        parse_version_id(version)
+        if snapshot or not is_file:
+            raise InvalidRequest("Only a file outside a snapshot has versions.")
+    return WebPath(bucket, snapshot, name, is_file, version=version)
 
 
 def text_of(raw: bytes) -> str:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from blockstore.client.history import fetch_key_history
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.client.versions import fetch_version_pages, fetch_versioning, stamp_of
+from blockstore.client.versions import fetch_version_page, fetch_version_pages, fetch_versioning, stamp_of
 from blockstore.codec.messages import Entry, KeyVersion, ListVersions
 from blockstore.codec.versions import decode_stamp
 from blockstore.errors import NotFound
@@ -18,13 +18,22 @@ from blockstore.models.object_history import ObjectVersion, versions_of
 from blockstore.objects.versions.reading import version_info_of
 
 
-async def fetch_log(session: VolumeSession, name: str, timeout: TimeLimit) -> list[ObjectVersion]:
-    """Return the history, newest first. If there is none, the owner's `NotFound` propagates."""
+async def fetch_log(
+    session: VolumeSession, name: str, timeout: TimeLimit, limit: int | None = None
+) -> list[ObjectVersion]:
+    """Return the history, newest first. If there is none, the owner's `NotFound` propagates.
+
+    With `limit`, only one page of the newest versions is read. Older ones appear only if snapshots have them.
+    """
     key, setting = key_of(name), await fetch_versioning(session, timeout)
     if setting is None:
         return versions_of(key, await fetch_key_history(session, key, timeout))
-    pages = fetch_version_pages(session, ListVersions(key, is_exact=True), timeout)
-    entries = [entry async for page in pages for entry in page]
+    entries: Sequence[Entry]
+    if limit is None:
+        pages = fetch_version_pages(session, ListVersions(key, is_exact=True), timeout)
+        entries = [entry async for page in pages for entry in page]
+    else:
+        entries, _ = await fetch_version_page(session, ListVersions(key, limit=limit, is_exact=True), timeout)
     try:
         states = await fetch_key_history(session, key, timeout)
     except NotFound as error:

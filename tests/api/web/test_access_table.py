@@ -19,6 +19,9 @@ FOLDER_ROUTES = [
     ("POST", "/file?share", "read"), ("POST", "@then/file?share", "read"), ("POST", "/", "edit"),
     ("GET", "/file?delete", "edit"), ("POST", "/file?delete", "edit"), ("GET", "@then/file?restore", "edit"),
     ("POST", "@then/file?restore", "edit"), ("GET", "/?snapshot", "edit"), ("POST", "/?snapshot", "edit"),
+    ("GET", "/?deleted", "read"), ("GET", "/file?versions", "read"), ("GET", "/file?version=null", "read"),
+    ("GET", "/file?version=null&download", "read"), ("GET", "/file?version=null&restore", "edit"),
+    ("POST", "/file?version=null&restore", "edit"),
 ]  # fmt: skip
 """The method, the URL relative to a folder, and the role that it requires."""
 
@@ -51,7 +54,7 @@ def build_body(admin, url: str, new_name: str) -> bytes:
         return form({new_name: b""})
     if url.endswith("?share"):
         return form({}, lifetime="3600", origin="https://s3.test")
-    if url.endswith(("?delete", "?restore")):
+    if url.endswith(("?delete", "?restore", "&restore")):
         return form({}, confirmed=admin.get(url).all("input", name="confirmed")[0]["value"])
     return form({}, name=new_name)
 
@@ -59,6 +62,7 @@ def build_body(admin, url: str, new_name: str) -> bytes:
 def test_table_covers_every_action():
     assert {route.partition("?")[2] for method, route, _ in FOLDER_ROUTES if method == "POST"} == {
         "",
+        "version=null&restore",
         *ACTIONS,
     }
 
@@ -68,6 +72,8 @@ def test_routes_admit_exactly_the_entitled_keys(served, editor, name, kind):
     buckets = [
         served.bucket(bucket, {"in/file": b"1", "out/file": b"2"}) for bucket in (name, f"{name}-other")
     ]
+    for bucket in buckets:
+        served.do(bucket.set_versioning)
     tree = served.do(served.store.create_file_tree, f"{name}-tree")
     served.do(tree.write, "/file", b"3")
     for volume in (*buckets, tree):
