@@ -60,6 +60,7 @@ nav:
       - guides/python.md
       - guides/objects.md
       - guides/snapshots.md
+      - guides/versioning.md
       - guides/expiry.md
       - guides/training.md
       - guides/datasets.md

@@ -70,7 +70,9 @@ COMMANDS = {
         "volumes.schedule:schedule", "Manage snapshot schedules and their retention rules."
     ),
     "log": CommandEntry("files.history:log", "List the versions of an object or folder, newest first."),
-    "restore": CommandEntry("files.history:restore", "Restore objects from a snapshot."),
+    "restore": CommandEntry(
+        "files.history:restore", "Restore objects from a snapshot or from their versions."
+    ),
     "backup": CommandEntry("backup.commands:backup", "Create, verify and restore encrypted backups."),
     "archive": CommandEntry(
         "backup.archive:archive", "Move cold volumes to a backup repository and recall them."

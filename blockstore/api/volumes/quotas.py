@@ -11,9 +11,11 @@ from blockstore.codec.feature_level import LEVEL_WITH_VOLUME_SETTINGS
 from blockstore.codec.messages import QUOTA_SETTING, FetchUsage
 from blockstore.config import OPERATION_SECONDS
 from blockstore.public import public
+from blockstore.runtime.pickle_defaults import fill_missing_pickle_fields
 
 
 @public("blockstore")
+@fill_missing_pickle_fields
 @dataclass(frozen=True, slots=True)
 class VolumeUsage:
     """The current usage of a bucket or file tree, and its quota.
@@ -45,6 +47,7 @@ class QuotaVolume(VolumeBase[SnapshotT]):
 
         A write that would increase the usage beyond a limit raises `QuotaExceeded`. Deleting, renaming and
         rolling back always work, and a limit may be below the current usage. Clones do not inherit the quota.
+        In a versioned bucket, noncurrent versions count, so a rename needs space too.
 
         Args:
             bytes: The limit for the logical bytes, or None for no limit.

@@ -45,6 +45,7 @@ def _quota_stats(state: VolumeState) -> dict[str, int]:
     stats = {
         "used_bytes": state.map.usage.n_bytes,
         "upload_bytes": state.map.usage.upload_bytes or None,
+        "versions": state.map.usage.n_versions or None,
         "quota_bytes": state.quota.n_bytes,
         "quota_objects": state.quota.n_objects,
     }
@@ -57,7 +58,7 @@ def quota_percents(state: VolumeState) -> tuple[int, int]:
         return 0, 0
     return (
         percent_to_report(state.map.usage.n_bytes, state.quota.n_bytes),
-        percent_to_report(state.map.n_live, state.quota.n_objects),
+        percent_to_report(state.map.n_live + state.map.usage.n_versions, state.quota.n_objects),
     )
 
 

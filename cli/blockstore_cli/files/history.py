@@ -21,6 +21,11 @@ from blockstore_cli.address import (
     parse_writable_address,
 )
 from blockstore_cli.files.folder_history import FolderVersion, fetch_folder_history
+from blockstore_cli.files.version_output import (
+    format_locks,
+    version_fields,
+    version_option,
+)
 from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import CliSettings, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_snapshot_or_time
@@ -34,8 +39,8 @@ from blockstore_cli.trees.dispatch import ObjectCommand
 def log(target: str) -> None:
     """List the versions of an object or folder, newest first.
 
-    The list contains the current version and the versions in snapshots. A version that was written and
-    replaced between two snapshots is not retained.
+    The list contains the current version and the versions in snapshots. In a versioned bucket, it also
+    contains all other versions, with their IDs and locks.
 
     If objects were deleted from a folder, the command names the newest snapshot that has any of them and
     prints the command that restores them.
@@ -47,15 +52,28 @@ def log(target: str) -> None:
             f"@{address.snapshot}."
         )
     with settings().open() as store:
-        versions, folder_versions = _fetch_versions(store.bucket(address.bucket), address.name)
-    rows = [(*_format_version(version), format_seen_in(version)) for version in versions]
-    text = format_table(("MODIFIED", "SIZE", "ETAG", "SEEN IN"), rows, right="SIZE")
-    report = {"name": address.name, "versions": [_version_to_json(version) for version in versions]}
+        bucket = store.bucket(address.bucket)
+        versions, folder_versions = _fetch_versions(bucket, address.name)
+        is_folder = not versions or address.name.endswith("/")
+        is_versioned_folder = is_folder and _has_versions(bucket, as_folder(address.name))
+    text = _format_log(versions)
+    folder = ObjectAddress(address.bucket, as_folder(address.name))
+    report: dict[str, Any] = {
+        "name": address.name,
+        "versions": [_version_to_json(version) for version in versions],
+    }
+    if is_versioned_folder:
+        report["list_versions"] = listing = format_undo_command(["ls", "--versions", str(folder)])
+        report["restore_deleted"] = undo = format_undo_command(["restore", "-r", "--deleted", str(folder)])
+        if not settings().json:
+            print_notice(
+                "The objects in this folder have versions. To list them, or to bring deleted objects back, "
+                f"run:\n  {escape_name(listing)}\n  {escape_name(undo)}"
+            )
     if not folder_versions:
         print_result(report, text)
         return
     snapshot = next((version.last_snapshot for version in folder_versions if version.n_missing), "")
-    folder = ObjectAddress(address.bucket, as_folder(address.name))
     print_log(
         {**report, "folder_versions": [_folder_version_to_json(version) for version in folder_versions]},
         "\n\n".join(filter(None, (text, _format_folder_versions(folder_versions)))),
@@ -71,10 +89,15 @@ def _fetch_versions(
     try:
         versions = bucket.log(name) if name else ()
     except NotFound:
-        if folder_versions := fetch_folder_history(bucket, as_folder(name)):
+        folder_versions = fetch_folder_history(bucket, as_folder(name))
+        if folder_versions or _has_versions(bucket, as_folder(name)):
             return (), folder_versions
         raise
     return versions, fetch_folder_history(bucket, name) if name == as_folder(name) else ()
+
+
+def _has_versions(bucket: blockstore.Bucket, prefix: str) -> bool:
+    return bucket.versioning().state != "off" and next(bucket.versions(prefix), None) is not None
 
 
 def print_log(report: dict[str, Any], text: str, snapshot: str, restore_words: Sequence[str]) -> None:
@@ -102,6 +125,8 @@ missing_option = click.option(
         "blockstore restore docs:2026/report.pdf --at monday",
         "blockstore restore -r docs:2026/ --at '2026-11-23 18:30' --to found/",
         "blockstore restore -r --missing docs:2026/ --at monday",
+        "blockstore restore docs:2026/report.pdf --version 000000000000002a",
+        "blockstore restore -r --deleted docs:2026/ --since yesterday",
     ),
 )
 @click.argument("target", metavar="BUCKET:NAME")
@@ -109,7 +134,6 @@ missing_option = click.option(
     "--at",
     "at",
     metavar="WHEN",
-    required=True,
     help=(
         "Snapshot to restore from. WHEN is a snapshot name or a date and time. A time selects the last "
         "snapshot taken up to then."
@@ -122,25 +146,76 @@ missing_option = click.option(
     help="Restore to this name instead. With -r or a trailing slash, NAME is a folder.",
 )
 @missing_option
+@version_option
+@click.option("--deleted", is_flag=True, help="Bring deleted objects back from their newest versions.")
+@click.option(
+    "--since", metavar="WHEN", help="With --deleted, skip objects that were deleted before this time."
+)
 @click.option("--dry-run", is_flag=True, help="Show what would be restored, without changing anything.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def restore(
-    target: str, at: str, recursive: bool, to: str | None, missing: bool, dry_run: bool, yes: bool
+    target: str,
+    at: str | None,
+    recursive: bool,
+    to: str | None,
+    missing: bool,
+    version: str | None,
+    deleted: bool,
+    since: str | None,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
-    """Restore objects from a snapshot.
+    """Restore objects from a snapshot or from their versions.
 
-    Objects that match BUCKET:NAME but are not in the snapshot are deleted. The command first takes a
-    snapshot of the current state and prints a command that undoes the restore.
+    With --at, objects that match BUCKET:NAME but are not in the snapshot are deleted. The command first takes
+    a snapshot of the current state and prints a command that undoes the restore.
 
     With --missing, the command only adds objects, so it neither asks nor takes a snapshot. It lists the names
     that it did not restore.
+
+    In a versioned bucket, --version makes a copy of that version current. --deleted does so for every deleted
+    object that matches, and never overwrites an object.
     """
+    if (at is not None) + (version is not None) + deleted != 1:
+        raise click.UsageError("Pass exactly one of --at, --version and --deleted.")
+    if version is not None and (recursive or missing):
+        raise click.UsageError("--version cannot be combined with -r or --missing.")
+    if deleted and to is not None:
+        raise click.UsageError("--deleted cannot be combined with --to.")
+    if since is not None and not deleted:
+        raise click.UsageError("--since needs --deleted.")
     address = parse_writable_address(target, name_needed=not recursive)
     if to is not None:
         to = as_folder(to) if recursive else to + object_basename(address.name) * to.endswith("/")
+    if at is not None:
+        _restore_from_snapshot(
+            address, at, to, recursive=recursive, missing=missing, dry_run=dry_run, yes=yes
+        )
+        return
+    from blockstore_cli.files.versions import restore_deleted, restore_version
+
+    if version is not None:
+        restore_version(address, version, to, dry_run=dry_run, yes=yes)
+    else:
+        restore_deleted(
+            address, since, make_change_printer(settings()), recursive=recursive, dry_run=dry_run, yes=yes
+        )
+
+
+def _restore_from_snapshot(
+    address: ObjectAddress,
+    at: str,
+    to: str | None,
+    *,
+    recursive: bool,
+    missing: bool,
+    dry_run: bool,
+    yes: bool,
+) -> None:
     with settings().open() as store:
         bucket = store.bucket(address.bucket)
         restore_point = parse_snapshot_or_time(bucket, at)
+        _suggest_versions(bucket, restore_point)
         if (
             recursive
             and address.name
@@ -177,6 +252,16 @@ def restore(
     undo = ObjectAddress(address.bucket, address.name if to is None else to)
     options = ["-r"] if recursive else []
     report_restore(result, ["restore", *options, str(undo), "--at", result.safety])
+
+
+def _suggest_versions(bucket: blockstore.Bucket, at: SnapshotSelector) -> None:
+    """Raise NotFound if no snapshot matches, and point out that a versioned bucket needs none."""
+    try:
+        bucket.at(at)
+    except NotFound as error:
+        if bucket.versioning().state != "off":
+            error.next_step = "The bucket keeps versions. Pass --version or --deleted instead of --at."
+        raise
 
 
 def _restore_missing(
@@ -332,11 +417,27 @@ def format_change(change: blockstore.Change) -> str:
     return f"~ {escape_name(change.name)}  {sizes}"
 
 
+def _format_log(states: Sequence[blockstore.ObjectVersion]) -> str:
+    """Format the history of an object. The columns for IDs and locks appear only if they have content."""
+    header = ["MODIFIED", "SIZE", "ETAG", "SEEN IN"]
+    rows = [[*_format_version(state), format_seen_in(state)] for state in states]
+    for title, cells in (
+        ("VERSION", [state.version.id if state.version else "" for state in states]),
+        ("LOCK", [format_locks(state.version) if state.version else "" for state in states]),
+    ):
+        if any(cells):
+            header.append(title)
+            rows = [[*row, cell] for row, cell in zip(rows, cells, strict=True)]
+    return format_table(header, rows, right="SIZE")
+
+
 def _format_version(version: blockstore.ObjectVersion) -> tuple[str, str, str]:
     """Return the time, size and etag columns for an object version or a deletion."""
     info = version.info
     if info is not None:
         return format_timestamp(info.modified), format_size(info.size), info.etag
+    if version.version is not None:
+        return format_timestamp(version.version.created), "deleted", "-"
     before = f"before {format_timestamp(version.first_taken)}" if version.first_taken else "-"
     return before, "deleted", "-"
 
@@ -353,7 +454,8 @@ def format_seen_in(version: blockstore.ObjectVersion | PathVersion | FolderVersi
 
 
 def _version_to_json(version: blockstore.ObjectVersion) -> dict[str, Any]:
-    return {"object": object_to_json(version.info) if version.info else None, **seen_in_to_json(version)}
+    report = {"object": object_to_json(version.info) if version.info else None, **seen_in_to_json(version)}
+    return report | (version_fields(version.version) if version.version else {})
 
 
 def _format_folder_versions(versions: Sequence[FolderVersion]) -> str:

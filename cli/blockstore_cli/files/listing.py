@@ -15,6 +15,10 @@ from blockstore.sync.bucket_prefix import as_folder
 from blockstore_cli.address import parse_object_address
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.objects import open_reader
+from blockstore_cli.files.version_output import (
+    format_locks,
+    version_fields,
+)
 from blockstore_cli.output import ProgressLine, format_table, print_line, print_result
 from blockstore_cli.settings import example, settings
 from blockstore_cli.timestamps import format_timestamp
@@ -46,13 +50,28 @@ readable_option = click.option(
 @click.option(
     "-a", "--all", "all_volumes", is_flag=True, help="Without an argument, list the volumes of every kind."
 )
+@click.option("--versions", is_flag=True, help="List all versions and delete markers. Implies -r.")
+@click.option(
+    "--deleted", is_flag=True, help="List the names whose current version is a delete marker. Implies -r."
+)
 @readable_option
-def ls(target: str, in_full: bool, recursive: bool, all_volumes: bool, readable: bool) -> None:
+def ls(
+    target: str,
+    in_full: bool,
+    recursive: bool,
+    all_volumes: bool,
+    versions: bool,
+    deleted: bool,
+    readable: bool,
+) -> None:
     """List objects, files or volumes.
 
     Lists the objects and folders whose names start with PREFIX, or the directory TREE:/PATH. Without an
     argument, lists the buckets.
     """
+    if versions or deleted:
+        _list_versions(target, only_deleted=deleted, only_current=not versions)
+        return
     if readable and not (target or in_full or recursive or all_volumes):
         show_help_and_exit()
     with settings().open() as store:
@@ -96,8 +115,8 @@ def ls(target: str, in_full: bool, recursive: bool, all_volumes: bool, readable:
 def du(target: str, summarize: bool, readable: bool) -> None:
     """Show the size and number of objects in each folder.
 
-    Without an argument, shows the totals for each bucket. Replicas, parity and snapshots are not counted. Use
-    `blockstore bucket show` to see disk usage.
+    Without an argument, shows the totals for each bucket. Replicas, parity, snapshots and noncurrent versions
+    are not counted. Use `blockstore bucket show` to see disk usage.
     """
     if readable and not (target or summarize):
         show_help_and_exit()
@@ -125,6 +144,29 @@ def du(target: str, summarize: bool, readable: bool) -> None:
     print_result(
         {"objects": n_objects, "bytes": n_bytes}, _format_total(n_objects, n_bytes, target or "all buckets")
     )
+
+
+def _list_versions(target: str, *, only_deleted: bool, only_current: bool) -> None:
+    """Print the size, time, ID, state, name and locks of the versions with a prefix."""
+    if not target or (address := parse_object_address(target)).snapshot:
+        raise click.UsageError("--versions and --deleted need BUCKET[:PREFIX], without a snapshot.")
+    deleted_name = None
+    with settings().open() as store:
+        for version in store.bucket(address.bucket).versions(address.name):
+            info = version.info
+            if version.is_current and info is None:
+                deleted_name = version.name
+            if (only_deleted and version.name != deleted_name) or (only_current and not version.is_current):
+                continue
+            line = _format_long(
+                format_size(info.size) if info else "deleted",
+                format_timestamp(version.created or (info.modified if info else 0)),
+                f"{version.id:<16}  {'now' * version.is_current}",
+                version.name,
+            )
+            locks = format_locks(version)
+            report = object_to_json(info) if info else {"name": version.name}
+            print_result(report | version_fields(version), f"{line}  ({locks})" if locks else line)
 
 
 def _list_volumes(store: blockstore.Store) -> None:

@@ -29,7 +29,12 @@ from blockstore_cli.files.copy_messages import check_regular_file
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.output_streams import open_output_stream
 from blockstore_cli.files.protected_files import protect_own_files
-from blockstore_cli.output import ProgressLine, confirm, format_table, print_result
+from blockstore_cli.files.version_output import (
+    bypass_option,
+    check_version_target,
+    version_option,
+)
+from blockstore_cli.output import ProgressLine, confirm, format_table, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.signals import interrupt_on_termination
 from blockstore_cli.timestamps import format_timestamp
@@ -92,20 +97,22 @@ def put(
     type=click.IntRange(0, POSITION_MAX),
     help="Stop before this byte offset, or at the end of the object if that comes first.",
 )
-def get(source: str, target: str, start: int, end: int | None) -> None:
+@version_option
+def get(source: str, target: str, start: int, end: int | None, version: str | None) -> None:
     """Download an object to a file or standard output.
 
     The target may also be a pipe or a device. A target file appears only when the download is complete.
     Missing parent directories are created.
     """
     address = parse_object_address(source, name_needed=True)
+    check_version_target([address], version)
     protect_own_files()
     if end is not None and end < start:
         raise InvalidRequest(f"--end {end} is less than --start {start}.")
     with (
         interrupt_on_termination(),
         settings().open() as store,
-        open_reader(store, address).open(address.name) as content,
+        _open_object(store, address, version) as content,
     ):
         if start > content.info.size:
             raise InvalidRequest(
@@ -136,12 +143,14 @@ def get(source: str, target: str, start: int, end: int | None) -> None:
     cls=ObjectCommand, epilog=example("blockstore cat docs:2026/notes.txt docs:2026/more.txt | wc -w")
 )
 @click.argument("sources", metavar="BUCKET[@SNAPSHOT]:NAME...", nargs=-1, required=True)
-def cat(sources: tuple[str, ...]) -> None:
+@version_option
+def cat(sources: tuple[str, ...], version: str | None) -> None:
     """Write objects to standard output."""
     addresses = [parse_object_address(source, name_needed=True) for source in sources]
+    check_version_target(addresses, version)
     with settings().open() as store:
         for address in addresses:
-            with open_reader(store, address).open(address.name) as content:
+            with _open_object(store, address, version) as content:
                 for piece in _read_pieces(content, 0, None):
                     sys.stdout.buffer.write(piece)
     sys.stdout.buffer.flush()
@@ -151,15 +160,17 @@ def cat(sources: tuple[str, ...]) -> None:
     cls=ObjectCommand, epilog=example("blockstore stat docs:2026/report.pdf", "blockstore stat home:/docs")
 )
 @click.argument("targets", metavar="VOLUME[@SNAPSHOT]:NAME...", nargs=-1, required=True)
-def stat(targets: tuple[str, ...]) -> None:
+@version_option
+def stat(targets: tuple[str, ...], version: str | None) -> None:
     """Show the size, modification time and metadata of objects or files.
 
     A path in a file tree starts with a slash. A symbolic link is shown itself, and is not followed.
     """
     addresses = [parse_object_address(target, name_needed=True) for target in targets]
+    check_version_target(addresses, version)
     with settings().open() as store:
         for index, address in enumerate(addresses):
-            info = open_reader(store, address).stat(address.name)
+            info = open_reader(store, address).stat(address.name, version=version)
             rows = [
                 ("name", escape_name(info.name)),
                 (
@@ -184,13 +195,28 @@ def stat(targets: tuple[str, ...]) -> None:
 )
 @click.argument("targets", metavar="BUCKET:NAME…", nargs=-1, required=True)
 @click.option("-r", "--recursive", is_flag=True, help="Delete all objects under BUCKET:PREFIX.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation with -r.")
-def rm(targets: tuple[str, ...], recursive: bool, yes: bool) -> None:
+@version_option
+@bypass_option
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation with -r or --version.")
+def rm(
+    targets: tuple[str, ...], recursive: bool, version: str | None, bypass_governance: bool, yes: bool
+) -> None:
     """Delete objects.
 
-    Deleted objects remain in existing snapshots.
+    Deleted objects remain in existing snapshots, and as versions while the bucket's versioning is on. With
+    --version, the command deletes that version or delete marker permanently.
     """
     addresses = [parse_writable_address(target) for target in targets]
+    check_version_target(addresses, version)
+    if recursive and version is not None:
+        raise click.UsageError("--version cannot be combined with -r.")
+    if version is not None:
+        from blockstore_cli.files.versions import remove_version
+
+        remove_version(addresses[0], version, bypasses=bypass_governance, yes=yes)
+        return
+    if bypass_governance:
+        raise click.UsageError("--bypass-governance needs --version.")
     n_deleted = _remove_folders(addresses, yes) if recursive else _remove_named(addresses)
     print_result({"deleted": n_deleted}, f"Deleted {n_deleted:,} object{'s' * (n_deleted != 1)}.")
 
@@ -207,6 +233,7 @@ def _remove_named(addresses: list[ObjectAddress]) -> int:
         buckets = {
             name: store.bucket(name) for name in dict.fromkeys(address.bucket for address in addresses)
         }
+        notices = [_describe_kept_versions(bucket) for bucket in buckets.values()]
         for address in addresses:
             try:
                 buckets[address.bucket].delete(address.name)
@@ -216,7 +243,16 @@ def _remove_named(addresses: list[ObjectAddress]) -> int:
         first = missing[0]
         description = f"object {first.name!r} in bucket {first.bucket!r}"
         raise missing_names_error(description, "object", first.name, len(missing), len(addresses))
+    for notice in filter(None, notices):
+        print_notice(notice)
     return len(addresses)
+
+
+def _describe_kept_versions(bucket: blockstore.Bucket) -> str:
+    """Return the notice that a deletion frees no space, or "" if it does or the output is JSON."""
+    if settings().json or bucket.versioning().state != "enabled":
+        return ""
+    return f"Bucket {bucket.name} keeps deleted objects as versions. `restore --deleted` brings them back."
 
 
 def missing_names_error(first: str, kind: str, name: str, n_missing: int, n_named: int) -> NotFound:
@@ -250,7 +286,9 @@ def _remove_folder(address: ObjectAddress, yes: bool) -> int:
     with settings().open() as store:
         progress = ProgressLine("found", 0, 0)
         names: list[str] = []
-        for entry in store.bucket(address.bucket).list(prefix=as_folder(address.name)):
+        bucket = store.bucket(address.bucket)
+        notice = _describe_kept_versions(bucket)
+        for entry in bucket.list(prefix=as_folder(address.name)):
             names.append(entry.name)
             progress.advance(1, entry.size)
         progress.end()
@@ -258,7 +296,17 @@ def _remove_folder(address: ObjectAddress, yes: bool) -> int:
         return 0
     confirm(f"Delete {len(names):,} object{'s' * (len(names) != 1)} under {str(address)!r}", yes)
     transfers.run(partial(transfers.remove, settings(), address.bucket, names))
+    if notice:
+        print_notice(notice)
     return len(names)
+
+
+def _open_object(
+    store: blockstore.Store, address: ObjectAddress, version: str | None
+) -> blockstore.ObjectReader:
+    if version is None:
+        return open_reader(store, address).open(address.name)
+    return store.bucket(address.bucket).open(address.name, version=version)
 
 
 def open_reader(store: blockstore.Store, address: ObjectAddress) -> blockstore.Bucket | blockstore.Snapshot:

@@ -10,6 +10,7 @@ from blockstore_cli.volumes.common_commands import add_volume_commands, create_v
 from blockstore_cli.volumes.expiry import expire, rules
 from blockstore_cli.volumes.kinds import BUCKET
 from blockstore_cli.volumes.log_deletes import build_log_deletes
+from blockstore_cli.volumes.versioning import legal_hold, lock, retain, versioning
 
 
 @click.group(cls=CommandGroup)
@@ -35,4 +36,8 @@ def create(name: str, policy: str, durability: str | None, exist_ok: bool) -> No
 bucket.add_command(build_log_deletes("bucket", "objects"))
 bucket.add_command(expire)
 bucket.add_command(rules)
+bucket.add_command(versioning)
+bucket.add_command(lock)
+bucket.add_command(retain)
+bucket.add_command(legal_hold)
 add_volume_commands(bucket, BUCKET)

@@ -39,6 +39,7 @@ from blockstore_cli.volumes.kinds import (
 from blockstore_cli.volumes.quota import build_set_quota, describe_quota
 from blockstore_cli.volumes.set_policy import convert, durability_option, no_wait_option, policy_argument
 from blockstore_cli.volumes.snapshot_commands import build_snapshot_group
+from blockstore_cli.volumes.versioning import describe_versioning, warn_of_versions
 
 Run = TypeVar("Run", bound=Callable[..., None])
 
@@ -64,6 +65,13 @@ def format_settings(states: Mapping[str, str]) -> str:
 def _force_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:
     """Return a decorator that adds --force to a command for block devices, and nothing to others."""
     return lambda command: force_option(command) if kind.kind == "block" else command
+
+
+def _even_locked_option_for(kind: VolumeKindSpec) -> Callable[[Run], Run]:
+    """Return a decorator that adds --even-locked to a command for buckets, and nothing to others."""
+    help_text = "Delete the bucket even if it has Object Lock and versions. This needs the role admin."
+    option = click.option("--even-locked", is_flag=True, help=help_text)
+    return lambda command: option(command) if kind.kind == "bucket" else command
 
 
 def new_volume_options(command: Run) -> Run:
@@ -183,6 +191,9 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
             claim, claim_rows = (
                 describe_claim(volume) if isinstance(volume, blockstore.BlockDevice) else ({}, {})
             )
+            versions, version_rows = (
+                describe_versioning(volume) if isinstance(volume, blockstore.Bucket) else ({}, {})
+            )
         displayed = stats
         if not all_facts:
             displayed = {"name": name, "policy": volume.policy}
@@ -195,8 +206,8 @@ def _build_show(kind: VolumeKindSpec) -> click.Command:
                     displayed[label] = (
                         format_size(float(totals[field])) if field.endswith("bytes") else stats[field]
                     )
-        result: dict[str, object] = {**stats, **claim, "snapshots": snapshots}
-        displayed = {**displayed, **claim_rows, **describe_quota(stats)}
+        result: dict[str, object] = {**stats, **claim, **versions, "snapshots": snapshots}
+        displayed = {**displayed, **claim_rows, **version_rows, **describe_quota(stats)}
         if s3_settings is not None:
             result["s3_settings"] = s3_settings
         if s3_settings:
@@ -409,7 +420,8 @@ def _build_delete(kind: VolumeKindSpec) -> click.Command:
         ),
     )
     @_force_option_for(kind)
-    def run(name: str, yes: bool, even_held: bool, force: bool = False) -> None:
+    @_even_locked_option_for(kind)
+    def run(name: str, yes: bool, even_held: bool, force: bool = False, even_locked: bool = False) -> None:
         with settings().open() as store:
             warning = ""
             try:
@@ -427,8 +439,10 @@ def _build_delete(kind: VolumeKindSpec) -> click.Command:
                 print_notice(f"Could not check whether an NBD gateway is using {name}.")
                 volume = None
             clone_notice = describe_clones(volume) if volume and not yes else ""
-            confirm(f"{warning}{clone_notice}Delete {kind.label} {name!r} with {kind.content}", yes)
+            versions = warn_of_versions(volume) if isinstance(volume, blockstore.Bucket) and not yes else ""
+            confirm(f"{warning}{clone_notice}{versions}Delete {kind.label} {name!r} with {kind.content}", yes)
             options = {"force": True} if force else {}
+            options |= {"even_locked": True} if even_locked else {}
             kind.delete(store, name, even_held=even_held or volume is None, **options)
         if warning:
             print_notice(f"Stop the guest that used {name}. All its disk requests now fail.")

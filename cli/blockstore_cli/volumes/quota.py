@@ -106,7 +106,7 @@ def _limits_of(stats: Mapping[str, Any]) -> list[tuple[str, int, int, str]]:
         used = stats["used_bytes"]
         limits.append(("size quota", used, limit, f"{format_size(used)} of {format_size(limit)}"))
     if (limit := stats.get("quota_objects")) is not None:
-        used = stats["keys"]
+        used = stats["keys"] + stats.get("versions", 0)
         limits.append(("object quota", used, limit, f"{used:,} of {format_count(limit, 'object')}"))
     return limits
 

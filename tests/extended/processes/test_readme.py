@@ -67,6 +67,14 @@ def test_snapshots_guide(tmp_path: Path) -> None:
         assert store.file_tree("home").read("/notes.txt") == b"good\n"
 
 
+def test_versioning_guide(tmp_path: Path) -> None:
+    run_page("guides/versioning.md", tmp_path)
+    with blockstore.open(tmp_path / "data") as store:
+        assert store.bucket("docs").get("2026/report.txt") == b"good\n"
+        assert store.bucket("vault").version_info("2026.txt").legal_hold
+        assert store.bucket("state").get("state.json") == b"1"
+
+
 def test_expiry_guide(tmp_path: Path) -> None:
     run_page("guides/expiry.md", tmp_path)
     with blockstore.open(tmp_path / "data") as store:

@@ -76,7 +76,7 @@ async def _delete_all(store: aio.Store) -> None:
     """Delete all volumes of the shared cluster. Hundreds of leftovers would keep its nodes busy."""
     with suppress(BlockStoreError):  # the test may have closed the store or revoked its credential
         for bucket in await store.buckets():
-            await store.delete_bucket(bucket.name, even_held=True)
+            await store.delete_bucket(bucket.name, even_held=True, even_locked=True)
         for device in await store.block_devices():
             await store.delete_block_device(device.name, even_held=True, force=True)
         for tree in await store.file_trees():

@@ -42,7 +42,7 @@ class BlockingAdapter:
             return attribute
         if name == "batch":
             return lambda: _AwaitedBatch(cast("blockstore.Batch", attribute()))
-        if name in ("list", "diff"):
+        if name in ("list", "diff", "versions"):
             return partial(_async_iterator, attribute)
 
         async def call(*args: object, **kwargs: object) -> object:
