@@ -45,6 +45,7 @@ SECTIONS = {
     "expiry": "expiry:measure",
     "mirror": "mirror:measure",
     "migrate": "migrate:measure",
+    "versioning": "versioning:measure",
     "asyncio": "asyncio_rate:measure",
     "fsspec": "fsspec_overhead:measure",
     "start": "command_start:measure",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from blockstore.codec.messages import HIDDEN
+from blockstore.codec.messages import HIDDEN, VERSION_KEYS
 from blockstore.codec.segments import STAGED
 from blockstore.models.multipart import FileUploadKeys, UploadKeys
 
@@ -17,5 +17,5 @@ def sum_usage(sizes: Mapping[bytes, int]) -> int:
         for kind in (UploadKeys, FileUploadKeys)
         if key.startswith(kind.uploads_prefix)
     )
-    counted = (STAGED, *open_parts)
+    counted = (STAGED, VERSION_KEYS, *open_parts)
     return sum(size for key, size in sizes.items() if not key.startswith(HIDDEN) or key.startswith(counted))

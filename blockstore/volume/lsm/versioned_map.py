@@ -378,7 +378,7 @@ class VersionedMap:
             changes.append((key, old, new))
         return changes, b""
 
-    def scan_prefix(
+    def walk_prefix(
         self, prefix: bytes, start: bytes, at: int
     ) -> Iterator[tuple[bytes, StoredVersion | None]]:
         """Yield the keys with `prefix` from `start`, each with its version at `at` or None if it has none.

@@ -93,7 +93,7 @@ def _find_version(keys: VersionedMap, name: bytes, version_id: int, at: int) -> 
                 return _to_entry(key, version)
     if version_id not in (NEWEST_ID, NULL_ID):
         prefix = version_prefix(name, version_id)
-        for key, version in keys.scan_prefix(prefix, prefix, at):
+        for key, version in keys.walk_prefix(prefix, prefix, at):
             if version is not None:
                 return _to_entry(key, version)
     return None
@@ -108,11 +108,11 @@ def _merge_rows(op: ListVersions, keys: VersionedMap, start: Position) -> Iterat
         visible, prefix = [(name, keys.find(name, at))], VERSION_KEYS + name + b"\0"
     else:
         visible, prefix = (
-            keys.scan_prefix(op.prefix, max(name, FIRST_VISIBLE_KEY), at),
+            keys.walk_prefix(op.prefix, max(name, FIRST_VISIBLE_KEY), at),
             VERSION_KEYS + op.prefix,
         )
     slots = [(key, keys.find(key, at)) for key in (marker_slot(name), null_slot(name))]
-    hidden = chain(slots, keys.scan_prefix(prefix, version_prefix(name, -start[1]), at))
+    hidden = chain(slots, keys.walk_prefix(prefix, version_prefix(name, -start[1]), at))
     rows = merge((_to_row(*pair) for pair in visible), _sort_hidden(hidden), key=itemgetter(0))
     return (row for row in rows if row[0] >= start)
 

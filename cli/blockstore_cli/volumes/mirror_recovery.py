@@ -71,6 +71,11 @@ def lost_writes(context: click.Context, target: str) -> None:
         kind, kept, base = run_on_store(
             store, lambda resources: fetch_kept_state(resources.cluster, name, chosen)
         )
+        if kind == "bucket" and store.bucket(name).versioning().state != "off":
+            print_notice(
+                f"This compares only current objects. {name}@{kept} may also hold versions and locks that "
+                "the other site lacks. Clone it to list them before you delete it."
+            )
         if base is None:
             print_notice(
                 f"No common base is left, so this lists how {name}@{kept} differs from the current state. "

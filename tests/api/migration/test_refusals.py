@@ -83,9 +83,9 @@ def test_wrong_copy_never_becomes_writable(source, target, monkeypatch, fault, w
     source.create_bucket("another")
     write, stop_writes = transfer.write_mirrored, VolumeMove.stop_writes
 
-    async def write_wrongly(session, until, batch, timeout, payload=()) -> None:
+    async def write_wrongly(session, until, batch, timeout, payload, stamps) -> None:
         if not payload or fault == "other bytes":
-            await write(session, until, batch, timeout, payload and (checksummed(2),))
+            await write(session, until, batch, timeout, payload and (checksummed(2),), stamps)
 
     async def write_first(move) -> None:
         bucket.put("key", checksummed(1))

@@ -15,9 +15,25 @@ from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
 
+def start_sites(stack, tmp_path, prefixes):
+    clusters, stores = {}, {}
+    for site, prefix in prefixes.items():
+        subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / site], check=True)
+        cluster = clusters[site] = LocalCluster.open(tmp_path / site)
+        [node] = cluster.nodes
+        node.wrapper = prefix
+        stack.callback(node.kill)
+        node.start(LIMIT_SECONDS)
+        stores[site] = stack.enter_context(
+            blockstore.connect(cluster.location, credentials=cluster.credentials)
+        )
+        stores[site].create_credential("peer", "mirror", tmp_path / f"{site}.pem")
+    return clusters, stores
+
+
 @pytest.mark.parametrize("old", ["berlin", "munich"])
 def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
-    clusters, stores, new = {}, {}, "munich" if old == "berlin" else "berlin"
+    new = "munich" if old == "berlin" else "berlin"
     prefixes = {old: released("1756af66"), new: CURRENT_SOURCE}
 
     def run(site, command):
@@ -40,17 +56,7 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
         assert mirror.usage() == primary.usage()
 
     with ExitStack() as stack:
-        for site, prefix in prefixes.items():
-            subprocess.run([*prefix, sys.executable, "-c", CREATE_SINGLE_NODE, tmp_path / site], check=True)
-            cluster = clusters[site] = LocalCluster.open(tmp_path / site)
-            [node] = cluster.nodes
-            node.wrapper = prefix
-            stack.callback(node.kill)
-            node.start(LIMIT_SECONDS)
-            stores[site] = stack.enter_context(
-                blockstore.connect(cluster.location, credentials=cluster.credentials)
-            )
-            stores[site].create_credential("peer", "mirror", tmp_path / f"{site}.pem")
+        clusters, stores = start_sites(stack, tmp_path, prefixes)
         assert stores[old].status().level == 5
         stores["berlin"].create_bucket("photos")
         for site, peer in (("munich", "berlin"), ("berlin", "munich")):
@@ -71,3 +77,30 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
         change("munich", "promote")
         expect_copy("munich", "berlin", "returned", 40_000)
         assert len(list(stores["berlin"].bucket("photos").list())) == 4
+
+
+def test_released_mirror_receives_current_objects_and_the_history_after_its_upgrade(tmp_path):
+    with ExitStack() as stack:
+        clusters, stores = start_sites(stack, tmp_path, {"new": CURRENT_SOURCE, "old": released("1756af66")})
+        source = stores["new"].create_bucket("vault")
+        source.set_lock(mode="compliance", days=1)
+        first = source.put("key", b"first").sequence
+        for site, peer in (("old", "new"), ("new", "old")):
+            stores[site].add_peer(peer, clusters[peer].location, credentials=tmp_path / f"{peer}.pem")
+            stores[site].add_mirror("vault", peer=peer, every=1)
+        mirror = stores["old"].bucket("vault")
+        wait_until(lambda: mirror.exists("key"))
+        source.put("key", b"second")
+        wait_until(lambda: mirror.get("key") == b"second")
+        wait_until(lambda: stores["new"].mirrors()[0].omits_versions)
+        assert "versions" in [problem.code for problem in stores["new"].check_mirrors().problems]
+
+        [node] = clusters["old"].nodes
+        node.kill()
+        node.wrapper = CURRENT_SOURCE
+        node.start(LIMIT_SECONDS)
+        wait_until(
+            lambda: stores["old"].status().level == 6 and not stores["new"].mirrors()[0].omits_versions
+        )
+        wait_until(lambda: len(list(mirror.versions())) == 2)
+        assert (mirror.get("key", version=first), mirror.versioning()) == (b"first", source.versioning())

@@ -6,7 +6,16 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from blockstore.client.access_keys import AccessKey
+from blockstore.client.versions import parse_version_id
 from blockstore.codec.quota import decode_quota, encode_quota
+from blockstore.codec.versions import (
+    Stamp,
+    VersioningSetting,
+    decode_stamp,
+    decode_versioning,
+    encode_stamp,
+    encode_versioning,
+)
 from blockstore.gateway.objects.bucket_policy import GET_OBJECT, LIST_BUCKET, PublicRead, parse_policy
 from blockstore.gateway.objects.reading import parse_range
 from blockstore.gateway.s3.auth.acls import is_public_document
@@ -124,6 +133,13 @@ S3 = {
         _web_path, [b"/b/p@monday/a%20b/", b"/b/photos/?file=..%2F%C3%BC"], tokens=TOKENS
     ),
     "quota": FuzzTarget(decode_quota, [encode_quota(1 << 40, 1_000, is_tree=False) or b""]),
+    "versioning": FuzzTarget(
+        decode_versioning, [encode_versioning(VersioningSetting(1, False, True, 2, 30))]
+    ),
+    "version-stamp": FuzzTarget(lambda data: decode_stamp(data, 1), [encode_stamp(Stamp(7, 1.5))]),
+    "version-id": FuzzTarget(
+        lambda data: parse_version_id(data.decode("latin-1")), [b"null", b"00000000000000f1"], tokens=TOKENS
+    ),
     "upload": FuzzTarget(decode_upload, [encode_upload("a/b", {"c": "d"}, 1.5)]),
     "upload-id": FuzzTarget(
         lambda data: parse_id(1, data.decode("latin-1")), [b"0123456789abcdef1f"], tokens=TOKENS

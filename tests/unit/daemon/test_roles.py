@@ -32,13 +32,13 @@ EVERYBODY = """
     LocateFragment Lookup LookupMany ListKeys ListChanges KeyHistory SnapshotList VolumeInfo ExplainChunks
     FetchExpiry FetchMirrors FetchRole FetchSite FetchMirrorSettings
     FetchUsage CheckQuota FetchSetting FetchMarks
-    Watch FetchBucketSettings ListArchives
+    Watch FetchBucketSettings ListArchives ListVersions FindVersions
 """
 CLIENTS = "FetchAccessKey FetchAdmission FetchAuditTrail FetchDeleteLogging"
 EDITORS = "CreateVolume FlattenVolume SetBucketSetting"
 EDITORS_AND_NODES = """
     Put Delete WriteMany Restore Grant SnapshotCreate SnapshotClone AppendFragment HoldChanges ChangeKeys
-    JoinKeys SkipSequences ChangeSetting
+    JoinKeys SkipSequences ChangeSetting ChangeVersions
 """
 WRITERS = "ChangeArchive RecordArchiveCheck DeleteVolume ChangePolicy SetSchedule"
 WRITERS_AND_NODES = "SnapshotDelete SnapshotHold NoteBackup ChangeExpiry RecordExpiryRun"
@@ -52,14 +52,14 @@ ADMINS = """
 ADMINS_AND_NODES = """
     ChangeSite ChangeMirrorSettings
     Scrub ListFragments FindFragments FetchPeerAccess RecordMirrorReport ChangeRole WriteMirrored AcceptLoss
-    SnapshotAlias ReviseSnapshots
+    SnapshotAlias ReviseSnapshots WriteMirroredVersions
 """
 NODES = """
     Transact FetchControlSnapshot Fence SealFragment DeleteFragment ConfirmDisk RepairFragment
     CompareFragments FetchDiskDependents ProbeNode FetchNodeDependents
 """
 RESPONSES = """
-    Diagnosis
+    Diagnosis VersionPage
     Ok Failed Hello Welcome FragmentSpec FragmentAppended FragmentData Fenced FragmentList ScrubProgress
     FragmentComparison FragmentLocation WriteResponse Found LookupManyResponse KeyPage SnapshotRecord
     SnapshotRecords Granted VolumeStatsResponse ChangePage KeyVersions ChunkReports View Volumes

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.files.run_file import (
+    SEQUENCE_BYTES,
     RunEntry,
     StoredVersion,
     decode_version,
@@ -147,7 +148,9 @@ def test_stored_versions_sort_by_their_sequence() -> None:
     edges = [2**n + delta for n in (5, 7, 8, 15, 16, 31, 32, 40, 62) for delta in (-1, 0, 1)]
     for sequence in edges:
         for bound in edges:
-            assert (encode_version(version(sequence)) >= sequence_lower_bound(bound)) == (sequence >= bound)
+            assert (encode_version(version(sequence))[SEQUENCE_BYTES] >= sequence_lower_bound(bound)) == (
+                sequence >= bound
+            )
 
 
 # --- purge
