@@ -51,7 +51,13 @@ from blockstore.models.bucket import (
     etag_of,
     key_of,
 )
-from blockstore.models.object_history import MissingRestoreResult, ObjectVersion, Restored, VersionId
+from blockstore.models.object_history import (
+    MissingRestoreResult,
+    ObjectVersion,
+    Restored,
+    VersionId,
+    VersionInfo,
+)
 from blockstore.objects import write_buffer
 from blockstore.objects.async_file import AwaitedFile
 from blockstore.objects.async_source import AsyncData, AsyncPieces, is_async_data
@@ -742,6 +748,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         dry_run: bool = False,
         rules: Iterable[Expiry] | None = None,
         on_changes: OnChanges | None = None,
+        on_versions: Callable[[Sequence[VersionInfo]], None] | None = None,
         timeout: TimeLimit = OPERATION_SECONDS,
     ) -> Expired:
         """Delete the objects that are due now, as the daily pass does.
@@ -753,6 +760,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
             dry_run: Report what is due without deleting anything. This also works for unconfirmed rules.
             rules: In a dry run, try these rules instead of the stored ones.
             on_changes: A callback that receives each batch of deleted or due objects.
+            on_versions: The same for noncurrent versions and delete markers, whose deletion has no undo.
             timeout: The time limit in seconds for each request.
 
         Raises:
@@ -762,10 +770,10 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         from blockstore.expiry.passes import expire_now, preview_pass
 
         if dry_run:
-            return await preview_pass(self._session, rules, on_changes, timeout)
+            return await preview_pass(self._session, rules, on_changes, timeout, on_versions)
         if rules is not None:
             raise InvalidRequest("`rules` is only for a dry run. Store the rules with set_rules() first.")
-        return await expire_now(self._session, on_changes, timeout)
+        return await expire_now(self._session, on_changes, timeout, on_versions)
 
     async def undo_expiry(
         self,

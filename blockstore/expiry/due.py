@@ -41,6 +41,21 @@ def find_age_limit(days: int, marks: Marks, now: float) -> AgeLimit:
     return AgeLimit(cutoff, max([marks.unmarked, *proven]))
 
 
+def matches_size(rule: Expiry, size: int) -> bool:
+    """Return True if the size is within the rule's bounds, which are exclusive."""
+    is_too_small = rule.larger_than is not None and size <= rule.larger_than
+    return not is_too_small and (rule.smaller_than is None or size < rule.smaller_than)
+
+
+def outermost_prefixes(prefixes: Iterable[bytes]) -> list[bytes]:
+    """Return the prefixes that no other one contains, sorted."""
+    outermost: list[bytes] = []
+    for prefix in sorted(prefixes):
+        if not outermost or not prefix.startswith(outermost[-1]):
+            outermost.append(prefix)
+    return outermost
+
+
 class _ActiveRule(NamedTuple):
     rule: Expiry
     prefix: bytes
@@ -49,11 +64,7 @@ class _ActiveRule(NamedTuple):
 
     def is_due(self, entry: Entry) -> bool:
         rule = self.rule
-        if not entry.key.startswith(self.prefix):
-            return False
-        if rule.larger_than is not None and entry.size <= rule.larger_than:
-            return False
-        if rule.smaller_than is not None and entry.size >= rule.smaller_than:
+        if not entry.key.startswith(self.prefix) or not matches_size(rule, entry.size):
             return False
         modified, metadata = decode_meta(entry.meta)
         if not self.limit.covers(modified, entry.sequence):
@@ -86,11 +97,7 @@ class DueSelector:
 
     def prefixes(self) -> list[bytes]:
         """Return the prefixes to list, sorted. None contains another, so each object is listed once."""
-        prefixes: list[bytes] = []
-        for prefix in sorted(active.prefix for active in self._object_rules if active.limit.sequence):
-            if not prefixes or not prefix.startswith(prefixes[-1]):
-                prefixes.append(prefix)
-        return prefixes
+        return outermost_prefixes(active.prefix for active in self._object_rules if active.limit.sequence)
 
     def select(self, page: Sequence[Entry]) -> list[DueGroup]:
         """Return the due objects of a listing page, grouped by the rules under which they are due."""

@@ -31,7 +31,7 @@ from blockstore.expiry.control_requests import (
     record_run,
     remove_record,
 )
-from blockstore.expiry.passes import run_pass
+from blockstore.expiry.passes import run_pass, to_run
 from blockstore.expiry.rules_driver import is_confirmed
 from blockstore.expiry.undo import prune_undo
 from blockstore.ids import VolumeId
@@ -74,7 +74,7 @@ async def _apply_rules(session: VolumeSession, state: ExpiryState, now: float) -
     elif data is not None:
         result = await run_pass(session, now, timeout)
         if not result.stopped:
-            await record_run(session, ExpiryRun(now, result.objects, result.bytes, result.uploads), timeout)
+            await record_run(session, to_run(result, now), timeout)
     elif await prune_undo(session, now, timeout):
         await record_run(session, ExpiryRun(now, outcome="no-rules"), timeout, revision=state.revision)
     else:

@@ -13,6 +13,10 @@ from blockstore.models.bucket import is_missing_object
 from blockstore.objects.reading import KeyPageCursor
 
 
+class PassStoppedError(Exception):
+    """The rules changed or an undo began."""
+
+
 async def list_pages(
     session: VolumeSession, prefix: bytes, timeout: TimeLimit, delimiter: bytes = b""
 ) -> AsyncGenerator[Sequence[Entry]]:

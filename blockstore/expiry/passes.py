@@ -3,6 +3,8 @@
 Before its first delete, a pass takes the undo snapshot, acquires the fence and verifies the rules. Each batch
 is atomic: it deletes exactly the listed versions, records their names for undo, and requires the fence to be
 unchanged. A pass keeps no other state, so after a crash it starts again. Memory is bounded by one page.
+
+Noncurrent versions come first, so that a pass's own markers make nothing due that its dry run omitted.
 """
 
 from __future__ import annotations
@@ -10,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing, suppress
 from typing import Final
+
+from msgspec.structs import replace
 
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
@@ -28,7 +32,7 @@ from blockstore.codec.messages import (
 from blockstore.errors import NotFound, PreconditionFailed, read_only_volume
 from blockstore.expiry.control_requests import fetch_cluster_time, fetch_expiry_state, record_run, register
 from blockstore.expiry.due import DueSelector
-from blockstore.expiry.keys import acquire_fence, fetch_fence, list_pages
+from blockstore.expiry.keys import PassStoppedError, acquire_fence, fetch_fence, list_pages
 from blockstore.expiry.results import Expired
 from blockstore.expiry.rules import Expiry, decode_rules
 from blockstore.expiry.rules_driver import is_confirmed, to_stored
@@ -42,6 +46,7 @@ from blockstore.expiry.undo_log import (
     record_key,
     undo_snapshot_name,
 )
+from blockstore.expiry.versions_driver import OnVersions, VersionPass
 from blockstore.models.bucket import info_of
 from blockstore.models.multipart import sequence_of
 from blockstore.models.object_history import change_between
@@ -53,7 +58,11 @@ BATCH_ATTEMPTS_MAX: Final = 4
 
 
 async def preview_pass(
-    session: VolumeSession, rules: Iterable[Expiry] | None, on_changes: OnChanges | None, timeout: TimeLimit
+    session: VolumeSession,
+    rules: Iterable[Expiry] | None,
+    on_changes: OnChanges | None,
+    timeout: TimeLimit,
+    on_versions: OnVersions | None = None,
 ) -> Expired:
     """Report what is due under `rules`, or under the stored rules even if they are unconfirmed."""
     if rules is None:
@@ -61,12 +70,17 @@ async def preview_pass(
     else:
         stored = to_stored(rules)
     marks = await fetch_marks(session, timeout)
-    selector = DueSelector((each.rule for each in stored), marks, await fetch_cluster_time(session, timeout))
-    return await _Pass(session, selector, None, on_changes, timeout).run()
+    rules, now = [each.rule for each in stored], await fetch_cluster_time(session, timeout)
+    result = await VersionPass(session, None, on_versions, timeout).run(rules, marks, now)
+    return await _Pass(session, DueSelector(rules, marks, now), None, on_changes, timeout).run(result)
 
 
 async def run_pass(
-    session: VolumeSession, now: float, timeout: TimeLimit, on_changes: OnChanges | None = None
+    session: VolumeSession,
+    now: float,
+    timeout: TimeLimit,
+    on_changes: OnChanges | None = None,
+    on_versions: OnVersions | None = None,
 ) -> Expired:
     """Delete old undo snapshots, and then what is due at the cluster time `now`.
 
@@ -84,24 +98,38 @@ async def run_pass(
         raise error
     deleter = _Deleter(session, data, now, timeout)
     await prune_undo(session, now, timeout)
-    selector = DueSelector(
-        (each.rule for each in decode_rules(data)), await fetch_marks(session, timeout), now
-    )
-    return await _Pass(session, selector, deleter, on_changes, timeout).run()
+    rules, marks = [each.rule for each in decode_rules(data)], await fetch_marks(session, timeout)
+    result = await VersionPass(session, deleter.verify_rules, on_versions, timeout).run(rules, marks, now)
+    if result.stopped:
+        return result
+    return await _Pass(session, DueSelector(rules, marks, now), deleter, on_changes, timeout).run(result)
 
 
-async def expire_now(session: VolumeSession, on_changes: OnChanges | None, timeout: TimeLimit) -> Expired:
+async def expire_now(
+    session: VolumeSession,
+    on_changes: OnChanges | None,
+    timeout: TimeLimit,
+    on_versions: OnVersions | None = None,
+) -> Expired:
     """Run a pass at the current cluster time, and record it if it was complete."""
     await register(session, timeout)  # This checks the role, and the daily job will delete the snapshot.
     now = await fetch_cluster_time(session, timeout)
-    result = await run_pass(session, now, timeout, on_changes)
+    result = await run_pass(session, now, timeout, on_changes, on_versions)
     if not result.stopped:
-        await record_run(session, ExpiryRun(now, result.objects, result.bytes, result.uploads), timeout)
+        await record_run(session, to_run(result, now), timeout)
     return result
 
 
-class _PassStoppedError(Exception):
-    """The rules changed or an undo began."""
+def to_run(result: Expired, now: float) -> ExpiryRun:
+    """Return what the control plane stores about a complete pass."""
+    return ExpiryRun(
+        now,
+        result.objects,
+        result.bytes,
+        result.uploads,
+        n_versions=result.versions,
+        n_markers=result.markers,
+    )
 
 
 class _Deleter:
@@ -118,8 +146,8 @@ class _Deleter:
         """Return the cluster time, advanced by the monotonic clock."""
         return self._clock_offset + self._session.cluster.caller.now()
 
-    async def verify_rules(self) -> None:
-        """Raise `_PassStoppedError` unless the rules are unchanged and confirmed.
+    async def verify_rules(self) -> int:
+        """Return the fence, or raise `PassStoppedError` unless the rules are unchanged and confirmed.
 
         The fence is acquired first, so a change that this check misses deletes it afterward.
         """
@@ -127,7 +155,8 @@ class _Deleter:
         self._fence = self._fence or await acquire_fence(session, timeout)
         data = await fetch_setting(session, EXPIRY_SETTING, timeout)
         if data != self._rules or not is_confirmed(data, await fetch_expiry_state(session, timeout)):
-            raise _PassStoppedError
+            raise PassStoppedError
+        return self._fence
 
     async def delete(self, batch: Sequence[DueGroup]) -> list[Entry]:
         """Delete the versions of a batch that are still current, and return them."""
@@ -148,7 +177,7 @@ class _Deleter:
                 await session.request(WriteMany((*deletes, *records), ((FENCE_KEY, self._fence),)), timeout)
                 return entries
             if await fetch_fence(session, timeout) != self._fence:
-                raise _PassStoppedError
+                raise PassStoppedError
             batch = [(rules, kept) for rules, group in batch if (kept := await self._fetch_unchanged(group))]
         return []
 
@@ -182,7 +211,8 @@ class _Pass:
         self._on_changes, self._timeout = on_changes, timeout
         self._n_objects = self._n_bytes = self._n_uploads = self._n_unmarked = self._n_skipped = 0
 
-    async def run(self) -> Expired:
+    async def run(self, versions: Expired) -> Expired:
+        """Expire objects and uploads, and add their counts to the result for versions."""
         stopped = False
         try:
             for prefix in self._selector.prefixes():
@@ -192,12 +222,13 @@ class _Pass:
                             await self._expire(batch)
             if self._selector.aborts_uploads:
                 await self._abort_uploads()
-        except _PassStoppedError:
+        except PassStoppedError:
             stopped = True
         snapshot = None if self._deleter is None else self._deleter.snapshot
-        return Expired(
-            self._n_objects, self._n_bytes, self._n_uploads, self._n_unmarked, self._n_skipped,
-            "" if snapshot is None else snapshot.name, stopped,
+        return replace(
+            versions, objects=self._n_objects, bytes=self._n_bytes, uploads=self._n_uploads,
+            by_time_alone=self._n_unmarked, skipped=versions.skipped + self._n_skipped,
+            undo_snapshot="" if snapshot is None else snapshot.name, stopped=stopped,
         )  # fmt: skip
 
     async def _expire(self, batch: Sequence[DueGroup]) -> None:

@@ -16,9 +16,13 @@ class Expired(msgspec.Struct, frozen=True):
         bytes: Their total size. Snapshots that contain them keep the space in use.
         uploads: The number of aborted multipart uploads.
         by_time_alone: How many of the objects an earlier release wrote. Their age is that of `modified`.
-        skipped: The number of due objects that changed during the pass, or were left for the next one.
+        skipped: The number of due objects and versions that changed, or were left for the next pass.
         undo_snapshot: The snapshot that keeps the deleted objects for `Bucket.undo_expiry`, or `""`.
         stopped: True if the pass ended early because the rules changed or an undo began.
+        versions: The number of permanently deleted noncurrent versions, without delete markers.
+        version_bytes: Their total size.
+        markers: The number of removed delete markers.
+        locked: The number of due versions that stay because of a retention or a legal hold.
     """
 
     objects: int = 0
@@ -28,6 +32,10 @@ class Expired(msgspec.Struct, frozen=True):
     skipped: int = 0
     undo_snapshot: str = ""
     stopped: bool = False
+    versions: int = 0
+    version_bytes: int = 0
+    markers: int = 0
+    locked: int = 0
 
 
 @public("blockstore")
@@ -56,9 +64,13 @@ class ExpiryStatus(msgspec.Struct, frozen=True):
         last_run: The Unix time of the last pass, or None.
         last_objects: The number of objects that the last pass deleted.
         last_error: The reason why the last pass failed, or `""`.
+        last_versions: The number of noncurrent versions that the last pass deleted.
+        last_markers: The number of delete markers that it removed.
     """
 
     confirmed: bool
     last_run: float | None = None
     last_objects: int = 0
     last_error: str = ""
+    last_versions: int = 0
+    last_markers: int = 0

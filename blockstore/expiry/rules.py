@@ -1,7 +1,7 @@
 """The expiry rules of a bucket: their validation and their stored form (docs/formats/bucket.md).
 
-The volume setting `expiry` holds the MessagePack array `[1, [rule, ...]]`. A rule with an unknown field is
-refused, because ignoring a filter would delete too much.
+The volume setting `expiry` holds the MessagePack array `[version, [rule, ...]]`. A rule with an unknown field
+is refused, because ignoring a filter would delete too much.
 """
 
 from __future__ import annotations
@@ -21,6 +21,9 @@ from blockstore.models.bucket import prefix_key
 from blockstore.public import public
 
 RULES_VERSION: Final = 1
+RULES_VERSION_WITH_VERSIONS: Final = 2
+"""The format of a list with a rule for object versions. Release 0.3.0 refuses the whole list."""
+KEEP_VERSIONS_MAX: Final = 100
 RULES_MAX: Final = 100
 RULES_BYTES_MAX: Final = 32 * KiB
 RULE_ID_LENGTH_MAX: Final = 255
@@ -33,7 +36,8 @@ SIZE_BYTES_MAX: Final = 2**63 - 1
 class Expiry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
     """A rule that deletes the objects of a bucket that match all of its filters.
 
-    A rule needs `days`, `date` or `abort_uploads_days`.
+    A rule needs `days`, `date`, `abort_uploads_days`, `noncurrent_days` or `delete_markers`. In a versioned
+    bucket, `days` and `date` add delete markers.
 
     Attributes:
         prefix: Match only names with this prefix. The default matches every object.
@@ -45,6 +49,10 @@ class Expiry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
         abort_uploads_days: Abort unfinished multipart uploads below `prefix` after this many days.
         id: The name of the rule. If it is empty, the rule gets a name such as `rule-1` when it is stored.
         enabled: A disabled rule is stored but deletes nothing.
+        noncurrent_days: Permanently delete versions this many days after they were overwritten or deleted,
+            rounded up to midnight UTC. Locked versions stay.
+        keep_versions: Exempt this many of each name's newest noncurrent versions from `noncurrent_days`.
+        delete_markers: Remove each delete marker that is the only version of its name.
     """
 
     prefix: str = ""
@@ -56,6 +64,9 @@ class Expiry(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fie
     abort_uploads_days: int | None = None
     id: str = ""
     enabled: bool = True
+    noncurrent_days: int | None = None
+    keep_versions: int | None = None
+    delete_markers: bool = False
 
 
 class StoredRule(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -70,6 +81,16 @@ class StoredRule(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown
     s3_form: str = ""
 
 
+def expires_versions(rule: Expiry) -> bool:
+    """Return True if the rule has an action that applies only to versioned buckets."""
+    return rule.noncurrent_days is not None or rule.delete_markers
+
+
+def has_object_filter(rule: Expiry) -> bool:
+    """Return True if the rule filters by size or tag."""
+    return bool(rule.tags) or rule.larger_than is not None or rule.smaller_than is not None
+
+
 def check_rule(rule: Expiry) -> None:
     """Raise `InvalidRequest` unless the rule is valid."""
     if not isinstance(rule, Expiry):  # pyright: ignore[reportUnnecessaryIsInstance]
@@ -79,8 +100,10 @@ def check_rule(rule: Expiry) -> None:
     _check_text("id", rule.id)
     if len(rule.id) > RULE_ID_LENGTH_MAX:
         raise InvalidRequest(f"The id of an expiry rule can be at most {RULE_ID_LENGTH_MAX} characters long.")
-    if type(rule.enabled) is not bool:
-        raise InvalidRequest(f"`enabled` of an expiry rule must be True or False, not {rule.enabled!r}.")
+    for field, value in (("enabled", rule.enabled), ("delete_markers", rule.delete_markers)):
+        if type(value) is not bool:
+            raise InvalidRequest(f"`{field}` of an expiry rule must be True or False, not {value!r}.")
+    _check_version_actions(rule)
     _check_actions(rule)
     _check_filters(rule)
 
@@ -94,8 +117,28 @@ def _check_actions(rule: Expiry) -> None:
         )
     if rule.days is not None and rule.date is not None:
         raise InvalidRequest("An expiry rule can have a number of days or a date, but not both.")
-    if rule.days is None and rule.date is None and rule.abort_uploads_days is None:
-        raise InvalidRequest("An expiry rule needs a number of days, a date, or days for aborting uploads.")
+    if (
+        rule.days is None
+        and rule.date is None
+        and rule.abort_uploads_days is None
+        and not expires_versions(rule)
+    ):
+        raise InvalidRequest(
+            "An expiry rule needs a number of days, a date, days for aborting uploads, days for noncurrent "
+            "versions, or the removal of delete markers."
+        )
+
+
+def _check_version_actions(rule: Expiry) -> None:
+    _check_number("noncurrent_days", rule.noncurrent_days, 1, DAYS_MAX)
+    _check_number("keep_versions", rule.keep_versions, 1, KEEP_VERSIONS_MAX)
+    if rule.keep_versions is not None and rule.noncurrent_days is None:
+        raise InvalidRequest("A rule that keeps a number of versions needs days for noncurrent versions.")
+    if rule.delete_markers and (rule.days is not None or rule.date is not None or has_object_filter(rule)):
+        raise InvalidRequest(
+            "A rule that removes delete markers cannot expire current objects, or filter by size or tag. "
+            "Use two rules."
+        )
 
 
 def _check_filters(rule: Expiry) -> None:
@@ -111,8 +154,7 @@ def _check_filters(rule: Expiry) -> None:
         )
     for text in (*rule.tags, *rule.tags.values()):
         _check_text("tags", text)
-    has_filter = bool(rule.tags) or rule.larger_than is not None or rule.smaller_than is not None
-    if has_filter and rule.abort_uploads_days is not None:
+    if has_object_filter(rule) and rule.abort_uploads_days is not None:
         raise InvalidRequest(
             "A rule that aborts uploads can filter only by prefix, not by size or tag. Use two rules."
         )
@@ -158,7 +200,8 @@ def with_ids(rules: Iterable[StoredRule]) -> list[StoredRule]:
 def encode_rules(rules: Sequence[StoredRule]) -> bytes:
     """Return the value of the setting `expiry`. Raise `InvalidRequest` for invalid or oversized rules."""
     check_rules(rules)
-    data = msgspec.msgpack.encode((RULES_VERSION, rules))
+    has_versions = any(expires_versions(stored.rule) for stored in rules)
+    data = msgspec.msgpack.encode((RULES_VERSION_WITH_VERSIONS if has_versions else RULES_VERSION, rules))
     if len(data) > RULES_BYTES_MAX:
         raise InvalidRequest(
             f"The expiry rules take {len(data)} bytes, but the limit is {RULES_BYTES_MAX}. Use fewer rules."
@@ -172,8 +215,8 @@ def decode_rules(data: bytes | None) -> list[StoredRule]:
         return []
     try:
         version, body = msgspec.msgpack.decode(data, type=tuple[int, msgspec.Raw])
-        if version != RULES_VERSION:
-            raise UnknownFormat("The list of expiry rules", version, RULES_VERSION)
+        if version not in (RULES_VERSION, RULES_VERSION_WITH_VERSIONS):
+            raise UnknownFormat("The list of expiry rules", version, RULES_VERSION_WITH_VERSIONS)
         rules = msgspec.msgpack.decode(body, type=list[StoredRule])
         check_rules(rules)
     except (*MALFORMED, InvalidRequest) as error:

@@ -14,12 +14,13 @@ from msgspec.structs import replace
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_settings import change_setting, fetch_setting
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import EXPIRY_SETTING, ExpiryState
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, in_use
 from blockstore.expiry import control_requests
 from blockstore.expiry.keys import stop_passes
 from blockstore.expiry.results import ExpiryStatus
-from blockstore.expiry.rules import Expiry, StoredRule, decode_rules, encode_rules, with_ids
+from blockstore.expiry.rules import Expiry, StoredRule, decode_rules, encode_rules, expires_versions, with_ids
 
 RuleEdit = Callable[[list[StoredRule]], Sequence[StoredRule]]
 
@@ -53,7 +54,15 @@ async def fetch_status(session: VolumeSession, timeout: TimeLimit) -> ExpiryStat
     run = None if state is None else state.last_run
     if run is None or run.outcome not in ("done", "failed"):
         return ExpiryStatus(is_confirmed(data, state))
-    return ExpiryStatus(is_confirmed(data, state), run.time, run.n_objects, run.error)
+    return ExpiryStatus(
+        is_confirmed(data, state), run.time, run.n_objects, run.error, run.n_versions, run.n_markers
+    )
+
+
+async def require_level_for(session: VolumeSession, rules: Iterable[StoredRule], timeout: TimeLimit) -> None:
+    """Raise `InvalidRequest` unless every node can read and apply these rules."""
+    if any(expires_versions(stored.rule) for stored in rules):
+        await session.cluster.require_level(LEVEL_WITH_VERSIONS, "expiry rules for versions", timeout)
 
 
 async def store_rules(
@@ -61,6 +70,7 @@ async def store_rules(
 ) -> list[StoredRule]:
     """Replace all rules and confirm the new ones. Return them with their IDs."""
     stored = with_ids(rules)
+    await require_level_for(session, stored, timeout)
     data = encode_rules(stored) if stored else None
     if data is not None:
         await control_requests.register(session, timeout)
@@ -77,6 +87,7 @@ async def edit_rules(session: VolumeSession, edit: RuleEdit, timeout: TimeLimit)
         previous = await fetch_setting(session, EXPIRY_SETTING, timeout)
         was_confirmed = is_confirmed(previous, await control_requests.fetch_expiry_state(session, timeout))
         stored = with_ids(edit(decode_rules(previous)))
+        await require_level_for(session, stored, timeout)
         data = encode_rules(stored) if stored else None
         if data == previous:
             return stored

@@ -20,6 +20,8 @@ class ExpiryRun(WireStruct, frozen=True):
     n_uploads: int = 0
     error: str = ""  # Empty unless the outcome is "failed".
     outcome: str = "done"  # One of `EXPIRY_OUTCOMES`.
+    n_versions: int = 0  # `n_versions` and `n_markers` are 0 below level 6.
+    n_markers: int = 0
 
 
 class ExpiryState(WireStruct, frozen=True):

@@ -81,7 +81,7 @@ def record_run(views: Views, message: RecordExpiryRun) -> Transaction | None:
     if (
         run.outcome not in EXPIRY_OUTCOMES
         or not is_valid_time
-        or min(run.n_objects, run.n_bytes, run.n_uploads) < 0
+        or min(run.n_objects, run.n_bytes, run.n_uploads, run.n_versions, run.n_markers) < 0
     ):
         raise InvalidRequest("The result of an expiry pass has an invalid outcome, time or count.")
     existing = views.expiry(message.volume)

@@ -67,6 +67,7 @@ def describe_unmatched_prefix(bucket: str, prefix: str, has_objects: Callable[[s
     epilog=example(
         "blockstore bucket expire logs --prefix tmp/ --days 30 --dry-run",
         "blockstore bucket expire logs --prefix tmp/ --days 30",
+        "blockstore bucket expire vault --noncurrent-days 30 --keep 5 --delete-markers",
         "blockstore bucket expire logs --now",
         "blockstore bucket expire logs --undo",
     ),
@@ -91,6 +92,18 @@ def describe_unmatched_prefix(bucket: str, prefix: str, has_objects: Callable[[s
     "--abort-uploads-days", type=click.IntRange(1), help="Abort multipart uploads after this many days."
 )
 @click.option(
+    "--noncurrent-days",
+    type=click.IntRange(1),
+    help="Permanently delete versions this many days after they were overwritten or deleted.",
+)
+@click.option(
+    "--keep",
+    "keep_versions",
+    type=click.IntRange(1),
+    help="With --noncurrent-days, always keep this many noncurrent versions of each name.",
+)
+@click.option("--delete-markers", is_flag=True, help="Remove delete markers that hide no version.")
+@click.option(
     "--id",
     "rule_id",
     callback=refuse_option_as_value,
@@ -99,7 +112,7 @@ def describe_unmatched_prefix(bucket: str, prefix: str, has_objects: Callable[[s
 @click.option("--now", is_flag=True, help="Delete what is due without waiting for the daily pass.")
 @click.option("--undo", is_flag=True, help="Bring back recently expired objects and disable their rules.")
 @click.option("--dry-run", is_flag=True, help="Show what would happen, and change nothing.")
-@click.option("--list", "lists_all", is_flag=True, help="With --dry-run, print every due object.")
+@click.option("--list", "lists_all", is_flag=True, help="With --dry-run, print every due object and version.")
 @yes_option
 def expire(
     name: str,
@@ -107,6 +120,7 @@ def expire(
     now: bool,
     undo: bool,
     dry_run: bool,
+    delete_markers: bool,
     lists_all: bool,
     yes: bool,
     **fields: Any,
@@ -115,12 +129,17 @@ def expire(
 
     Adding a rule shows what is due and asks first. A daily pass after midnight UTC then deletes the objects
     that match all of its filters. Without a new rule, --dry-run shows what is due under the stored rules.
+    --undo does not bring back noncurrent versions.
     """
+    if delete_markers:
+        fields["delete_markers"] = True
     has_rule = any(value not in (None, ()) for value in fields.values()) or (rule_id is not None and not undo)
     if has_rule + now + undo > 1:
         raise click.UsageError("Choose only one of a new rule, --now and --undo.")
     if not (has_rule or now or undo or dry_run):
-        raise click.UsageError("Describe a rule with --days or --date, or pass --dry-run, --now or --undo.")
+        raise click.UsageError(
+            "Describe a rule with --days, --date or --noncurrent-days, or pass --dry-run, --now or --undo."
+        )
     if lists_all and (undo or not dry_run):
         raise click.UsageError("--list needs --dry-run, and does not apply to --undo.")
     rule = _build_rule(rule_id or "", **fields) if has_rule else None
@@ -148,20 +167,33 @@ def _build_rule(
     return blockstore.Expiry(prefix or "", date=day, tags=pairs, id=rule_id, **numbers)
 
 
-def _warn_of_prefix(bucket: blockstore.Bucket, rule: blockstore.Expiry | None) -> list[str]:
-    """Warn if no object has the prefix of a new rule, and return the warnings for the JSON result."""
-    warning = describe_unmatched_prefix(
-        bucket.name, rule.prefix if rule else "", lambda prefix: any(True for _ in bucket.list(prefix))
+def _warn_of_rule(bucket: blockstore.Bucket, rule: blockstore.Expiry | None) -> list[str]:
+    """Warn if a new rule is unlikely to do what is intended, and return the warnings for the JSON result."""
+    if rule is None:
+        return []
+    is_versioned = bucket.versioning().state != "off"
+    list_names = bucket.versions if is_versioned else bucket.list
+    unmatched = describe_unmatched_prefix(
+        bucket.name, rule.prefix, lambda prefix: any(True for _ in list_names(prefix))
     )
-    if warning and not settings().json:
-        print_notice(warning)
-    return [warning] if warning else []
+    warnings = [unmatched] if unmatched else []
+    if not is_versioned and (rule.noncurrent_days or rule.delete_markers):
+        warnings.append(f"Bucket {bucket.name} is not versioned, so it has no versions or markers to expire.")
+    elif is_versioned and (rule.days or rule.date) and not rule.noncurrent_days:
+        warnings.append(
+            f"Bucket {bucket.name} is versioned. Expired objects that become noncurrent versions keep their "
+            "space until a rule with --noncurrent-days deletes them."
+        )
+    if warnings and not settings().json:
+        print_notice("\n".join(warnings))
+    return warnings
 
 
 def _preview(
     bucket: blockstore.Bucket, rules: Sequence[blockstore.Expiry] | None
-) -> tuple[blockstore.Expired, list[str]]:
-    """Return what is due under the rules, and the names of the first due objects."""
+) -> tuple[blockstore.Expired, list[str], list[blockstore.VersionInfo]]:
+    """Return what is due under the rules, the names of the first due objects, and the first due versions."""
+    versions: list[blockstore.VersionInfo] = []
     examples: list[str] = []
     progress = ProgressLine("due", 0, 0)
 
@@ -169,33 +201,45 @@ def _preview(
         examples.extend(change.name for change in changes[: EXAMPLES_MAX - len(examples)])
         progress.advance(len(changes), 0)
 
+    def note_versions(batch: Sequence[blockstore.VersionInfo]) -> None:
+        versions.extend(batch[: EXAMPLES_MAX - len(versions)])
+        progress.advance(len(batch), 0)
+
     try:
-        return bucket.expire(dry_run=True, rules=rules, on_changes=note), examples
+        return (
+            bucket.expire(dry_run=True, rules=rules, on_changes=note, on_versions=note_versions),
+            examples,
+            versions,
+        )
     finally:
         progress.end()
 
 
 def _show_due(bucket: blockstore.Bucket, rules: Sequence[blockstore.Expiry] | None) -> blockstore.Expired:
     """Show what is due before a question. Under --json, standard error is reserved for errors."""
-    due, examples = _preview(bucket, rules)
+    due, examples, versions = _preview(bucket, rules)
     if not settings().json:
-        print_notice(expiry_text.describe_due(due, examples))
+        print_notice(expiry_text.describe_due(due, examples, versions))
     return due
 
 
 def _dry_run(bucket: blockstore.Bucket, rule: blockstore.Expiry | None, *, lists_all: bool) -> None:
     rules, options = None if rule is None else [rule], settings()
-    warnings = _warn_of_prefix(bucket, rule)
+    warnings = _warn_of_rule(bucket, rule)
 
     def print_names(changes: Sequence[blockstore.Change]) -> None:
         for change in changes:
             print_result({"name": change.name}, escape_name(change.name), options)
 
+    def print_versions(versions: Sequence[blockstore.VersionInfo]) -> None:
+        for version in versions:
+            print_result(_version_json(version), expiry_text.describe_version(version), options)
+
     if lists_all:
-        bucket.expire(dry_run=True, rules=rules, on_changes=print_names)
+        bucket.expire(dry_run=True, rules=rules, on_changes=print_names, on_versions=print_versions)
         return
-    due, examples = _preview(bucket, rules)
-    text = expiry_text.describe_due(due, examples)
+    due, examples, versions = _preview(bucket, rules)
+    text = expiry_text.describe_due(due, examples, versions)
     if rule is None and not bucket.expiry_status().confirmed:
         text += f"\n{expiry_text.describe_unconfirmed(bucket.name)}"
     print_result(
@@ -204,6 +248,7 @@ def _dry_run(bucket: blockstore.Bucket, rule: blockstore.Expiry | None, *, lists
             "dry_run": True,
             **msgspec.to_builtins(due),
             "examples": examples,
+            "version_examples": [_version_json(version) for version in versions],
             "warnings": warnings,
         },
         text,
@@ -212,7 +257,7 @@ def _dry_run(bucket: blockstore.Bucket, rule: blockstore.Expiry | None, *, lists
 
 def _add(bucket: blockstore.Bucket, rule: blockstore.Expiry, *, yes: bool) -> None:
     due = _show_due(bucket, [rule])
-    warnings = _warn_of_prefix(bucket, rule)
+    warnings = _warn_of_rule(bucket, rule)
     summary = f"{expiry_text.describe_filter(rule)}: {expiry_text.describe_action(rule)}"
     confirm(
         f"Add the rule ({summary}) to {bucket.name}, with {expiry_text.describe_amount(due)} due now", yes
@@ -237,11 +282,14 @@ def _run_now(bucket: blockstore.Bucket, *, yes: bool) -> None:
     due = blockstore.Expired()
     if not yes and bucket.expiry_status().confirmed:  # For unconfirmed rules, the pass raises the error.
         due = _show_due(bucket, None)
-        if due.objects or due.uploads:
+        if due.objects or due.uploads or due.versions or due.markers:
             confirm(f"Delete {expiry_text.describe_amount(due)} from {bucket.name}", yes)
-    progress = ProgressLine("deleted", due.objects, 0)
+    progress = ProgressLine("deleted", due.objects + due.versions + due.markers, 0)
     try:
-        result = bucket.expire(on_changes=lambda changes: progress.advance(len(changes), 0))
+        result = bucket.expire(
+            on_changes=lambda changes: progress.advance(len(changes), 0),
+            on_versions=lambda versions: progress.advance(len(versions), 0),
+        )
     finally:
         progress.end()
     print_result(
@@ -340,6 +388,10 @@ def _enable(bucket: blockstore.Bucket, rule_id: str, *, yes: bool) -> None:
                 yes,
             )
     bucket.enable_rule(rule_id)
+
+
+def _version_json(version: blockstore.VersionInfo) -> dict[str, object]:
+    return {"name": version.name, "version": version.id, "is_marker": version.info is None}
 
 
 def _rule_json(rule: blockstore.Expiry) -> Any:

@@ -9,6 +9,8 @@ from blockstore.formatting import escape_name, format_count, format_size
 from blockstore_cli.output import format_table
 from blockstore_cli.timestamps import format_timestamp
 
+_NO_UNDO = "The deletion of noncurrent versions and delete markers cannot be undone."
+
 
 def describe_filter(rule: blockstore.Expiry) -> str:
     """Describe the objects that a rule matches."""
@@ -28,6 +30,12 @@ def describe_action(rule: blockstore.Expiry) -> str:
         parts.append(f"delete after {format_count(rule.days, 'day')}")
     if rule.date is not None:
         parts.append(f"delete from {rule.date} on")
+    if rule.noncurrent_days is not None:
+        kept = f" except the newest {rule.keep_versions}" if rule.keep_versions else ""
+        days = format_count(rule.noncurrent_days, "day")
+        parts.append(f"permanently delete noncurrent versions{kept} after {days}")
+    if rule.delete_markers:
+        parts.append("remove delete markers without versions")
     if rule.abort_uploads_days is not None:
         parts.append(f"abort uploads after {format_count(rule.abort_uploads_days, 'day')}")
     return ", ".join(parts)
@@ -49,7 +57,12 @@ def describe_rules(name: str, rules: Sequence[blockstore.Expiry], status: blocks
     ]
     lines = [format_table(("ID", "MATCHES", "ACTION", "STATE"), rows)]
     if status.last_run is not None:
-        deleted = f"deleted {format_count(status.last_objects, 'object')}."
+        amounts = [format_count(status.last_objects, "object")]
+        if status.last_versions:
+            amounts.append(format_count(status.last_versions, "noncurrent version"))
+        if status.last_markers:
+            amounts.append(format_count(status.last_markers, "delete marker"))
+        deleted = f"deleted {_join(amounts)}."
         outcome = f"failed: {escape_name(status.last_error)}" if status.last_error else deleted
         lines.append(f"The last pass, at {format_timestamp(status.last_run)}, {outcome}")
     if not status.confirmed:
@@ -63,13 +76,39 @@ def describe_unconfirmed(name: str) -> str:
 
 
 def describe_amount(result: blockstore.Expired) -> str:
-    """Format the number and size of the objects, and the number of uploads if there are any."""
-    text = f"{format_count(result.objects, 'object')} ({format_size(result.bytes)})"
-    return f"{text} and {format_count(result.uploads, 'unfinished upload')}" if result.uploads else text
+    """Format the amount of objects, and those of versions, markers and uploads if there are any."""
+    amounts = [f"{format_count(result.objects, 'object')} ({format_size(result.bytes)})"]
+    if result.versions:
+        size = format_size(result.version_bytes)
+        amounts.append(f"{format_count(result.versions, 'noncurrent version')} ({size})")
+    if result.markers:
+        amounts.append(format_count(result.markers, "delete marker"))
+    if result.uploads:
+        amounts.append(format_count(result.uploads, "unfinished upload"))
+    return _join(amounts)
 
 
-def describe_due(result: blockstore.Expired, examples: Sequence[str]) -> str:
-    """Describe the result of a dry run. `examples` are the names of the first due objects."""
+def _join(amounts: Sequence[str]) -> str:
+    return f"{', '.join(amounts[:-1])} and {amounts[-1]}" if len(amounts) > 1 else amounts[0]
+
+
+def describe_version(version: blockstore.VersionInfo) -> str:
+    """Name a version or delete marker."""
+    kind = "delete marker" if version.info is None else "version"
+    return f"{escape_name(version.name)} ({kind} {version.id})"
+
+
+def _describe_version_limits(result: blockstore.Expired) -> list[str]:
+    lines = [_NO_UNDO] if result.versions or result.markers else []
+    if result.locked:
+        lines.append(f"Object Lock keeps {format_count(result.locked, 'version')} that would be due.")
+    return lines
+
+
+def describe_due(
+    result: blockstore.Expired, examples: Sequence[str], versions: Sequence[blockstore.VersionInfo]
+) -> str:
+    """Describe the result of a dry run. `examples` and `versions` are the first that are due."""
     lines = [f"Due now: {describe_amount(result)}.", *(f"  {escape_name(name)}" for name in examples)]
     if examples and result.objects > len(examples):
         lines.append(f"  and {result.objects - len(examples):,} more")
@@ -80,12 +119,15 @@ def describe_due(result: blockstore.Expired, examples: Sequence[str]) -> str:
         )
     if result.objects:
         lines.append("Their space is freed after the undo period, and only if no snapshot contains them.")
-    return "\n".join(lines)
+    lines += [f"  {describe_version(version)}" for version in versions]
+    if n_more := result.versions + result.markers - len(versions):
+        lines.append(f"  and {n_more:,} more")
+    return "\n".join(lines + _describe_version_limits(result))
 
 
 def describe_pass(name: str, result: blockstore.Expired) -> str:
     """Describe the result of a pass."""
-    lines = [f"Deleted {describe_amount(result)}."]
+    lines = [f"Deleted {describe_amount(result)}.", *_describe_version_limits(result)]
     if result.skipped:
         lines.append(f"Skipped {format_count(result.skipped, 'object')} because of concurrent writes.")
     if result.stopped:

@@ -125,3 +125,23 @@ def test_an_unmatched_prefix_gets_a_suggestion(logs: blockstore.Bucket, command:
         assert f"'{intended}'?" in command.run(*EXPIRE, "--prefix", prefix, "--days", "1", "--yes").err
     assert command(*EXPIRE, "--prefix", "new/", "--days", "1", "--dry-run", "--json").json()["warnings"]
     assert command(*EXPIRE, *RULE, "--dry-run", "--json").json()["warnings"] == []
+
+
+def test_versions_are_previewed_and_deleted_only_after_a_question(
+    logs: blockstore.Bucket, days: Days, command: CommandRunner
+) -> None:
+    assert command(*EXPIRE, "--delete-markers", "--dry-run", "--json").json()["warnings"]
+    assert command.run(*EXPIRE, "--days", "1", "--keep", "1", "--yes").code == 64
+    logs.set_versioning()
+    logs.put("keep", b"new")
+    logs.delete("keep")
+    days.advance(2)
+    rule = ("--prefix", "keep", "--noncurrent-days", "1", "--keep", "1")
+    due = command(*EXPIRE, *rule, "--dry-run", "--json").json()
+    assert (due["objects"], due["versions"], due["version_bytes"], due["warnings"]) == (0, 1, 5, [])
+    listed = command(*EXPIRE, *rule, "--dry-run", "--list", "--json").json()
+    assert due["version_examples"] == [listed] == [{"name": "keep", "version": "null", "is_marker": False}]
+    command(*EXPIRE, *rule, "--yes")
+    assert mentions(command.run(*EXPIRE, "--now").err, "1 noncurrent version", "cannot be undone", "--yes")
+    assert mentions(command(*EXPIRE, "--now", "--yes").out, "1 noncurrent version", "cannot be undone")
+    assert mentions(command(*RULES).out, "newest 1", "1 noncurrent version")

@@ -84,6 +84,31 @@ def test_false_delete_marker_flag_is_not_an_action(s3, bucket):
         put_rules(s3, bucket, rule(Expiration={"ExpiredObjectDeleteMarker": False}))
 
 
+def test_rules_for_versions_read_back_and_invalid_ones_change_nothing(s3, bucket):
+    markers, keep = {"ExpiredObjectDeleteMarker": True}, {"NoncurrentDays": 3, "NewerNoncurrentVersions": 2}
+    bare = {"ID": "b", "Status": "Enabled", "Prefix": "b/"}
+    rules = [
+        rule(Expiration=markers, NoncurrentVersionExpiration=keep),
+        bare | {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}},
+    ]
+    put_rules(s3, bucket, *rules)
+    for code, invalid in (
+        ("MalformedXML", rule(Expiration=markers | {"Days": 1})),
+        ("MalformedXML", rule(NoncurrentVersionExpiration={"NewerNoncurrentVersions": 2})),
+        ("InvalidArgument", rule(Expiration=markers, Filter={"Tag": TAGS[0]})),
+        ("InvalidArgument", rule(NoncurrentVersionExpiration={"NoncurrentDays": 0})),
+        ("InvalidArgument", rule(NoncurrentVersionExpiration=keep | {"NewerNoncurrentVersions": 101})),
+        ("InvalidRequest", bare | {"NoncurrentVersionExpiration": keep}),
+    ):
+        with raises_s3_error(code):
+            put_rules(s3, bucket, invalid)
+    assert get_rules(s3, bucket) == rules
+    assert bucket.rules() == [
+        Expiry(id="a", noncurrent_days=3, keep_versions=2, delete_markers=True),
+        Expiry("b/", id="b", noncurrent_days=1),
+    ]
+
+
 def test_python_and_s3_share_the_rules(s3, bucket):
     native = [Expiry("a/", days=1, larger_than=1, smaller_than=9, tags={"stage": "raw data", "keep": ""})]
     stored = bucket.set_rules(native)
@@ -98,8 +123,6 @@ def test_python_and_s3_share_the_rules(s3, bucket):
     [
         {"Transitions": [{"Days": 30, "StorageClass": "GLACIER"}]},
         {"NoncurrentVersionTransitions": [{"NoncurrentDays": 30, "StorageClass": "GLACIER"}]},
-        {"NoncurrentVersionExpiration": {"NoncurrentDays": 1}},
-        {"Expiration": {"ExpiredObjectDeleteMarker": True}},
     ],
 )
 def test_unsupported_element_refuses_the_whole_request(s3, bucket, elements):

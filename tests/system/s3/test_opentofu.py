@@ -51,6 +51,16 @@ resource "aws_s3_bucket_lifecycle_configuration" "logs" {
     expiration { expired_object_delete_marker = false }
     abort_incomplete_multipart_upload { days_after_initiation = 2 }
   }
+  rule {
+    id     = "versions"
+    status = "Enabled"
+    filter {}
+    expiration { expired_object_delete_marker = true }
+    noncurrent_version_expiration {
+      noncurrent_days           = 30
+      newer_noncurrent_versions = 5
+    }
+  }
 }
 
 resource "aws_s3_bucket_server_side_encryption_configuration" "logs" {
@@ -71,6 +81,7 @@ def test_provider_manages_a_bucket_with_lifecycle_rules(served, store, bucket, n
         assert store.bucket(f"{name}-logs").rules() == [
             Expiry("tmp/", days=7, id="temporary"),
             Expiry("", abort_uploads_days=2, id="uploads"),
+            Expiry("", id="versions", noncurrent_days=30, keep_versions=5, delete_markers=True),
         ]
         assert len(json.loads(bucket.get("state"))["resources"]) == 3
         tofu("plan", "-detailed-exitcode")  # It fails if anything reads back differently.

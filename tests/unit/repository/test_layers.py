@@ -92,7 +92,7 @@ PURE_MODULES = {
     "control/state": "*",
     "control/transactions": "*",
     "daemon/setup": "addresses",
-    "expiry": "due forecast results rules undo_log",
+    "expiry": "due forecast results rules undo_log versions",
     "gateway/csi": "exchange node",
     "gateway/fuse": "cookies incomplete_files wal_indexes",
     "gateway/fuse/cache": "batch_conflicts dir_leases inodes nodes pending_changes stat_ahead",

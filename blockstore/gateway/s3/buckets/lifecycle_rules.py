@@ -42,12 +42,10 @@ _MARKER: Final = "ExpiredObjectDeleteMarker"
 _LARGER: Final = "ObjectSizeGreaterThan"
 _SMALLER: Final = "ObjectSizeLessThan"
 _CONDITIONS: Final = ("Prefix", "Tag", _LARGER, _SMALLER)
-_NO_VERSIONS: Final = "Buckets have no object versions. Give snapshots a retention schedule instead."
-_REFUSED: Final = {
-    "Transition": "To move a whole bucket to other disks, run `blockstore bucket set-policy`.",
-    "NoncurrentVersionTransition": _NO_VERSIONS,
-    "NoncurrentVersionExpiration": _NO_VERSIONS,
-}
+_NONCURRENT: Final = "NoncurrentVersionExpiration"
+_NEWER: Final = "NewerNoncurrentVersions"
+_NO_TRANSITIONS: Final = "To move a whole bucket to other disks, run `blockstore bucket set-policy`."
+_REFUSED: Final = {"Transition": _NO_TRANSITIONS, "NoncurrentVersionTransition": _NO_TRANSITIONS}
 """Elements that Amazon supports, each with the alternative."""
 
 _match_midnight = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(T00:00:00(\.0+)?(Z|\+00:00)?)?").fullmatch
@@ -91,10 +89,13 @@ def lifecycle_rule_element(stored: StoredRule, *, is_confirmed: bool = True) -> 
         expiration.append(leaf("Days", rule.days))
     if rule.date is not None:
         expiration.append(leaf("Date", f"{rule.date.isoformat()}T00:00:00.000Z"))
-    if _WITH_FALSE_MARKER in form:
-        expiration.append(leaf(_MARKER, False))
+    if rule.delete_markers or _WITH_FALSE_MARKER in form:
+        expiration.append(leaf(_MARKER, rule.delete_markers))
     if expiration:
         children.append(tag("Expiration", *expiration))
+    if rule.noncurrent_days is not None:
+        newer = [] if rule.keep_versions is None else [leaf(_NEWER, rule.keep_versions)]
+        children.append(tag(_NONCURRENT, leaf("NoncurrentDays", rule.noncurrent_days), *newer))
     if rule.abort_uploads_days is not None:
         children.append(tag(_ABORT, leaf("DaysAfterInitiation", rule.abort_uploads_days)))
     return tag("Rule", *children)
@@ -116,7 +117,9 @@ def _filter_element(rule: Expiry, form: Collection[str]) -> str:
 
 def _rule_of(element: Element, transition_minimum: str | None) -> StoredRule:
     """Return the rule that a `<Rule>` element describes. `check_rules` validates its values."""
-    children = _index_children(element, ("ID", "Prefix", "Filter", "Status", "Expiration", _ABORT))
+    children = _index_children(
+        element, ("ID", "Prefix", "Filter", "Status", "Expiration", _NONCURRENT, _ABORT)
+    )
     status = _find_text(children, "Status")
     if status not in ("Enabled", "Disabled"):
         raise S3Error("MalformedXML", "Each <Rule> needs a <Status> of Enabled or Disabled.")
@@ -127,7 +130,8 @@ def _rule_of(element: Element, transition_minimum: str | None) -> StoredRule:
     if prefix and prefix.startswith(FOLDER):
         raise S3Error("InvalidArgument", f"A rule cannot expire {FOLDER}. Give snapshots a schedule instead.")
     expiration = _index_expiration(children.get("Expiration"))
-    if _MARKER in expiration:
+    noncurrent, delete_markers = _index_noncurrent(children), _find_boolean(expiration, _MARKER)
+    if delete_markers is False:
         form.append(_WITH_FALSE_MARKER)
     if transition_minimum == _VARYING_MINIMUM:
         form.append(_VARYING_MINIMUM)
@@ -142,6 +146,9 @@ def _rule_of(element: Element, transition_minimum: str | None) -> StoredRule:
         abort_uploads_days=_find_number(abort, "DaysAfterInitiation"),
         id=_find_text(children, "ID") or "",
         enabled=status == "Enabled",
+        noncurrent_days=_find_number(noncurrent, "NoncurrentDays"),
+        keep_versions=_find_number(noncurrent, _NEWER),
+        delete_markers=bool(delete_markers),
     )
     return StoredRule(rule, " ".join(form))
 
@@ -182,8 +189,20 @@ def _index_expiration(element: Element | None) -> dict[str, Element]:
     children = _index_children(element, ("Days", "Date", _MARKER))
     if not children or ("Days" in children and "Date" in children):
         raise S3Error("MalformedXML", "<Expiration> needs exactly one <Days> or <Date>.")
-    if _find_boolean(children, _MARKER):
-        raise _unsupported(_MARKER, _NO_VERSIONS)
+    if _find_boolean(children, _MARKER) and len(children) > 1:
+        raise S3Error("MalformedXML", f"<{_MARKER}> cannot be combined with <Days> or <Date>.")
+    return children
+
+
+def _index_noncurrent(rule: Mapping[str, Element]) -> dict[str, Element]:
+    """Return the children of `<NoncurrentVersionExpiration>` by name, or nothing if the rule lacks it."""
+    if _NONCURRENT not in rule:
+        return {}
+    children = _index_children(rule[_NONCURRENT], ("NoncurrentDays", _NEWER))
+    if "NoncurrentDays" not in children:
+        raise S3Error("MalformedXML", f"<{_NONCURRENT}> needs <NoncurrentDays>.")
+    if _NEWER in children and "Filter" not in rule:
+        raise S3Error("InvalidRequest", f"A rule with <{_NEWER}> needs a <Filter>.")
     return children
 
 
