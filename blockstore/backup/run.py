@@ -41,6 +41,7 @@ from blockstore.backup.pack_writer import PackWriter, pack_values
 from blockstore.backup.plan import BackupPlan, make_plan, partial_versions
 from blockstore.backup.repository import UNKNOWN_MARK, Repository, path_of
 from blockstore.backup.snapshot_reader import BackupChange, BackupResult, OnProgress, SnapshotValueReader
+from blockstore.backup.versioning import OmittedHistory, fetch_omitted_history
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.codec.files.backup_file import DELETED, ListingRef, PackRef, SavedSetting, VersionRecord
@@ -85,7 +86,7 @@ class BackupRun:
     def execute(self) -> BackupResult:
         """Write the version, starting over if its base is pruned or damaged, and then clean up."""
         volume, repository = self._volume, self._repository
-        settings = volume.fetch_settings(), fetch_volume_settings(volume)
+        settings = volume.fetch_settings(), fetch_volume_settings(volume), volume.run(fetch_omitted_history)
         from_scratch = False
         abandoned: list[str] = []
         while True:
@@ -123,6 +124,7 @@ class _VersionWriter:
     partial_seconds: float
     settings: tuple[SavedSetting, ...]
     volume_settings: dict[str, bytes]
+    omitted: OmittedHistory
     new: list[ListingRef] = field(default_factory=list)  # this run's listings, with disjoint keys
     previous: tuple[ListingRef, ...] = ()
     n_keys: int = 0
@@ -143,7 +145,7 @@ class _VersionWriter:
         """Back up the snapshot's changes, publishing partial versions periodically, then the final."""
         plan, repository = self.plan, self.repository
         self.mark, self.is_exact = plan.mark, plan.exact
-        result = BackupResult("", plan.snapshot.name)
+        result = BackupResult("", plan.snapshot.name, omitted=self.omitted)
         if plan.base is not None:
             version = plan.base.version
             self.previous, self.n_keys, self.n_bytes = version.listings, version.n_keys, version.n_bytes
@@ -221,6 +223,7 @@ class _VersionWriter:
             self.is_exact,
             self.settings,
             self.volume_settings,
+            self.omitted.versioning,
         )
         before = min(self.mark, self.copies.mark)
         if self.repository.latest_mark()[0] > before + 1:

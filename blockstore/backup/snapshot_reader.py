@@ -9,6 +9,7 @@ from typing import NamedTuple
 from blockstore.backup.listing import ListingItem, PackLocation
 from blockstore.backup.pack_writer import ValuePiece, split_value
 from blockstore.backup.repository import Repository
+from blockstore.backup.versioning import OmittedHistory
 from blockstore.backup.volume import BackupVolume
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.backup_file import (
@@ -69,6 +70,7 @@ class BackupResult:
     """The keys in `unread` whose values are intact but exceed `OBJECT_BYTES_MAX`."""
     names: dict[bytes, str] = field(default_factory=dict)
     """The object name, path or byte range of each key in `unread`."""
+    omitted: OmittedHistory = field(default_factory=OmittedHistory)
 
     def note_if_oversized(self, item: ListingItem) -> bool:
         """Record the item as unread and return True if it is too large for a backup."""

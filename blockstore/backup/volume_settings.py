@@ -8,6 +8,8 @@ from blockstore.client.volume_settings import SETTINGS_BY_KIND, change_setting, 
 from blockstore.codec.messages import EXPIRY_SETTING, QUOTA_SETTING
 from blockstore.config import OPERATION_SECONDS
 from blockstore.expiry import control_requests as expiry_control
+from blockstore.expiry.rules import decode_rules
+from blockstore.expiry.rules_driver import require_level_for
 
 QUOTA, RULES = QUOTA_SETTING, EXPIRY_SETTING
 """The keys of a backup version's `volume_settings`."""
@@ -30,7 +32,9 @@ def restore_volume_setting(volume: BackupVolume, name: str, value: bytes) -> Non
     """Store a setting. Expiry rules stay disabled until they are confirmed, even if they are unchanged."""
 
     async def work(session: VolumeSession) -> None:
-        if name == EXPIRY_SETTING:  # First, so that a crash cannot leave the rules enabled or unreported.
+        if name == EXPIRY_SETTING:
+            await require_level_for(session, decode_rules(value), OPERATION_SECONDS)
+            # First, so that a crash cannot leave the rules enabled or unreported.
             await expiry_control.suspend(session, OPERATION_SECONDS)
         if await fetch_setting(session, name, OPERATION_SECONDS) != value:
             await change_setting(session, name, value, OPERATION_SECONDS)

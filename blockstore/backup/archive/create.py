@@ -25,6 +25,7 @@ from blockstore.backup.archive.records import (
     check_repository,
     describe_archive,
     fetch_volume_view,
+    forget_archive,
     ignore_stage,
     locate,
     release_volume,
@@ -38,6 +39,7 @@ from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import fetch_volume_settings
 from blockstore.client.history import take_snapshot
 from blockstore.client.session import VolumeSession
+from blockstore.client.versions import fetch_versioning
 from blockstore.client.volume_roles import fetch_role, freeze
 from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVES
 from blockstore.codec.files.backup_file import (
@@ -97,9 +99,23 @@ def open_source(store: ArchiveSource, name: str) -> BackupVolume:
     if view is None:
         raise NotFound(f"volume {name!r}", "volume", name)
     volume = BackupVolume(bridge_of(store), view)
+    if _is_versioned(volume):
+        raise _versioned_error(name, is_listed=archive is not None)
     volume.run(_check_unused)
     _fetch_named_snapshots(volume)
     return volume
+
+
+def _is_versioned(volume: BackupVolume) -> bool:
+    return volume.run(lambda session: fetch_versioning(session, OPERATION_SECONDS)) is not None
+
+
+def _versioned_error(name: str, *, is_listed: bool) -> InvalidRequest:
+    error = InvalidRequest(f"Bucket {name!r} is versioned, and an archive would lose its versions and locks.")
+    error.next_step = "Nothing was changed. To save its current objects, use `blockstore backup run`."
+    if is_listed:
+        error.next_step += f" Cancel the earlier attempt with `blockstore archive forget {name}`."
+    return error
 
 
 async def _check_unused(session: VolumeSession) -> None:
@@ -146,6 +162,9 @@ def create_archive(
     try:
         completed = _store_and_verify(store, volume, repository, archive, on_stage)
     except BlockStoreError as error:
+        if isinstance(error, PreconditionFailed) and _is_versioned(volume):  # The owner refused to freeze.
+            forget_archive(store, archive, repository)
+            raise _versioned_error(view.name, is_listed=False) from None
         cancel = f"`blockstore archive forget {view.name}`"
         error.next_step = "Nothing was deleted. The volume is read-only while it is listed as archiving. " + (
             f"Cancel with {cancel}, check the repository with `blockstore backup verify`, and start again."

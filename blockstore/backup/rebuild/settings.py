@@ -1,4 +1,4 @@
-"""The part of `backup rebuild` that restores S3 settings, quotas and expiry rules."""
+"""The part of `backup rebuild` that restores S3 settings, versioning, quotas and expiry rules."""
 
 from __future__ import annotations
 
@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 
 from blockstore.api.internal import bridge_of
 from blockstore.backup.histories import VersionFile
-from blockstore.backup.restore.settings import Notify, restore_volume_settings
+from blockstore.backup.restore.settings import Notify, restore_versioning, restore_volume_settings
 from blockstore.backup.restore.target import RestoreTarget
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import is_restored_disabled
+from blockstore.codec.messages import VERSIONING_SETTING
 from blockstore.errors import BlockStoreError
 
 
@@ -44,9 +45,12 @@ def restore_settings(
                 notify(_describe_disabled(view.name, setting.name, setting.value))
                 result.disabled.setdefault(view.name, []).append(setting.name)
     for view in (*store.buckets(), *store.file_trees()):
-        if view.name not in versions or not (version := versions[view.name].version).volume_settings:
+        if view.name not in versions:
             continue
-        errors = restore_volume_settings(BackupVolume(bridge_of(store), view), versions[view.name], notify)
+        volume, version = BackupVolume(bridge_of(store), view), versions[view.name].version
+        errors = restore_volume_settings(volume, versions[view.name], notify)
+        if (failure := restore_versioning(volume, versions[view.name], notify)) is not None:
+            errors[VERSIONING_SETTING] = failure
         for name, refusal in errors.items():
             result.failed.setdefault(view.name, []).append(name)
             result.exit_code = refusal.exit_code

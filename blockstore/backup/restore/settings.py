@@ -1,4 +1,4 @@
-"""Quotas and expiry rules in `backup restore` and `backup rebuild`."""
+"""Quotas, expiry rules and versioning in `backup restore` and `backup rebuild`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from blockstore.backup.histories import VersionFile
+from blockstore.backup.versioning import LOCKED, SUSPENDED, start_versioning
 from blockstore.backup.volume import BackupVolume
 from blockstore.backup.volume_settings import (
     QUOTA,
@@ -45,6 +46,24 @@ def restore_volume_settings(
 def restore_rules(volume: BackupVolume, selected: VersionFile, notify: Notify) -> None:
     """Give a new bucket its disabled rules. They precede the data, so an interruption cannot lose them."""
     restore_volume_settings(volume, selected, notify, RULES)
+
+
+def restore_versioning(volume: BackupVolume, selected: VersionFile, notify: Notify) -> BlockStoreError | None:
+    """Give an unversioned bucket the backup's versioning, but no lock. Return the error if that fails."""
+    name, state = volume.view.name, selected.version.versioning
+    try:
+        if not state or not volume.run(lambda session: start_versioning(session, state)):
+            return None
+    except BlockStoreError as error:
+        notify(f"The versioning setting of {name} was not restored: {error}")
+        return error
+    notify(
+        f"Versioning of {name} is {'suspended' if state == SUSPENDED else 'enabled'}. The backup holds only "
+        "current objects, without their version IDs."
+    )
+    if state == LOCKED:
+        notify(f"Object Lock was not restored. To enable it again, run `blockstore bucket lock {name}`.")
+    return None
 
 
 def restore_quota(volume: BackupVolume, selected: VersionFile, notify: Notify, *, is_new: bool) -> None:

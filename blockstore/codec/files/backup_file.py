@@ -238,6 +238,7 @@ class VersionRecord(msgspec.Struct, frozen=True):
     settings: tuple[SavedSetting, ...] = ()  # A bucket's S3 settings. From release 0.3.0 on.
     volume_settings: dict[str, bytes] = msgspec.field(default_factory=dict)
     """The volume's quota and expiry rules, as the volume stores them. From release 0.3.0 on."""
+    versioning: str = ""  # "enabled", "suspended" or "locked" for a versioned bucket. From release 0.4.0 on.
 
 
 class PruneMark(msgspec.Struct, frozen=True):

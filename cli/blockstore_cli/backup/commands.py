@@ -23,6 +23,7 @@ from blockstore.backup.store_backup import (
     lower_priority,
 )
 from blockstore.backup.verify import drill, schedule_repair, verify_files, verify_values
+from blockstore.backup.versioning import LOCKED, OmittedHistory
 from blockstore.backup.volume import BackupVolume
 from blockstore.errors import BlockStoreError, Corrupt, InvalidRequest, NotFound, SnapshotHeld
 from blockstore.formatting import escape_name, format_size
@@ -153,14 +154,24 @@ def _print_backup_result(bucket: str, result: BackupResult, progress: ProgressLi
         "stored_bytes": result.n_stored_bytes,
         "seconds": round(progress.seconds(), 3),
         "unread": [*dict.fromkeys(result.names[key] for key in result.unread)],
+        "omitted_versions": result.omitted.n_versions,
+        "omitted_locks": result.omitted.versioning == LOCKED,
     }
     reread = f"{result.n_reread:,} unchanged but read again as a precaution, " if result.n_reread else ""
     print_result(
         report,
         f"{bucket}: {result.n_keys:,} entries, {format_size(result.n_bytes)}; {result.n_changed:,} changed, "
         f"{reread}{format_size(result.n_read_bytes)} read, {format_size(result.n_stored_bytes)} stored in "
-        f"{progress.seconds():.1f} s.",
+        f"{progress.seconds():.1f} s.{_describe_omitted(result.omitted)}",
     )
+
+
+def _describe_omitted(omitted: OmittedHistory) -> str:
+    if not omitted.versioning:
+        return ""
+    count = "not counted yet" if omitted.n_versions is None else f"{omitted.n_versions:,}"
+    locks = " Retentions and legal holds are not saved." if omitted.versioning == LOCKED else ""
+    return f" The backup omits noncurrent versions and delete markers ({count}).{locks}"
 
 
 @backup.command(

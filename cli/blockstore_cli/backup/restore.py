@@ -16,7 +16,12 @@ from blockstore.backup.repository import Repository
 from blockstore.backup.restore.bucket import ObjectSelection, stream_object
 from blockstore.backup.restore.directory import DirectoryRestore
 from blockstore.backup.restore.plan import RestoreCounts
-from blockstore.backup.restore.settings import explain_quota_error, restore_quota, restore_rules
+from blockstore.backup.restore.settings import (
+    explain_quota_error,
+    restore_quota,
+    restore_rules,
+    restore_versioning,
+)
 from blockstore.backup.restore.target import create_volume, fetch_volume
 from blockstore.backup.restore.writer import apply_restore
 from blockstore.errors import Corrupt, InvalidRequest, NotFound
@@ -288,6 +293,7 @@ def restore_to_bucket(
                 return
             volume = create_volume(store, bucket, selected.version)
             if is_whole:
+                restore_versioning(volume, selected, print_notice)
                 restore_rules(volume, selected, print_notice)
         plan = selection.plan_restore(volume, prefix, is_same_bucket=bucket == source_bucket)
         compared = ProgressLine("compared", 0, 0)
