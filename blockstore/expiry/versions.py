@@ -19,7 +19,7 @@ from blockstore.models.bucket import decode_meta, prefix_key
 from blockstore.models.s3_metadata import find_tags
 
 VERSION_BATCH_KEYS_MAX: Final = 200
-"""So many steps and conditions fit one request, even with the longest names."""
+"""The number of steps and conditions that fit one request, even with the longest names."""
 
 
 class DueVersion(NamedTuple):
