@@ -20,7 +20,7 @@ from blockstore.chunk.striping import piece_bytes_max
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.crc_combination import combine_crcs
-from blockstore.codec.messages import ANY, Extent, JoinKeys, KeyWrite, ListKeys, Put, WriteMany
+from blockstore.codec.messages import ANY, Extent, JoinKeys, KeyWrite, ListKeys, Put, WriteMany, WriteResponse
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, staged_prefix
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, StaleEpoch
 from blockstore.ids import KiB, SessionId
@@ -165,8 +165,8 @@ class ExtentCollector:
         if self._segments or not _fits_one_response(self.extents):
             await self._stage(1)
 
-    async def commit(self, write: KeyWrite, conditions: Conditions = ()) -> int:
-        """Store the finished segments as the value of `write.key`, and return the sequence number."""
+    async def commit(self, write: KeyWrite, conditions: Conditions = ()) -> WriteResponse:
+        """Store the finished segments as the value of `write.key`."""
         assert write.meta is not None
         session, timeout = self._session, self._timeout
         try:
@@ -179,7 +179,7 @@ class ExtentCollector:
                 raise
             raise StaleEpoch(session.volume, 0, 0) from error  # The owner dropped the staged keys.
         self._prefix = b""
-        return written.sequence
+        return written
 
     async def commit_staged(self, size: int, crc: int) -> bytes:
         """Store the finished segments under a staged key and return it. `discard` deletes the key."""

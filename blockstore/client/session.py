@@ -194,7 +194,7 @@ class VolumeSession(CombiningSession):
                     await self._caller.sleep(backoff.next())
                     continue
                 if value.is_segmented:
-                    return await value.commit(KeyWrite(key, meta, size, crc, expected)), size, crc
+                    return (await value.commit(KeyWrite(key, meta, size, crc, expected))).sequence, size, crc
                 op = Put(key, meta, size, crc, tuple(value.extents), expected)
                 return (await self.request(op, timeout, payload)).sequence, size, crc
             except StaleEpoch as error:

@@ -5,6 +5,7 @@ entries and need no new metadata format.
 
     :etag          `MD5/CRC32C` or `MD5-PARTS/CRC32C`; valid only while the CRC matches the object
     :upload        the multipart upload that created the object
+    :upload-lock   `MODE/UNTIL/HOLD`, the lock that this upload requested; it protects nothing by itself
     :import        `SOURCE/CRC32C`, where SOURCE is a hash of the imported S3 object version
     :content-type  the header as it was sent; likewise for the rest of `STORED_HEADERS`
     :tags          the object's tags as a JSON object
@@ -27,6 +28,7 @@ from blockstore.models.bucket import METADATA_BYTES_MAX, etag_of
 
 ETAG: Final = ":etag"
 UPLOAD: Final = ":upload"
+UPLOAD_LOCK: Final = ":upload-lock"
 IMPORT: Final = ":import"
 TAGS: Final = ":tags"
 NATIVE_ETAG: Final = ":native-etag"
@@ -39,7 +41,7 @@ STORED_HEADERS: Final = (
     "content-type", "cache-control", "content-disposition", "content-encoding", "content-language", "expires",
 )  # fmt: skip
 
-_CONTENT_ENTRIES: Final = (ETAG, UPLOAD, IMPORT, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS)
+_CONTENT_ENTRIES: Final = (ETAG, UPLOAD, UPLOAD_LOCK, IMPORT, NATIVE_ETAG, CHECKSUM, PART_CHECKSUMS, PARTS)
 
 _is_etag = re.compile(r"[0-9a-f]{32}(-[0-9]{1,5})?").fullmatch
 _is_sequence = re.compile(r"[0-9a-f]{1,16}").fullmatch

@@ -27,7 +27,7 @@ from blockstore.client.segment_writer import (
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.codec.messages import ABSENT, ANY, Delete, Entry, JoinKeys, ListKeys, Put
+from blockstore.codec.messages import ABSENT, ANY, Delete, Entry, JoinKeys, ListKeys, Put, WriteResponse
 from blockstore.codec.segments import LEVEL_WITH_SEGMENTS
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
@@ -48,7 +48,7 @@ from blockstore.models.multipart import (
 )
 from blockstore.objects.batch import delete_keys
 from blockstore.objects.part_extents import PartLimit, fetch_extent_counts, fewest_extents, group_parts
-from blockstore.objects.streaming import PieceSource, put_pieces
+from blockstore.objects.streaming import PieceSource, put_pieces, written_entry
 
 LEVEL_WITH_UPLOADS = 4
 
@@ -234,10 +234,10 @@ class MultipartUploads:
         check_size_limit(size)
         meta = build_meta(crc)
         op = JoinKeys(key, meta, size, crc, (), expected, ((keys.upload, sequence),), (keys.upload,))
-        sequence = await self._join(keys, parts, op)
+        written = await self._join(keys, parts, op)
         with suppress(BlockStoreError):  # The object is committed. `clear` deletes leftover parts.
             await self._delete_parts(keys)
-        return Entry(key, sequence, meta, size, crc, ())
+        return written_entry(op, written)
 
     async def abort(self, upload_id: str) -> None:
         """Abort the upload and delete its parts."""
@@ -353,8 +353,8 @@ class MultipartUploads:
             limit.forget()
             raise
 
-    async def _join(self, keys: UploadKeys, parts: Sequence[JoinSource], op: JoinKeys) -> int:
-        """Send `op` with the parts as its content, and return its sequence number.
+    async def _join(self, keys: UploadKeys, parts: Sequence[JoinSource], op: JoinKeys) -> WriteResponse:
+        """Send `op` with the parts as its content.
 
         Segments are used only if the object does not fit one version, because older clients cannot read them.
         Intermediate keys are later deleted with the parts.
@@ -369,7 +369,7 @@ class MultipartUploads:
             try:
                 sources = await self._join_slices(parts, next_key, op.conditions)
                 op = replace(op, sources=source_versions(sources))
-                return (await session.request(op, self._timeout)).sequence
+                return await session.request(op, self._timeout)
             except InvalidRequest:  # If the reason is not the size, the segmented join fails too.
                 if not op.size or not await self._has_segments():
                     raise
@@ -379,7 +379,7 @@ class MultipartUploads:
         ]
         sources = await reduce_segments(session, segments, next_key, op.conditions, self._timeout)
         op = replace(op, sources=source_versions(sources), segmented=True)
-        return (await session.request(op, self._timeout)).sequence
+        return await session.request(op, self._timeout)
 
     async def _join_slices(
         self, parts: Sequence[JoinSource], next_key: Callable[[], bytes], conditions: Conditions

@@ -20,7 +20,7 @@ from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.stream_sessions import KEEPALIVE_SECONDS
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import ANY, Entry, KeyWrite, Put, WriteMany
+from blockstore.codec.messages import ANY, SUSPENDED, Entry, JoinKeys, KeyWrite, Put, WriteMany, WriteResponse
 from blockstore.errors import BlockStoreError, InvalidRequest, StaleEpoch, Unavailable
 from blockstore.runtime.interfaces import Buffer
 from blockstore.runtime.loop.async_compat import background_tasks
@@ -114,8 +114,7 @@ async def put_pieces(
             write = KeyWrite(key, meta(value.crc), value.size, value.crc, version, tuple(collector.extents))
             if not collector.is_segmented:
                 return await _commit_extents(stream_session, write, value, conditions, timeout)
-            sequence = await collector.commit(write, tuple(conditions))
-            return Entry(key, sequence, write.meta or b"", write.size, write.crc, ())
+            return written_entry(write, await collector.commit(write, tuple(conditions)))
 
         try:
             await _write_all(stream_session, value, collector, pieces, timeout)
@@ -223,5 +222,14 @@ async def _commit(
         if conditions
         else Put(key, meta, size, crc, write.extents, write.expected)
     )
-    written = await session.request(op, timeout, payload)
-    return Entry(key, written.sequence, meta, size, crc, ())
+    return written_entry(write, await session.request(op, timeout, payload))
+
+
+def written_entry(write: KeyWrite | JoinKeys, written: WriteResponse) -> Entry:
+    """Return the entry of a committed write, without extents. A stamp holds only the version's identity."""
+    stamp = b""
+    if written.versioning:
+        from blockstore.codec.versions import Stamp, encode_stamp  # Most programs never need it.
+
+        stamp = encode_stamp(Stamp(written.sequence, is_null=written.versioning == SUSPENDED))
+    return Entry(write.key, written.sequence, write.meta or b"", write.size, write.crc, (), -1, stamp)

@@ -64,7 +64,10 @@ class PolicyStatement:
         )
 
 
-READ_EVERYTHING: Final = PolicyStatement(frozenset(_ACTIONS.values()), re.compile(".*", re.DOTALL))
+READ_EVERYTHING: Final = PolicyStatement(
+    frozenset({GET_OBJECT, LIST_BUCKET, GET_BUCKET_LOCATION}), re.compile(".*", re.DOTALL)
+)
+"""What `--public` and the ACL `public-read` allow. Versions would expose deleted and replaced objects."""
 
 
 def parse_policy(body: bytes, bucket: str) -> tuple[PolicyStatement, ...]:

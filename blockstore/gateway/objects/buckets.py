@@ -23,8 +23,10 @@ from blockstore.client.group_snapshot import TOKEN_BYTES
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, VersionSource
 from blockstore.client.session import VolumeSession
+from blockstore.client.versions import change_versioning, fetch_version_page, fetch_versioning
 from blockstore.client.volume_sessions import VolumeSessions
-from blockstore.codec.messages import HoldChanges, ListKeys
+from blockstore.codec.messages import GUARD_VERSIONED, NO_GUARD, HoldChanges, ListKeys, ListVersions
+from blockstore.codec.versions import VersioningSetting
 from blockstore.errors import (
     BlockStoreError,
     FirstCopyIncomplete,
@@ -77,6 +79,15 @@ class BucketNames:
         return name in self._names
 
 
+@dataclass(slots=True)
+class VersioningHint:
+    """What this process last learned about a bucket's versioning. No change may depend on it."""
+
+    is_versioned: bool = False
+    is_locked: bool = False
+    fetched_at: float = -math.inf
+
+
 @dataclass(frozen=True, slots=True)
 class OpenBucket:
     bucket: Bucket
@@ -84,6 +95,15 @@ class OpenBucket:
     window: WriteWindow = field(default_factory=WriteWindow)
     indexes: SnapshotIndexes | None = None
     indexed: tuple[int, CachedSnapshotReader] | None = None  # a snapshot's sequence and reader
+    hint: VersioningHint = field(default_factory=VersioningHint)
+
+    async def fetch_versioning(self) -> VersioningSetting | None:
+        """Fetch the current setting from the owner, or None if the bucket has never been versioned."""
+        self.hint.fetched_at = trio.current_time()
+        setting = await fetch_versioning(self.session, None)
+        if setting is not None:
+            self.hint.is_versioned, self.hint.is_locked = True, setting.is_locked
+        return setting
 
     async def open_snapshot(self, name: str) -> tuple[OpenBucket, int]:
         """Return the bucket and the sequence with which one authorized request reads a snapshot.
@@ -160,7 +180,7 @@ class BucketCache:
         return opened
 
     async def delete_if_empty(self, name: str) -> None:
-        """Delete a bucket, or raise PreconditionFailed if it has objects or snapshots.
+        """Delete a bucket, or raise PreconditionFailed if it has objects, versions or snapshots.
 
         Concurrent puts wait and then fail with NotFound, so no acknowledged write is lost.
         """
@@ -168,7 +188,7 @@ class BucketCache:
         await _check_empty(session)  # avoids freezing the writers of a nonempty bucket
         async with _freeze_writes(session):
             await _check_empty(session)
-            await VolumeSessions(session.cluster).delete(session, None)  # by ID, not by name
+            await _delete_empty(session)
         self._cache.pop(name, None)
 
 
@@ -188,8 +208,23 @@ async def _freeze_writes(session: VolumeSession) -> AsyncGenerator[None]:
         raise
 
 
+async def _delete_empty(session: VolumeSession) -> None:
+    """Delete an empty bucket by its ID. If that fails, the bucket gets its Object Lock back."""
+    volumes, setting = VolumeSessions(session.cluster), await fetch_versioning(session, None)
+    if setting is None or not setting.is_locked:
+        await volumes.delete(session, None, NO_GUARD if setting is None else GUARD_VERSIONED)
+        return
+    try:
+        await change_versioning(session, lambda _: VersioningSetting(), None)
+        await volumes.delete(session, None, GUARD_VERSIONED)
+    except BaseException:
+        with trio.CancelScope(shield=True), suppress(BlockStoreError):
+            await change_versioning(session, lambda now: now if now.is_locked else setting, HOLD_SECONDS)
+        raise
+
+
 async def _check_empty(session: VolumeSession) -> None:
-    """Raise `PreconditionFailed` if the bucket has objects or snapshots."""
+    """Raise `PreconditionFailed` if the bucket has objects, versions or snapshots."""
     start, more = b"", True
     while more:
         try:
@@ -199,6 +234,10 @@ async def _check_empty(session: VolumeSession) -> None:
         if page.entries:
             raise PreconditionFailed(f"Bucket {session.name!r} is not empty.")
         start, more = page.next, page.more
+    if not more and await fetch_versioning(session, None) is not None:
+        versions, _ = await fetch_version_page(session, ListVersions(limit=1), None)
+        if versions:
+            raise PreconditionFailed(f"Bucket {session.name!r} still has object versions or delete markers.")
     if await fetch_snapshots(session, None):
         raise PreconditionFailed(
             f"Bucket {session.name!r} has snapshots. Use `blockstore bucket delete` to delete the bucket "

@@ -19,8 +19,8 @@ _T = TypeVar("_T")
 class ExpectedVersion:
     """The version for which a request's conditions held.
 
-    A change of tags gives an object a new sequence number, but leaves everything that a condition can test
-    unchanged. The write then commits against the new sequence number, without sending its data again.
+    A change of tags or locks gives an object a new sequence number, but leaves everything that a condition
+    can test unchanged. The write then commits against the new number, without sending its data again.
     """
 
     def __init__(self, bucket: OpenBucket, name: str, version: ObjectDownload | int) -> None:
@@ -71,4 +71,4 @@ class ExpectedVersion:
 
 
 def _validators_of(version: ObjectDownload) -> tuple[str, float, int]:
-    return version.etag, version.modified, version.entry.size
+    return version.etag, version.last_modified, version.entry.size

@@ -66,14 +66,11 @@ class PublicAccess:
     ) -> tuple[PolicyStatement, ...]:
         """Return the statements that are in force on this gateway for a bucket with these settings."""
         name = bucket.session.name
-        if name in self.buckets:
-            return (READ_EVERYTHING,)
         if not self.allows_policies:
-            return ()
-        if has_public_acl(settings):
-            return (READ_EVERYTHING,)
+            return (READ_EVERYTHING,) if name in self.buckets else ()
         policy = settings.get(POLICY_SETTING)
-        return () if policy is None or policy.is_disabled else _stored_statements(policy.value, name)
+        stored = () if policy is None or policy.is_disabled else _stored_statements(policy.value, name)
+        return (READ_EVERYTHING, *stored) if name in self.buckets or has_public_acl(settings) else stored
 
 
 def has_public_acl(settings: Mapping[str, BucketSetting]) -> bool:

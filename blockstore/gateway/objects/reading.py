@@ -8,8 +8,11 @@ from dataclasses import dataclass
 from typing import Final
 
 from blockstore.client.reads.snapshot_reader import VersionSource
+from blockstore.client.versions import VersionRef, fetch_version_entry, locate_version, no_version, stamp_of
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import Found
+from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
+from blockstore.codec.messages import NULL_ID, Entry, Found
+from blockstore.codec.versions import Stamp
 from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.ids import MiB
@@ -54,8 +57,23 @@ def parse_range(text: str) -> ObjectRange | None:
     return ObjectRange(int(match[1]), int(match[2]) + 1) if int(match[2]) >= int(match[1]) else None
 
 
+class VersionIsMarker(Exception):
+    """The version that a request names by its ID is a delete marker."""
+
+    def __init__(self, stamp: Stamp) -> None:
+        super().__init__("This version is a delete marker, which can only be deleted.")
+        self.stamp = stamp
+
+
 class ObjectDownload:
-    """A byte range of one object version. Reads fail rather than mix in data from another version."""
+    """A byte range of one object version. Reads fail rather than mix in data from another version.
+
+    Attributes:
+        modified: The time in the object's metadata, which a rename or a restore preserves.
+        last_modified: The time that S3 reports. For a version, that is when it was created.
+        created_sequence: The sequence of the write. Unlike the entry's, it survives changes of a version.
+        stamp: The version's ID and locks. In a snapshot it is None, because an index has no stamps.
+    """
 
     def __init__(
         self, source: VersionSource, at: int, lookup: Found, span: ObjectRange, data: bytes | None
@@ -64,7 +82,10 @@ class ObjectDownload:
         self.at = at
         self.entry = entry = lookup.entry
         self.modified, self.metadata = decode_meta(entry.meta)
-        self.etag = s3_etag(self.metadata, entry.sequence, entry.crc, self.modified)
+        self.stamp = stamp = stamp_of(entry) if entry.stamp and not at else None
+        self.created_sequence = stamp.id if stamp else entry.sequence
+        self.last_modified = stamp.created if stamp and stamp.created else self.modified
+        self.etag = s3_etag(self.metadata, self.created_sequence, entry.crc, self.modified)
         self.start, self.end = span.within(entry.size)
         self._position, self._crc = self.start, 0
 
@@ -102,26 +123,60 @@ class ObjectDownload:
 
 
 async def read_object(
-    bucket: OpenBucket, name: str, at: int = 0, span: ObjectRange = FULL_RANGE
+    bucket: OpenBucket, name: str, at: int = 0, span: ObjectRange = FULL_RANGE, version_id: int | None = None
 ) -> ObjectDownload:
-    """Open the current object, or its version at snapshot sequence `at`. Raise NotFound if it is missing."""
-    source, key = bucket.find_source(at), key_of(name)
-    try:
-        start = max(0, span.start)
-        lookup, data = await source.fetch_inline(key, at, start, span.end, None)
-    except NotFound as error:
-        raise bucket.bucket.not_found(name, error) from None
+    """Open the current object, its state at snapshot sequence `at`, or the version with an ID.
+
+    Raises:
+        NotFound: The object or version does not exist.
+        VersionIsMarker: `version_id` belongs to a delete marker.
+    """
+    source, key, start = bucket.find_source(at), key_of(name), max(0, span.start)
+    if version_id is not None and await _may_have_versions(bucket, (key, version_id), at):
+        lookup, data = await locate_version(bucket.session, (key, version_id), start, span.end, None)
+        _check_version(bucket, (key, version_id), lookup.entry)
+    else:
+        try:
+            lookup, data = await source.fetch_inline(key, at, start, span.end, None)
+        except NotFound as error:
+            raise bucket.bucket.not_found(name, error) from None
     if data is not None and span.start < 0:
         data = data[span.start :]
     return ObjectDownload(source, at, lookup, span, data)
 
 
 async def stat_object(
-    bucket: OpenBucket, name: str, at: int = 0, span: ObjectRange = FULL_RANGE
+    bucket: OpenBucket, name: str, at: int = 0, span: ObjectRange = FULL_RANGE, version_id: int | None = None
 ) -> ObjectDownload:
     """Open an object like `read_object`, but fetch only its metadata."""
-    try:
-        entry = await bucket.find_source(at).fetch_entry(key_of(name), at, None)
-    except NotFound as error:
-        raise bucket.bucket.not_found(name, error) from None
-    return ObjectDownload(bucket.find_source(at), at, Found(entry), span, None)
+    source, key = bucket.find_source(at), key_of(name)
+    if version_id is not None and await _may_have_versions(bucket, (key, version_id), at):
+        entry = await fetch_version_entry(bucket.session, (key, version_id), None)
+        _check_version(bucket, (key, version_id), entry)
+    else:
+        try:
+            entry = await source.fetch_entry(key, at, None)
+        except NotFound as error:
+            raise bucket.bucket.not_found(name, error) from None
+    return ObjectDownload(source, at, Found(entry), span, None)
+
+
+def is_listed_as(entry: Entry, version_id: int) -> bool:
+    """Return False if a lookup found a null version by its number, which is not an ID that S3 lists."""
+    return version_id == NULL_ID or not stamp_of(entry).is_null
+
+
+async def _may_have_versions(bucket: OpenBucket, ref: VersionRef, at: int) -> bool:
+    """Return False if the object is its only version, `null`. For another ID, raise NotFound instead."""
+    if not at and await bucket.session.cluster.supports_level(LEVEL_WITH_VERSIONS, None):
+        return True
+    if ref[1] != NULL_ID:
+        raise no_version(bucket.session.name, ref)
+    return False
+
+
+def _check_version(bucket: OpenBucket, ref: VersionRef, entry: Entry) -> None:
+    if not is_listed_as(entry, ref[1]):
+        raise no_version(bucket.session.name, ref)
+    if (stamp := stamp_of(entry)).is_marker:
+        raise VersionIsMarker(stamp)

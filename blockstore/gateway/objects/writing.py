@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 
+from blockstore.client.versions import stamp_of
 from blockstore.codec.messages import ANY
+from blockstore.codec.versions import Stamp
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.expected_version import ExpectedVersion
 from blockstore.gateway.objects.upload_buffer import BodyChecksums, UploadBudget
@@ -27,8 +29,8 @@ async def write_object(
     checksums: BodyChecksums | None = None,
     stored_checksum: Callable[[], StoredChecksum] | None = None,
     known_size: int = 0,
-) -> str:
-    """Durably store the data from `read` as the object `name`, and return its ETag.
+) -> tuple[str, Stamp | None]:
+    """Durably store the data from `read` as the object `name`, and return its ETag and version, if any.
 
     If reading or checksum verification fails, the bucket is unchanged. `stored_checksum` is called after the
     last byte.
@@ -46,5 +48,5 @@ async def write_object(
                 entries = with_checksum(entries, stored_checksum(), crc, now)
             return encode_meta(entries, now)
 
-        await put_pieces(bucket.session, key, pieces, meta, expected=expected, known_size=known_size)
-    return pieces.md5
+        entry = await put_pieces(bucket.session, key, pieces, meta, expected=expected, known_size=known_size)
+    return pieces.md5, stamp_of(entry) if entry.stamp else None

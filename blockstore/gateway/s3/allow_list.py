@@ -21,6 +21,9 @@ from blockstore.gateway.s3.objects.conditions import IF_SIZE, IF_TIME
 from blockstore.gateway.s3.objects.copying import COPY_SOURCE
 from blockstore.gateway.s3.objects.headers import USER_METADATA_PREFIX
 from blockstore.gateway.s3.request import S3Request
+from blockstore.gateway.s3.versions.configuration import BUCKET_LOCK_HEADER
+from blockstore.gateway.s3.versions.locks import BYPASS_HEADER
+from blockstore.gateway.s3.versions.upload_locks import LOCK_HEADERS
 from blockstore.gateway.s3.xml_documents import OWNER_ID
 from blockstore.models.s3_metadata import STORED_HEADERS
 
@@ -38,6 +41,10 @@ _OPERATION_PARAMETERS: Final = {
     "DeleteBucketCors": {"cors"},
     "PutObjectTagging": {"tagging", "versionId"},
     "DeleteObjectTagging": {"tagging", "versionId"},
+    "PutBucketVersioning": {"versioning"},
+    "PutObjectLockConfiguration": {"object-lock"},
+    "PutObjectRetention": {"retention", "versionId"},
+    "PutObjectLegalHold": {"legal-hold", "versionId"},
     "PutBucketAcl": {"acl"},
     "PutBucketPolicy": {"policy"},
     "DeleteBucketPolicy": {"policy"},
@@ -68,10 +75,10 @@ _COMMON_HEADERS: Final = {
     # The client describes itself.
     "x-amz-api-version", "x-amz-te", "x-amz-user-agent",
     # Their values are checked separately.
-    "x-amz-acl", "x-amz-bucket-object-lock-enabled", "x-amz-tagging", "x-amz-metadata-directive",
+    "x-amz-acl", BUCKET_LOCK_HEADER, BYPASS_HEADER, "x-amz-tagging", "x-amz-metadata-directive",
     "x-amz-checksum-type", "x-amz-tagging-directive", *_ALGORITHM_HEADERS, *_OWNER_HEADERS,
-    # They make no difference in a store without billing, storage classes, annotations or locks.
-    "x-amz-bypass-governance-retention", "x-amz-checksum-mode", "x-amz-mfa",
+    # They make no difference in a store without billing, storage classes, annotations or MFA.
+    "x-amz-checksum-mode", "x-amz-mfa",
     "x-amz-object-annotation-directive", "x-amz-object-ownership", "x-amz-request-payer",
     "x-amz-storage-class",
 }  # fmt: skip
@@ -85,16 +92,20 @@ _BODY_HEADERS: Final = {"x-amz-trailer", *CHECKSUMS}
 _OPERATION_HEADERS: Final = {
     "CreateBucket": _BODY_HEADERS,
     "PutBucketTagging": _BODY_HEADERS,
-    "PutObject": _CONDITIONS | _BODY_HEADERS | {ENCRYPTION_HEADER},
-    "CopyObject": _CONDITIONS | _COPY_HEADERS | {ENCRYPTION_HEADER},
+    "PutObject": _CONDITIONS | LOCK_HEADERS | _BODY_HEADERS | {ENCRYPTION_HEADER},
+    "CopyObject": _CONDITIONS | LOCK_HEADERS | _COPY_HEADERS | {ENCRYPTION_HEADER},
     "DeleteObject": _CONDITIONS | {IF_SIZE, IF_TIME},
     "DeleteObjects": _BODY_HEADERS,
     "PutObjectTagging": _BODY_HEADERS,
+    "PutBucketVersioning": _BODY_HEADERS,
+    "PutObjectLockConfiguration": _BODY_HEADERS | {"x-amz-bucket-object-lock-token"},
+    "PutObjectRetention": _BODY_HEADERS,
+    "PutObjectLegalHold": _BODY_HEADERS,
     "PutBucketAcl": _BODY_HEADERS,
     "PutObjectAcl": _BODY_HEADERS,
     # No policy can lock the caller out, so there is nothing to confirm.
     "PutBucketPolicy": _BODY_HEADERS | {"x-amz-confirm-remove-self-bucket-access"},
-    "CreateMultipartUpload": _CONDITIONS | {ENCRYPTION_HEADER},
+    "CreateMultipartUpload": _CONDITIONS | LOCK_HEADERS | {ENCRYPTION_HEADER},
     "UploadPart": _BODY_HEADERS | {ENCRYPTION_HEADER},
     "PutBucketEncryption": _BODY_HEADERS,
     "PutBucketCors": _BODY_HEADERS,
@@ -127,6 +138,8 @@ def check_allow_list(operation: str, call: S3Request) -> None:
             raise _unsupported(f"the header {name[:64]}", operation)
     if call.headers.get("x-amz-tagging") and operation not in _OPERATIONS_WITH_TAGS:
         raise _unsupported("the header x-amz-tagging", operation)
+    if BUCKET_LOCK_HEADER in call.headers and operation != "CreateBucket" and call.flag(BUCKET_LOCK_HEADER):
+        raise _unsupported(f"the header {BUCKET_LOCK_HEADER}", operation)
     _check_owner(call.headers)
     for name in _ALGORITHM_HEADERS:
         if (algorithm := call.headers.get(name)) and f"x-amz-checksum-{algorithm.lower()}" not in CHECKSUMS:

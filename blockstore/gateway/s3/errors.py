@@ -15,18 +15,18 @@ _CODES_BY_STATUS: Final = {
     400: "AuthorizationHeaderMalformed AuthorizationQueryParametersError BadDigest EntityTooLarge "
     "EntityTooSmall IncompleteBody InvalidArgument InvalidBucketName InvalidDigest InvalidPart "
     "InvalidPartOrder InvalidRequest InvalidURI KeyTooLongError MalformedTrailerError MalformedXML "
-    "MalformedACLError MalformedPolicy "
+    "InvalidRetentionPeriod MalformedACLError MalformedPolicy "
     "InvalidTag MaxMessageLengthExceeded MetadataTooLarge XAmzContentSHA256Mismatch "
     "BadRequest InvalidPolicyDocument MalformedPOSTRequest MaxPostPreDataLengthExceededError",
     403: "AccessDenied AccessForbidden InvalidAccessKeyId QuotaExceeded RequestTimeTooSkewed "
     "InvalidObjectState SignatureDoesNotMatch",
     404: "NoSuchBucket NoSuchKey NoSuchUpload NoSuchVersion NoSuchBucketPolicy NoSuchCORSConfiguration "
     "NoSuchTagSet NoSuchLifecycleConfiguration NoSuchWebsiteConfiguration "
-    "ObjectLockConfigurationNotFoundError "
+    "NoSuchObjectLockConfiguration ObjectLockConfigurationNotFoundError "
     "ServerSideEncryptionConfigurationNotFoundError ReplicationConfigurationNotFoundError "
     "NoSuchPublicAccessBlockConfiguration OwnershipControlsNotFoundError",
     405: "MethodNotAllowed",
-    409: "BucketAlreadyExists BucketAlreadyOwnedByYou BucketNotEmpty",
+    409: "BucketAlreadyExists BucketAlreadyOwnedByYou BucketNotEmpty InvalidBucketState",
     411: "MissingContentLength",
     412: "PreconditionFailed",
     416: "InvalidPartNumber InvalidRange",
@@ -42,7 +42,7 @@ DOMAIN_HINT: Final = (
     "Configure the client for path-style addressing, or start the gateway with --domain."
 )
 
-_MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload"}
+_MISSING: Final = {"bucket": "NoSuchBucket", "upload": "NoSuchUpload", "version": "NoSuchVersion"}
 _OF_KINDS: Final = (
     (errors.PreconditionFailed, "PreconditionFailed"),
     (errors.PermissionDenied, "AccessDenied"),

@@ -8,6 +8,8 @@ from functools import lru_cache
 from urllib.parse import quote, unquote_to_bytes
 
 from blockstore.client.access_keys import AccessKey
+from blockstore.client.versions import parse_version_id
+from blockstore.errors import InvalidRequest
 from blockstore.gateway.objects.permissions import find_refusal
 from blockstore.gateway.s3.auth.signature import SignatureChain
 from blockstore.gateway.s3.errors import S3Error
@@ -28,11 +30,19 @@ class S3Request:
     chain: SignatureChain | None = None  # verifies the signatures of body chunks
     verified_checksums: dict[str, str] = field(default_factory=dict)  # verified checksums, by header
     policy_bucket: tuple[str, VolumeId] | None = None  # the bucket whose policy or ACL allowed the read
+    version_id: int | None = None  # the parameter `versionId`
 
     def number(self, parameter: str, otherwise: int) -> int:
         """Return a query parameter as a non-negative integer, or `otherwise` if absent."""
         text = self.query.get(parameter, "")
         return parse_unsigned(text, parameter) if text else otherwise
+
+    def flag(self, header: str) -> bool:
+        """Return the value of a Boolean header, which is false if absent."""
+        text = self.headers.get(header, "").lower()
+        if text not in ("", "false", "true"):
+            raise S3Error("InvalidArgument", f"{header} must be true or false.")
+        return text == "true"
 
     def url_of(self, name: str) -> str:
         """Return the URL of an object in the request's bucket, in the request's addressing style."""
@@ -61,7 +71,18 @@ def parse_s3_request(request: HttpRequest, domains: Sequence[str]) -> S3Request:
     if name and not bucket:
         raise S3Error("InvalidURI", "The path contains no bucket name.")
     check_name(name)
-    return S3Request(request, request.headers, query, bucket, name, bool(hosted))
+    call = S3Request(request, request.headers, query, bucket, name, bool(hosted))
+    if "versionId" in query:
+        call.version_id = version_id_of(query["versionId"])
+    return call
+
+
+def version_id_of(text: str) -> int | None:
+    """Return the number of a version ID, or None for an empty one."""
+    try:
+        return parse_version_id(text) if text else None
+    except InvalidRequest as error:
+        raise S3Error("InvalidArgument", str(error)) from None
 
 
 def check_name(name: str) -> None:

@@ -9,7 +9,6 @@ from blockstore.gateway.objects.permissions import ROLES
 from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
 from blockstore.gateway.s3.objects.copying import COPY_SOURCE
 from blockstore.gateway.s3.request import S3Request
-from blockstore.gateway.s3.snapshot_folder import FOLDER
 
 
 class S3Operation(Enum):
@@ -54,7 +53,13 @@ class S3Operation(Enum):
     DELETE_BUCKET_WEBSITE = "DeleteBucketWebsite", "write"
     LIST_OBJECTS = "ListObjects", "anybody"
     LIST_OBJECTS_2 = "ListObjectsV2", "anybody"
-    LIST_VERSIONS = "ListObjectVersions", "anybody"
+    LIST_VERSIONS = "ListObjectVersions", "read"
+    PUT_BUCKET_VERSIONING = "PutBucketVersioning", "write"
+    PUT_OBJECT_LOCK = "PutObjectLockConfiguration", "write"
+    GET_RETENTION = "GetObjectRetention", "read"
+    PUT_RETENTION = "PutObjectRetention", "edit"
+    GET_LEGAL_HOLD = "GetObjectLegalHold", "read"
+    PUT_LEGAL_HOLD = "PutObjectLegalHold", "edit"
     GET_OBJECT = "GetObject", "anybody"
     GET_OBJECT_ACL = "GetObjectAcl", "anybody"
     GET_OBJECT_TAGGING = "GetObjectTagging", "anybody"
@@ -125,6 +130,12 @@ _OPERATIONS: Final = {
     ("bucket", "DELETE", "publicAccessBlock"): S3Operation.DELETE_PUBLIC_ACCESS_BLOCK,
     ("bucket", "DELETE", "replication"): S3Operation.DELETE_BUCKET_REPLICATION,
     ("bucket", "DELETE", "website"): S3Operation.DELETE_BUCKET_WEBSITE,
+    ("bucket", "PUT", "versioning"): S3Operation.PUT_BUCKET_VERSIONING,
+    ("bucket", "PUT", "object-lock"): S3Operation.PUT_OBJECT_LOCK,
+    ("object", "GET", "retention"): S3Operation.GET_RETENTION,
+    ("object", "PUT", "retention"): S3Operation.PUT_RETENTION,
+    ("object", "GET", "legal-hold"): S3Operation.GET_LEGAL_HOLD,
+    ("object", "PUT", "legal-hold"): S3Operation.PUT_LEGAL_HOLD,
     ("object", "GET", ""): S3Operation.GET_OBJECT,
     ("object", "HEAD", ""): S3Operation.GET_OBJECT,
     ("object", "PUT", ""): S3Operation.PUT_OBJECT,
@@ -152,9 +163,9 @@ _COPIES: Final = {
 _SELECTORS: Final = {
     *(chooses for _, _, chooses in _OPERATIONS if chooses),
     "abac", "analytics", "annotation", "default-storage-class",
-    "intelligent-tiering", "inventory", "legal-hold", "metadataConfiguration",
+    "intelligent-tiering", "inventory", "metadataConfiguration",
     "metadataInventoryTable", "metadataJournalTable", "metadataTable", "metrics",
-    "renameObject", "restore", "retention", "select",
+    "renameObject", "restore", "select",
     "session", "torrent",
 }  # fmt: skip
 """Parameters that select an operation. For mutating requests, `allow_list.py` refuses all others as well."""
@@ -201,8 +212,6 @@ def operation_of(call: S3Request) -> S3Operation:
     operation = _OPERATIONS.get((resource, method, selector))
     if operation is not None:
         return _COPIES.get(operation, operation) if COPY_SOURCE in call.headers else operation
-    if selector == "versioning":
-        raise not_implemented(f"object versioning. Take snapshots instead, and read them from {FOLDER}NAME/")
     if selector and resource == "store":
         raise not_implemented(f"{method} ?{selector} without a bucket. {DOMAIN_HINT.removesuffix('.')}")
     if selector:

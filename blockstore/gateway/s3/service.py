@@ -16,6 +16,7 @@ from blockstore.gateway.objects.access_keys import AccessKeyCache
 from blockstore.gateway.objects.bucket_settings import BucketSettingsCache
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.public_access import PublicAccess
+from blockstore.gateway.objects.reading import VersionIsMarker
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.s3.allow_list import is_presigned_header
 from blockstore.gateway.s3.auth import acls, policies
@@ -39,13 +40,18 @@ from blockstore.gateway.s3.local_endpoints import (
     with_local_domains,
 )
 from blockstore.gateway.s3.multipart import list_uploads, uploads
-from blockstore.gateway.s3.objects import copying, get_put_delete, parts
+from blockstore.gateway.s3.objects import copying, deleting, get_put, parts
 from blockstore.gateway.s3.objects import tagging as object_tags
 from blockstore.gateway.s3.objects.headers import as_bytes
 from blockstore.gateway.s3.objects.post_object import is_form_upload, post_object
 from blockstore.gateway.s3.request import S3Request, parse_s3_request
 from blockstore.gateway.s3.routing import S3Operation, find_selector, operation_of
+from blockstore.gateway.s3.versions import configuration as versioning
+from blockstore.gateway.s3.versions import locks
+from blockstore.gateway.s3.versions.headers import fetch_marker_headers, marker_error
+from blockstore.gateway.s3.versions.listing import list_versions
 from blockstore.gateway.s3.xml_documents import error_document
+from blockstore.models.bucket import is_missing_object
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 log = logging.getLogger("blockstore.s3")
@@ -62,6 +68,10 @@ _WITH_BODY = (
     S3Operation.PUT_BUCKET_ACL,
     S3Operation.PUT_BUCKET_POLICY,
     S3Operation.PUT_OBJECT_ACL,
+    S3Operation.PUT_BUCKET_VERSIONING,
+    S3Operation.PUT_OBJECT_LOCK,
+    S3Operation.PUT_RETENTION,
+    S3Operation.PUT_LEGAL_HOLD,
 )
 """These operations cannot be retried, because a body can be read only once."""
 _REPORTING_ENCRYPTION = (
@@ -125,11 +135,9 @@ class S3Service:
             S3Operation.GET_BUCKET_NOTIFICATION: get_fixed_setting,
             S3Operation.GET_BUCKET_REQUEST_PAYMENT: get_fixed_setting,
             S3Operation.GET_BUCKET_LOCATION: get_fixed_setting,
-            S3Operation.GET_OBJECT_LOCK: get_fixed_setting,
             S3Operation.GET_BUCKET_OWNERSHIP_CONTROLS: get_fixed_setting,
             S3Operation.GET_PUBLIC_ACCESS_BLOCK: get_fixed_setting,
             S3Operation.GET_BUCKET_REPLICATION: get_fixed_setting,
-            S3Operation.GET_BUCKET_VERSIONING: get_fixed_setting,
             S3Operation.GET_BUCKET_WEBSITE: get_fixed_setting,
         }
         self._bucket_handlers: dict[
@@ -148,16 +156,24 @@ class S3Service:
             S3Operation.DELETE_BUCKET_TAGGING: partial(tagging.delete_tags, settings=settings),
             S3Operation.LIST_OBJECTS: list_objects.list_objects,
             S3Operation.LIST_OBJECTS_2: list_objects.list_objects_2,
-            S3Operation.LIST_VERSIONS: list_objects.list_versions,
-            S3Operation.GET_OBJECT: get_put_delete.get_object,
+            S3Operation.LIST_VERSIONS: list_versions,
+            S3Operation.GET_BUCKET_VERSIONING: versioning.get_versioning,
+            S3Operation.GET_OBJECT_LOCK: versioning.get_lock_configuration,
+            S3Operation.PUT_BUCKET_VERSIONING: versioning.put_versioning,
+            S3Operation.PUT_OBJECT_LOCK: versioning.put_lock_configuration,
+            S3Operation.GET_RETENTION: locks.get_retention,
+            S3Operation.PUT_RETENTION: locks.put_retention,
+            S3Operation.GET_LEGAL_HOLD: locks.get_legal_hold,
+            S3Operation.PUT_LEGAL_HOLD: locks.put_legal_hold,
+            S3Operation.GET_OBJECT: get_put.get_object,
             S3Operation.GET_OBJECT_TAGGING: object_tags.get_object_tagging,
             S3Operation.PUT_OBJECT_TAGGING: object_tags.put_object_tagging,
             S3Operation.DELETE_OBJECT_TAGGING: object_tags.delete_object_tagging,
             S3Operation.GET_OBJECT_ATTRIBUTES: parts.get_object_attributes,
-            S3Operation.PUT_OBJECT: partial(get_put_delete.put_object, intake=intake),
+            S3Operation.PUT_OBJECT: partial(get_put.put_object, intake=intake),
             S3Operation.COPY_OBJECT: partial(copying.copy_object, buckets=buckets, intake=intake),
-            S3Operation.DELETE_OBJECT: get_put_delete.delete_object,
-            S3Operation.DELETE_OBJECTS: get_put_delete.delete_objects,
+            S3Operation.DELETE_OBJECT: deleting.delete_object,
+            S3Operation.DELETE_OBJECTS: deleting.delete_objects,
             S3Operation.BEGIN_UPLOAD: uploads.begin_upload,
             S3Operation.PUT_PART: partial(uploads.put_part, intake=intake),
             S3Operation.COPY_PART: partial(uploads.copy_part, buckets=buckets, intake=intake),
@@ -233,7 +249,14 @@ class S3Service:
                     call.bucket, work, is_repeatable=operation not in _WITH_BODY
                 )
             except NotFound as error:
-                raise s3_error_of(error, call.name) from None
+                missing = s3_error_of(error, call.name)
+                if is_missing_object(error) and call.name and not operation.changes:
+                    missing.headers = await self._buckets.use(
+                        call.bucket, partial(fetch_marker_headers, call)
+                    )
+                raise missing from None
+            except VersionIsMarker as marker:
+                raise marker_error(marker) from None
         if self._has_encrypted_disks and operation in _REPORTING_ENCRYPTION:
             response.headers[ENCRYPTION_HEADER] = AES256
         return response

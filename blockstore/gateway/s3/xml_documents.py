@@ -111,6 +111,28 @@ def parse(body: bytes, root: str) -> ElementTree.Element:
     return parsed
 
 
+def leaves_of(element: ElementTree.Element, *paths: str) -> dict[str, str]:
+    """Return the text of each childless descendant by its path. Refuse repeated elements and other paths."""
+    leaves: dict[str, str] = {}
+    if len({child.tag for child in element}) < len(element) or (element.text or "").strip():
+        raise S3Error("MalformedXML", f"<{element.tag}> must not contain text or repeated elements.")
+    for child in element:
+        prefix = f"{child.tag}/"
+        inner = [path.removeprefix(prefix) for path in paths if path.startswith(prefix)]
+        if len(child) and inner:
+            leaves |= {prefix + path: text for path, text in leaves_of(child, *inner).items()}
+        elif not len(child) and child.tag in paths:
+            leaves[child.tag] = (child.text or "").strip()
+        else:
+            raise S3Error("MalformedXML", f"<{child.tag[:64]}> in <{element.tag}> is unknown or incomplete.")
+    return leaves
+
+
+def precise_iso_date(milliseconds: int) -> str:
+    """Format a time in ISO 8601, with its milliseconds."""
+    return f"{iso_date(milliseconds // 1_000).removesuffix('000Z')}{milliseconds % 1_000:03}Z"
+
+
 @lru_cache(1_024)
 def iso_date(seconds: int) -> str:
     """Format a time in ISO 8601, in whole seconds to match the `Last-Modified` header."""

@@ -261,7 +261,9 @@ def test_unsupported_features_are_rejected(s3, bucket):
         with raises_s3_error("NotImplemented"):
             s3.put_object(**target, Body=b"2", **options)
     with raises_s3_error("NotImplemented"):
-        s3.put_bucket_versioning(Bucket=bucket.name, VersioningConfiguration={"Status": "Enabled"})
+        s3.put_bucket_versioning(
+            Bucket=bucket.name, VersioningConfiguration={"Status": "Enabled", "MFADelete": "Enabled"}
+        )
     with raises_s3_error("NoSuchVersion"):
         s3.delete_object(**target, VersionId="7")
     with raises_s3_error("NoSuchBucketPolicy"):

@@ -12,9 +12,9 @@ def run_after(monkeypatch, module, name, action):
     module = importlib.import_module(module) if isinstance(module, str) else module
     original = getattr(module, name)
 
-    async def interleaved(*args):
+    async def interleaved(*args, **options):
         monkeypatch.setattr(module, name, original)
-        result = await original(*args)
+        result = await original(*args, **options)
         await trio.to_thread.run_sync(action)
         return result
 

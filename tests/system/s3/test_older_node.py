@@ -61,6 +61,15 @@ def test_only_multipart_uploads_wait_for_last_node_upgrade(home, tmp_path):
             with raises_s3_error("NoSuchLifecycleConfiguration"):
                 s3.get_bucket_lifecycle_configuration(Bucket=name)
             s3.delete_bucket_lifecycle(Bucket=name)
+            with raises_s3_error("InvalidRequest"):
+                s3.put_bucket_versioning(Bucket=name, VersioningConfiguration={"Status": "Enabled"})
+            with raises_s3_error("InvalidRequest"):
+                s3.create_bucket(Bucket="locked", ObjectLockEnabledForBucket=True)
+            assert "Status" not in s3.get_bucket_versioning(Bucket=name)
+            assert [row["VersionId"] for row in s3.list_object_versions(Bucket=name)["Versions"]] == ["null"]
+            assert s3.head_object(Bucket=name, Key="copy", VersionId="null")["ContentLength"] == MiB
+            s3.delete_object(Bucket="bucket-0", Key="copy", VersionId="null")
+            assert s3.list_objects_v2(Bucket="bucket-0")["KeyCount"] == 0
             assert len(s3.list_buckets()["Buckets"]) == N_BUCKETS
             s3.delete_object(Bucket=name, Key="copy")
             s3.delete_bucket(Bucket=name)

@@ -12,7 +12,8 @@ from xml.etree.ElementTree import Element
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.codec.feature_level import LEVEL_WITH_BUCKET_SETTINGS
-from blockstore.gateway.objects.bucket_policy import GET_OBJECT, PublicRead
+from blockstore.codec.versions import is_head
+from blockstore.gateway.objects.bucket_policy import GET_OBJECT, GET_OBJECT_VERSION, PublicRead
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.public_access import (
     ACL_SETTING,
@@ -20,7 +21,7 @@ from blockstore.gateway.objects.public_access import (
     PublicAccess,
     has_public_acl,
 )
-from blockstore.gateway.objects.reading import stat_object
+from blockstore.gateway.objects.reading import ObjectDownload, stat_object
 from blockstore.gateway.s3.auth.policies import check_allows_policies, delete_setting
 from blockstore.gateway.s3.auth.private_settings import fetch_settings
 from blockstore.gateway.s3.body import read_document
@@ -28,6 +29,7 @@ from blockstore.gateway.s3.buckets.management import create_bucket
 from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate
+from blockstore.gateway.s3.versions.headers import version_headers
 from blockstore.gateway.s3.xml_documents import OWNER_ID, document, leaf, owner, parse, tag
 from blockstore.runtime.http.messages import HttpResponse
 
@@ -71,17 +73,27 @@ async def create_bucket_with_acl(
 
 
 async def get_object_acl(call: S3Request, bucket: OpenBucket, access: PublicAccess) -> HttpResponse:
-    await stat_object(bucket, *await locate(bucket, call.name))
-    return _acl_document(await access.fetch_is_object_public(bucket, call.name))
+    version = await stat_object(bucket, *await locate(bucket, call.name), version_id=call.version_id)
+    response = _acl_document(await _fetch_is_public(call, bucket, version, access))
+    response.headers |= version_headers(version.stamp)
+    return response
 
 
 async def put_object_acl(call: S3Request, bucket: OpenBucket, access: PublicAccess) -> HttpResponse:
     """Handle PutObjectAcl, which succeeds only if the object already has the requested ACL."""
     is_public = await _read_acl(call)
-    await stat_object(bucket, call.name)
-    if is_public != await access.fetch_is_object_public(bucket, call.name):
+    version = await stat_object(bucket, call.name, version_id=call.version_id)
+    if is_public != await _fetch_is_public(call, bucket, version, access):
         raise _cannot_differ(is_public)
-    return HttpResponse()
+    return HttpResponse(200, version_headers(version.stamp))
+
+
+async def _fetch_is_public(
+    call: S3Request, bucket: OpenBucket, version: ObjectDownload, access: PublicAccess
+) -> bool:
+    if is_head(version.entry.key):
+        return await access.fetch_is_object_public(bucket, call.name)
+    return await access.allows(bucket, PublicRead(GET_OBJECT_VERSION, call.name))
 
 
 async def check_upload_acl(acl: str, bucket: OpenBucket, name: str, access: PublicAccess) -> None:

@@ -16,7 +16,6 @@ from blockstore.gateway.objects.permissions import find_refusal, strip_snapshot
 from blockstore.gateway.s3.allow_list import check_allow_list
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.objects.copying import source_of
-from blockstore.gateway.s3.objects.get_put_delete import check_version
 from blockstore.gateway.s3.objects.headers import reject_unsupported_features
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.routing import S3Operation
@@ -50,7 +49,7 @@ _LISTINGS: Final = (
 _FOR_ANY_PREFIX: Final = (
     S3Operation.LIST_BUCKETS,
     S3Operation.HEAD_BUCKET,
-    S3Operation.GET_BUCKET_LOCATION,  # This response and the next three are the same for all buckets.
+    S3Operation.GET_BUCKET_LOCATION,  # This response and the next three reveal no names.
     S3Operation.GET_BUCKET_VERSIONING,
     S3Operation.GET_BUCKET_ENCRYPTION,
     S3Operation.GET_OBJECT_LOCK,
@@ -77,18 +76,17 @@ def check_allowed(
     caller must then pass it to `check_policy`.
     """
     question = None
-    for needed, bucket, name in _needs(operation, call):
+    for needed, bucket, name, version_id in _needs(operation, call):
         try:
-            check_permission(call, needed, bucket, name, public)
+            check_permission(call, needed, bucket, name, public if version_id is None else ())
         except S3Error as refusal:
             if not (allows_policies and needed in _POLICY_ACTIONS):
                 raise
-            question = PolicyQuestion(bucket, _public_read(needed, call, name or ""), refusal)
+            question = PolicyQuestion(bucket, _public_read(needed, call, name or "", version_id), refusal)
     if operation.changes:
         check_may_change(call.name)
         reject_unsupported_features(call.headers, checks_acl=operation in _WITH_ACL)
         check_allow_list(operation.api_name, call)
-    check_version(call.query.get("versionId"))
     return question
 
 
@@ -108,15 +106,17 @@ def check_permission(
         raise S3Error("AccessDenied", refusal)
 
 
-def _needs(operation: S3Operation, call: S3Request) -> Iterator[tuple[S3Operation, str, str | None]]:
-    """Yield each operation, bucket and name that the request needs. At most one of them is a read."""
-    yield operation, call.bucket, call.name or _scope_in_bucket(operation, call)
+def _needs(
+    operation: S3Operation, call: S3Request
+) -> Iterator[tuple[S3Operation, str, str | None, int | None]]:
+    """Yield each operation, bucket, name and version ID that the request needs. At most one is a read."""
+    yield operation, call.bucket, call.name or _scope_in_bucket(operation, call), call.version_id
     if operation in _COPIES:
         yield S3Operation.GET_OBJECT, *source_of(call)
 
 
-def _public_read(operation: S3Operation, call: S3Request, name: str) -> PublicRead:
-    if operation is S3Operation.GET_OBJECT and "versionId" in call.query:
+def _public_read(operation: S3Operation, call: S3Request, name: str, version_id: int | None) -> PublicRead:
+    if operation is S3Operation.GET_OBJECT and version_id is not None:
         return PublicRead(bucket_policy.GET_OBJECT_VERSION, name)
     delimiter = call.query.get("delimiter", "") if operation in _LISTINGS else ""
     return PublicRead(_POLICY_ACTIONS[operation], name, delimiter)

@@ -1,4 +1,4 @@
-"""The S3 operations ListObjects, ListObjectsV2 and ListObjectVersions (with one version per object).
+"""The S3 operations ListObjects and ListObjectsV2, and what ListObjectVersions shares with them.
 
 A continuation token encodes the name at which the next page starts, so any gateway can continue a listing and
 every page costs the same. Each page reflects the bucket at the time of its request.
@@ -13,14 +13,16 @@ from typing import Final
 from urllib.parse import quote
 
 from blockstore.client.history import fetch_snapshots
+from blockstore.client.versions import stamp_of
 from blockstore.codec.messages import Entry, ListKeys
+from blockstore.codec.versions import Stamp
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.s3.checksums import algorithm_elements
 from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request, check_name
 from blockstore.gateway.s3.snapshot_folder import FOLDER
-from blockstore.gateway.s3.xml_documents import document, etag_leaf, is_xml_text, iso_date, leaf, owner, tag
+from blockstore.gateway.s3.xml_documents import document, is_xml_text, iso_date, leaf, owner, tag
 from blockstore.models.bucket import decode_meta, name_of
 from blockstore.models.s3_checksums import find_checksum
 from blockstore.models.s3_metadata import s3_etag
@@ -28,6 +30,7 @@ from blockstore.runtime.http.messages import HttpResponse
 
 PAGE_NAMES_MAX: Final = 1_000
 _FOLDER: Final = FOLDER.encode()
+_STORAGE_CLASS: Final = leaf("StorageClass", "STANDARD")
 
 NameEncoder = Callable[[str], str]
 
@@ -48,21 +51,21 @@ class S3ListingPage:
 async def list_objects(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle ListObjects (version 1), which pages by marker."""
     marker, encode_name = call.query.get("marker", ""), choose_name_encoder(call)
-    page = await _fetch_page(call, bucket, marker, b"")
+    page = await fetch_page(call, bucket, marker, b"")
     prefix = page.prefix.decode()
     if not is_xml_text(prefix):  # botocore does not decode this element, so encoding is the last resort.
         prefix = encode_name(prefix)
     elements = [leaf("Prefix", prefix), leaf("Marker", encode_name(marker))]
     if page.next_start:
         elements.append(leaf("NextMarker", encode_name(name_of(page.entries[-1][0]))))
-    return document("ListBucketResult", *elements, *_common_elements(call, page, "Contents", owner()))
+    return document("ListBucketResult", *elements, *_common_elements(call, page, owner()))
 
 
 async def list_objects_2(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle ListObjectsV2, which pages by continuation token."""
     query, encode_name = call.query, choose_name_encoder(call)
     after, token = query.get("start-after", ""), query.get("continuation-token")
-    page = await _fetch_page(call, bucket, "" if token else after, name_in_token(token or ""))
+    page = await fetch_page(call, bucket, "" if token else after, name_in_token(token or ""))
     elements = [leaf("Prefix", encode_name(page.prefix.decode())), leaf("KeyCount", len(page.entries))]
     if after:
         elements.append(leaf("StartAfter", encode_name(after)))
@@ -71,21 +74,7 @@ async def list_objects_2(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     if page.next_start:
         elements.append(leaf("NextContinuationToken", token_of(page.next_start)))
     per_object = owner() if query.get("fetch-owner") == "true" else ""
-    return document("ListBucketResult", *elements, *_common_elements(call, page, "Contents", per_object))
-
-
-async def list_versions(call: S3Request, bucket: OpenBucket) -> HttpResponse:
-    """Handle ListObjectVersions, reporting each object as its only version."""
-    marker, encode_name = call.query.get("key-marker", ""), choose_name_encoder(call)
-    page = await _fetch_page(call, bucket, marker, b"")
-    elements = [leaf("Prefix", encode_name(page.prefix.decode())), leaf("KeyMarker", encode_name(marker))]
-    if page.next_start:
-        elements += [
-            leaf("NextKeyMarker", encode_name(name_of(page.entries[-1][0]))),
-            leaf("NextVersionIdMarker", "null"),
-        ]
-    per_object = leaf("VersionId", "null") + leaf("IsLatest", True) + owner()
-    return document("ListVersionsResult", *elements, *_common_elements(call, page, "Version", per_object))
+    return document("ListBucketResult", *elements, *_common_elements(call, page, per_object))
 
 
 def choose_name_encoder(call: S3Request) -> NameEncoder:
@@ -96,8 +85,8 @@ def choose_name_encoder(call: S3Request) -> NameEncoder:
     return quote if encoding else str
 
 
-def _common_elements(call: S3Request, page: S3ListingPage, element: str, per_object: str) -> list[str]:
-    """Build the XML elements that all listing responses share, including the entries."""
+def page_elements(call: S3Request, page: S3ListingPage) -> list[str]:
+    """Build the XML elements with which all listings describe a page."""
     encode_name = choose_name_encoder(call)
     parts = [
         leaf("Name", call.bucket),
@@ -108,20 +97,37 @@ def _common_elements(call: S3Request, page: S3ListingPage, element: str, per_obj
         parts.append(leaf("Delimiter", encode_name(page.delimiter.decode())))
     if "encoding-type" in call.query:
         parts.append(leaf("EncodingType", "url"))
-    per_object += leaf("StorageClass", "STANDARD")
-    folders = []
+    return parts
+
+
+def folder_elements(call: S3Request, page: S3ListingPage) -> list[str]:
+    """Build the XML elements of a page's common prefixes."""
+    encode_name = choose_name_encoder(call)
+    names = (encode_name(name_of(key)) for key, entry in page.entries if entry is None)
+    return [tag("CommonPrefixes", leaf("Prefix", name)) for name in names]
+
+
+def describe_content(entry: Entry, stamp: Stamp | None) -> tuple[float, str]:
+    """Return the time that S3 reports for an object, and the XML elements that describe its bytes."""
+    modified, metadata = decode_meta(entry.meta)
+    etag = s3_etag(metadata, stamp.id if stamp else entry.sequence, entry.crc, modified)
+    checksum = find_checksum(metadata, entry.crc, modified)
+    algorithm = "" if checksum is None else algorithm_elements(checksum.algorithm, checksum.type)
+    # Digits need no escaping, which would be much of a listing's cost.
+    elements = f"<ETag>&quot;{etag}&quot;</ETag>{algorithm}<Size>{entry.size}</Size>{_STORAGE_CLASS}"
+    return stamp.created if stamp and stamp.created else modified, elements
+
+
+def _common_elements(call: S3Request, page: S3ListingPage, per_object: str) -> list[str]:
+    """Build the XML elements that both versions of ListObjects share, including the entries."""
+    encode_name, parts = choose_name_encoder(call), page_elements(call, page)
+    is_live = not page.prefix.startswith(_FOLDER)  # The index of a snapshot has no stamps.
     for key, entry in page.entries:
-        name = encode_name(name_of(key))
-        if entry is None:
-            folders.append(tag("CommonPrefixes", leaf("Prefix", name)))
-            continue
-        modified, metadata = decode_meta(entry.meta)
-        etag = etag_leaf(s3_etag(metadata, entry.sequence, entry.crc, modified))
-        if (checksum := find_checksum(metadata, entry.crc, modified)) is not None:
-            etag += algorithm_elements(checksum.algorithm, checksum.type)
-        date = leaf("LastModified", iso_date(int(modified)))
-        parts.append(tag(element, leaf("Key", name), date, etag, leaf("Size", entry.size), per_object))
-    return parts + folders
+        if entry is not None:
+            modified, content = describe_content(entry, stamp_of(entry) if entry.stamp and is_live else None)
+            date = leaf("LastModified", iso_date(int(modified)))
+            parts.append(tag("Contents", leaf("Key", encode_name(name_of(key))), date, content, per_object))
+    return parts + folder_elements(call, page)
 
 
 def token_of(name: bytes) -> str:
@@ -137,15 +143,20 @@ def name_in_token(token: str) -> bytes:
         raise S3Error("InvalidArgument", "The continuation token is invalid.") from None
 
 
-async def _fetch_page(call: S3Request, bucket: OpenBucket, after: str, start: bytes) -> S3ListingPage:
-    """Fetch one listing page from the bucket or from its virtual snapshot folder."""
+def empty_page(call: S3Request, after: str, start: bytes) -> S3ListingPage:
+    """Return a page with the request's parameters."""
     prefix, delimiter = call.query.get("prefix", ""), call.query.get("delimiter", "")
     check_name(delimiter)
     n_max = min(PAGE_NAMES_MAX, call.number("max-keys", PAGE_NAMES_MAX))
-    page = S3ListingPage(prefix.encode(), delimiter.encode(), after.encode(), start, n_max)
-    if not n_max:
+    return S3ListingPage(prefix.encode(), delimiter.encode(), after.encode(), start, n_max)
+
+
+async def fetch_page(call: S3Request, bucket: OpenBucket, after: str, start: bytes) -> S3ListingPage:
+    """Fetch one listing page from the bucket or from its virtual snapshot folder."""
+    page = empty_page(call, after, start)
+    if not page.n_max:
         await bucket.bucket.exists("?")  # raises if the bucket is gone
-    elif prefix.startswith(FOLDER):
+    elif page.prefix.startswith(_FOLDER):
         await _fill_from_snapshots(page, bucket)
     else:
         await _fill(page, bucket, b"", 0)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from functools import partial
 from typing import Final
 
 from blockstore.api.store import Store
@@ -14,6 +15,7 @@ from blockstore.gateway.s3.errors import DOMAIN_HINT, S3Error, not_implemented
 from blockstore.gateway.s3.objects.headers import USER_METADATA_PREFIX
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.tags import BUCKET_TAGS_MAX, tags_of_element
+from blockstore.gateway.s3.versions.configuration import BUCKET_LOCK_HEADER, create_locked_bucket
 from blockstore.gateway.s3.xml_documents import document, leaf, parse
 from blockstore.runtime.http.messages import HttpResponse
 
@@ -21,7 +23,6 @@ REGION: Final = "us-east-1"
 """The region that the gateway reports. Requests may be signed for any region."""
 
 ABSENT_SETTINGS: Final = {
-    "object-lock": "ObjectLockConfigurationNotFoundError",
     "ownershipControls": "OwnershipControlsNotFoundError",
     "publicAccessBlock": "NoSuchPublicAccessBlockConfiguration",
     "replication": "ReplicationConfigurationNotFoundError",
@@ -34,7 +35,6 @@ DEFAULT_SETTINGS: Final[dict[str, tuple[str, ...]]] = {
     "logging": ("BucketLoggingStatus",),
     "notification": ("NotificationConfiguration",),
     "requestPayment": ("RequestPaymentConfiguration", leaf("Payer", "BucketOwner")),
-    "versioning": ("VersioningConfiguration",),
 }
 """For each query parameter, the root and children of the document that reports the default setting."""
 
@@ -47,6 +47,10 @@ async def create_bucket(call: S3Request, store: Store, buckets: BucketCache) -> 
     name = call.bucket
     if not await _bucket_exists(name, buckets):
         call.check_key("CreateBucket", "edit", "")
+        is_locked = call.flag(BUCKET_LOCK_HEADER)
+        create = (
+            partial(create_locked_bucket, call, store) if is_locked else partial(store.create_bucket, name)
+        )
         if not _is_name(name):
             raise S3Error(
                 "InvalidBucketName",
@@ -54,7 +58,7 @@ async def create_bucket(call: S3Request, store: Store, buckets: BucketCache) -> 
                 "be an IP address.",
             )
         try:
-            await create_tagged_bucket(store, name, tags)
+            await create_tagged_bucket(store, name, tags, create)
             return HttpResponse(200, {"Location": f"/{name}"})
         except AlreadyExists as error:
             if not await _bucket_exists(name, buckets):  # a block device or a file tree has the name

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 import msgspec
 
+from blockstore.api.bucket import Bucket
 from blockstore.api.internal import resources_of
 from blockstore.api.store import Store
 from blockstore.client.bucket_settings import set_bucket_setting
@@ -53,14 +54,16 @@ async def delete_tags(call: S3Request, bucket: OpenBucket, settings: BucketSetti
     return HttpResponse(204)
 
 
-async def create_tagged_bucket(store: Store, name: str, tags: Mapping[str, str]) -> None:
-    """Create a bucket and then store its tags, if any. The two steps are not atomic."""
+async def create_tagged_bucket(
+    store: Store, name: str, tags: Mapping[str, str], create: Callable[[], Awaitable[Bucket]]
+) -> None:
+    """Create a bucket with `create` and then store its tags, if any. The two steps are not atomic."""
     if not tags:
-        await store.create_bucket(name)
+        await create()
         return
     cluster, value = resources_of(store).cluster, _stored_value(tags)
     await cluster.require_level(LEVEL_WITH_BUCKET_SETTINGS, "bucket tags", None)
-    bucket = await store.create_bucket(name)
+    bucket = await create()
     try:
         await set_bucket_setting(cluster, name, bucket.view.volume, TAGS_SETTING, value, None)
     except BlockStoreError as error:

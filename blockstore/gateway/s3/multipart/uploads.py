@@ -13,6 +13,7 @@ from itertools import pairwise
 from typing import Final
 from xml.etree.ElementTree import Element
 
+from blockstore.client.versions import stamp_of
 from blockstore.errors import NotFound
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.reading import FULL_RANGE, ObjectDownload, parse_range, stat_object
@@ -39,9 +40,16 @@ from blockstore.gateway.s3.multipart.checksums import (
 )
 from blockstore.gateway.s3.objects.conditions import check_write_conditions
 from blockstore.gateway.s3.objects.copying import COPY_SOURCE, open_source
-from blockstore.gateway.s3.objects.headers import metadata_from
+from blockstore.gateway.s3.objects.headers import check_requested_metadata, metadata_from
 from blockstore.gateway.s3.objects.parts import part_number_of
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
+from blockstore.gateway.s3.versions.headers import SOURCE_VERSION_HEADER, version_headers
+from blockstore.gateway.s3.versions.upload_locks import (
+    check_against_default,
+    check_upload_lock,
+    find_upload_lock,
+    finish_upload,
+)
 from blockstore.gateway.s3.xml_documents import document, etag_leaf, iso_date, leaf, owner, parse, tag
 from blockstore.ids import MiB
 from blockstore.models.bucket import is_missing_object
@@ -76,6 +84,9 @@ async def begin_upload(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle CreateMultipartUpload and reply with the new upload ID."""
     await check_write_conditions(call, bucket)  # Fails early. Only a condition on completion is atomic.
     metadata = metadata_from(call.headers) | upload_checksum_entries(call.headers)
+    if (lock := await check_upload_lock(call, bucket)) is not None:
+        check_requested_metadata(metadata_from(call.headers) | lock.to_metadata())
+        metadata |= lock.to_metadata()
     await uploads_of(bucket).check_limit()
     upload = await uploads_of(bucket).begin(call.name, metadata)
     response = document("InitiateMultipartUploadResult", *_name_elements(call), leaf("UploadId", upload.id))
@@ -108,9 +119,11 @@ async def copy_part(
     if source.end - source.start > PUT_BYTES_MAX:
         raise S3Error("EntityTooLarge", "A part can be at most 5 GiB.")
     part = await _store(call, bucket, intake, source.read, None, source.end - source.start)
-    return document(
+    response = document(
         "CopyPartResult", etag_leaf(_etag(part)), _date(part), *_checksum_leaves(call.verified_checksums)
     )
+    response.headers |= version_headers(source.stamp, SOURCE_VERSION_HEADER)
+    return response
 
 
 async def complete_upload(call: S3Request, bucket: OpenBucket, intake: UploadBudget) -> HttpResponse:
@@ -119,19 +132,23 @@ async def complete_upload(call: S3Request, bucket: OpenBucket, intake: UploadBud
         "Part"
     )
     try:
-        etag, checksum = await _complete(call, bucket, intake, requested)
+        etag, checksum, headers = await _complete(call, bucket, intake, requested)
     except NotFound as error:
         if error.kind != "upload" or (previous := await _completed_before(call, bucket, requested)) is None:
             raise
         etag, checksum = previous.etag, stored_checksum_of(previous)
+        # The first attempt may have failed between the commit and the lock.
+        headers = await finish_upload(call, bucket, previous.stamp, find_upload_lock(previous.metadata))
     location = leaf("Location", call.url_of(call.name))
-    return document(
+    response = document(
         "CompleteMultipartUploadResult",
         location,
         *_name_elements(call),
         etag_leaf(etag),
         checksum_elements(checksum),
     )
+    response.headers |= headers
+    return response
 
 
 async def abort_upload(call: S3Request, bucket: OpenBucket) -> HttpResponse:
@@ -204,8 +221,8 @@ async def _store(
 
 async def _complete(
     call: S3Request, bucket: OpenBucket, intake: UploadBudget, requested: Sequence[Element]
-) -> tuple[str, StoredChecksum | None]:
-    """Validate the requested parts, assemble the object and return its ETag and checksum."""
+) -> tuple[str, StoredChecksum | None, dict[str, str]]:
+    """Validate the requested parts, assemble the object and return its ETag, checksum and headers."""
     upload = await _find(call, bucket)
     parts = _select_parts(
         requested, {part.number: part for part in await uploads_of(bucket).parts(upload.id)}
@@ -218,6 +235,8 @@ async def _complete(
     entries |= {UPLOAD: upload.id, **part_size_entries([part.size for part in parts])}
     if checksum is not None:
         entries |= part_checksum_entries(part_digests(parts, checksum.algorithm))
+    if (lock := find_upload_lock(upload.metadata)) is not None:
+        await check_against_default(bucket, lock)
     expected, now = await check_write_conditions(call, bucket), time.time()
 
     def metadata(crc: int) -> dict[str, str]:
@@ -227,8 +246,8 @@ async def _complete(
         return shrink_to_fit(described, PART_CHECKSUMS, PARTS)
 
     uploads = MultipartUploads(bucket.session, lambda: now)  # The checksum is bound to this time.
-    await expected.commit(lambda version: uploads.complete(upload, parts, metadata, expected=version))
-    return etag, checksum
+    entry = await expected.commit(lambda version: uploads.complete(upload, parts, metadata, expected=version))
+    return etag, checksum, await finish_upload(call, bucket, stamp_of(entry), lock)
 
 
 async def _completed_before(

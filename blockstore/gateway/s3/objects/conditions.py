@@ -19,6 +19,7 @@ from blockstore.runtime.http.headers import http_date
 
 IF_SIZE: Final = "x-amz-if-match-size"
 IF_TIME: Final = "x-amz-if-match-last-modified-time"
+WRITE_CONDITIONS: Final = frozenset({"if-match", "if-none-match", "if-unmodified-since", IF_SIZE, IF_TIME})
 
 _READ_CONDITIONS: Final = frozenset({"if-match", "if-none-match", "if-modified-since", "if-unmodified-since"})
 
@@ -43,12 +44,12 @@ def check_read(
     if (if_match := headers.get(f"{prefix}if-match")) is not None:
         if not _matches_etag(if_match, version.etag):
             raise _failed("has a different ETag")
-    elif _is_later(version.modified, headers.get(f"{prefix}if-unmodified-since")) is True:
+    elif _is_later(version.last_modified, headers.get(f"{prefix}if-unmodified-since")) is True:
         raise _failed("was modified after the specified time")
     if (if_none_match := headers.get(f"{prefix}if-none-match")) is not None:
         is_unmodified = _matches_etag(if_none_match, version.etag)
     else:
-        is_unmodified = _is_later(version.modified, headers.get(f"{prefix}if-modified-since")) is False
+        is_unmodified = _is_later(version.last_modified, headers.get(f"{prefix}if-modified-since")) is False
     if is_unmodified and prefix:
         raise _failed("has not been modified")
     if is_unmodified:
@@ -57,7 +58,7 @@ def check_read(
 
 def _caching_headers(version: ObjectDownload, query: Mapping[str, str]) -> dict[str, str]:
     """Return the headers of a full response that a 304 response repeats (RFC 9110, section 15.4.5)."""
-    headers = {"ETag": f'"{version.etag}"', "Last-Modified": http_date(int(version.modified))}
+    headers = {"ETag": f'"{version.etag}"', "Last-Modified": http_date(int(version.last_modified))}
     for name in ("cache-control", "expires"):
         if (value := query.get(f"response-{name}", version.metadata.get(f":{name}"))) is not None:
             headers[name.title()] = header_value(value)
@@ -66,7 +67,7 @@ def _caching_headers(version: ObjectDownload, query: Mapping[str, str]) -> dict[
 
 def matches_if_range(headers: Mapping[str, str], version: ObjectDownload) -> bool:
     """Return True if `If-Range` is absent or matches this version."""
-    return headers.get("if-range") in (None, f'"{version.etag}"', http_date(int(version.modified)))
+    return headers.get("if-range") in (None, f'"{version.etag}"', http_date(int(version.last_modified)))
 
 
 async def check_write_conditions(call: S3Request, bucket: OpenBucket) -> ExpectedVersion:
@@ -87,32 +88,40 @@ async def fetch_expected_version(
         S3Error: A condition is malformed or does not hold.
         NotFound: A condition requires the object to exist, and it does not.
     """
-    if_match, if_none_match = headers.get("if-match"), headers.get("if-none-match")
-    size = parse_unsigned(headers[IF_SIZE], IF_SIZE) if IF_SIZE in headers else None
-    modified, unmodified_since = (
-        _require_date(headers, IF_TIME),
-        _require_date(headers, "if-unmodified-since"),
-    )
-    must_exist = (if_match, size, modified) != (None, None, None)
-    if not must_exist and if_none_match is None and unmodified_since is None:
+    if WRITE_CONDITIONS.isdisjoint(headers):
         return ExpectedVersion(bucket, name, ANY)
+    size, modified, _ = _parse_write_conditions(headers)
+    must_exist = (headers.get("if-match"), size, modified) != (None, None, None)
     try:
         version = await stat_object(bucket, name)
     except NotFound as error:
         if not must_exist and is_missing_object(error):
             return ExpectedVersion(bucket, name, ABSENT)
         raise
+    check_version_conditions(headers, version)
+    return ExpectedVersion(bucket, name, version)
+
+
+def check_version_conditions(headers: Mapping[str, str], version: ObjectDownload) -> None:
+    """Raise S3Error unless the conditions of a write or a deletion hold for `version`."""
+    if_match, if_none_match = headers.get("if-match"), headers.get("if-none-match")
+    size, modified, unmodified_since = _parse_write_conditions(headers)
     if if_match is not None and not _matches_etag(if_match, version.etag):
         raise _failed("has a different ETag")
-    if if_match is None and unmodified_since is not None and int(version.modified) > unmodified_since:
+    if if_match is None and unmodified_since is not None and int(version.last_modified) > unmodified_since:
         raise _failed("was modified after the specified time")
     if size not in (None, version.entry.size):
         raise _failed("has a different size")
-    if modified not in (None, int(version.modified)):
+    if modified not in (None, int(version.last_modified)):
         raise _failed("has a different modification time")
     if if_none_match is not None and _matches_etag(if_none_match, version.etag):
         raise _failed("already exists")
-    return ExpectedVersion(bucket, name, version)
+
+
+def _parse_write_conditions(headers: Mapping[str, str]) -> tuple[int | None, int | None, int | None]:
+    """Return the required size, the required modification time, and the latest modification time."""
+    size = parse_unsigned(headers[IF_SIZE], IF_SIZE) if IF_SIZE in headers else None
+    return size, _require_date(headers, IF_TIME), _require_date(headers, "if-unmodified-since")
 
 
 def _matches_etag(text: str, etag: str) -> bool:

@@ -12,6 +12,7 @@ import time
 from functools import partial
 
 from blockstore.codec.messages import ChangeKeys, KeyMutation, WriteResponse
+from blockstore.codec.versions import Stamp
 from blockstore.errors import NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import BucketCache, OpenBucket
 from blockstore.gateway.objects.expected_version import ExpectedVersion
@@ -19,6 +20,7 @@ from blockstore.gateway.objects.reading import (
     FULL_RANGE,
     ObjectDownload,
     ObjectRange,
+    VersionIsMarker,
     read_object,
 )
 from blockstore.gateway.objects.upload_buffer import UploadBudget
@@ -36,12 +38,13 @@ from blockstore.gateway.s3.checksums import (
 from blockstore.gateway.s3.encryption import ENCRYPTION_HEADER
 from blockstore.gateway.s3.errors import S3Error, s3_error_of
 from blockstore.gateway.s3.objects.conditions import check_read, check_write_conditions
-from blockstore.gateway.s3.objects.get_put_delete import check_version
 from blockstore.gateway.s3.objects.headers import metadata_from
 from blockstore.gateway.s3.objects.tagging import check_metadata_fits, may_see_tags
-from blockstore.gateway.s3.request import S3Request, check_name, percent_decode
+from blockstore.gateway.s3.request import S3Request, check_name, percent_decode, version_id_of
 from blockstore.gateway.s3.snapshot_folder import locate
 from blockstore.gateway.s3.tags import tags_of_header
+from blockstore.gateway.s3.versions.headers import SOURCE_VERSION_HEADER, version_headers, written_stamp
+from blockstore.gateway.s3.versions.upload_locks import check_upload_lock, finish_upload
 from blockstore.gateway.s3.xml_documents import document, etag_leaf, iso_date, leaf
 from blockstore.models.bucket import encode_meta, key_of
 from blockstore.models.s3_checksums import FULL_OBJECT, StoredChecksum, with_checksum
@@ -63,10 +66,9 @@ from blockstore.runtime.http.messages import HttpResponse
 COPY_SOURCE = "x-amz-copy-source"
 
 
-def source_of(call: S3Request) -> tuple[str, str]:
-    """Return the bucket and object name of the copy source."""
+def source_of(call: S3Request) -> tuple[str, str, int | None]:
+    """Return the bucket, object name and version ID of the copy source."""
     path, _, version = call.headers[COPY_SOURCE].partition("?versionId=")
-    check_version(version)
     # Amazon S3 form-decodes this header, and clients such as s5cmd rely on that: a literal plus is `%2B`.
     bucket, _, name = (
         percent_decode(path.replace("+", " ").encode("latin-1")).removeprefix("/").partition("/")
@@ -74,23 +76,25 @@ def source_of(call: S3Request) -> tuple[str, str]:
     if not (bucket and name):
         raise S3Error("InvalidArgument", f"{COPY_SOURCE} must have the form BUCKET/KEY.")
     check_name(name)
-    return bucket, name
+    return bucket, name, version_id_of(version)
 
 
 async def open_source(
     call: S3Request, buckets: BucketCache, span: ObjectRange = FULL_RANGE
 ) -> ObjectDownload:
     """Open the copy source, and check the request's conditions on it."""
-    bucket, name = source_of(call)
+    bucket, name, version_id = source_of(call)
 
     async def read(origin: OpenBucket) -> ObjectDownload:
         call.check_policy_bucket(bucket, origin.session.volume)
-        return await read_object(origin, *await locate(origin, name), span)
+        return await read_object(origin, *await locate(origin, name), span, version_id)
 
     try:
         source = await buckets.use(bucket, read, is_repeatable=True)
     except NotFound as error:
         raise s3_error_of(error, name) from None
+    except VersionIsMarker:
+        raise S3Error("InvalidRequest", "The source of a copy must not be a delete marker.") from None
     check_read(call.headers, source, f"{COPY_SOURCE}-")
     return source
 
@@ -104,12 +108,14 @@ async def copy_object(
     if call.headers.get("x-amz-tagging") and not replaces_tags:
         raise S3Error("InvalidRequest", "x-amz-tagging on a copy requires x-amz-tagging-directive: REPLACE.")
     refuse_composite(call.headers)
-    origin, name = source_of(call)
+    origin, name, version_id = source_of(call)
     is_unchanged = directive == "COPY" and not replaces_tags and not requested_algorithm(call.headers)
-    if (origin, name) == (call.bucket, call.name) and is_unchanged and ENCRYPTION_HEADER not in call.headers:
+    is_onto_itself = (origin, name, version_id) == (call.bucket, call.name, None)
+    if is_onto_itself and is_unchanged and ENCRYPTION_HEADER not in call.headers:
         raise S3Error(
             "InvalidRequest", "Copying an object onto itself requires x-amz-metadata-directive: REPLACE."
         )
+    lock = await check_upload_lock(call, bucket)
     expected = await check_write_conditions(call, bucket)
     source = await open_source(call, buckets)
     if directive == "COPY":
@@ -127,15 +133,18 @@ async def copy_object(
     now = time.time()
     if origin == call.bucket and await supports_key_mutations(bucket.session, None):
         metadata, checksum = await _describe_shared_data(call, intake, source, metadata, now)
-        etag = await _copy_by_reference(bucket, call.name, source, metadata, expected, now)
+        etag, stamp = await _copy_by_reference(bucket, call.name, source, metadata, expected, now)
     else:
-        etag, checksum = await _copy_by_streaming(call, bucket, intake, source, metadata, expected)
-    return document(
+        etag, stamp, checksum = await _copy_by_streaming(call, bucket, intake, source, metadata, expected)
+    response = document(
         "CopyObjectResult",
         etag_leaf(etag),
         leaf("LastModified", iso_date(int(now))),
         checksum_elements(checksum),
     )
+    response.headers |= version_headers(source.stamp, SOURCE_VERSION_HEADER)
+    response.headers |= await finish_upload(call, bucket, stamp, lock)
+    return response
 
 
 def _directive_of(call: S3Request, header: str) -> str:
@@ -152,12 +161,12 @@ async def _copy_by_streaming(
     source: ObjectDownload,
     metadata: dict[str, str],
     expected: ExpectedVersion,
-) -> tuple[str, StoredChecksum | None]:
-    """Write the source's bytes as an object with one part, and return its ETag and checksum."""
+) -> tuple[str, Stamp | None, StoredChecksum | None]:
+    """Write the source's bytes as an object with one part, and return its ETag, version and checksum."""
     stored = stored_checksum_of(source)
     algorithm = requested_algorithm(call.headers) or ("" if stored is None else stored.algorithm)
     checksum = ComputedChecksum(algorithm) if algorithm else None
-    etag = await write_object(
+    etag, stamp = await write_object(
         bucket,
         intake,
         call.name,
@@ -168,7 +177,7 @@ async def _copy_by_streaming(
         stored_checksum=None if checksum is None else checksum.result,
         known_size=source.entry.size,
     )
-    return etag, None if checksum is None else checksum.result()
+    return etag, stamp, None if checksum is None else checksum.result()
 
 
 async def _describe_shared_data(
@@ -219,8 +228,8 @@ async def _copy_by_reference(
     metadata: dict[str, str],
     expected: ExpectedVersion,
     now: float,
-) -> str:
-    """Copy an object within its bucket without moving data, and return its ETag."""
+) -> tuple[str, Stamp | None]:
+    """Copy an object within its bucket without moving data, and return its ETag and version."""
     entry, meta = source.entry, encode_meta(metadata, now)
     unchanged = () if source.at else ((entry.key, entry.sequence),)
 
@@ -234,4 +243,4 @@ async def _copy_by_reference(
         if not await expected.is_current():
             raise
         raise Unavailable("The source object was changed during the copy. Retry the request.") from None
-    return s3_etag(metadata, written.sequence, entry.crc, now)
+    return s3_etag(metadata, written.sequence, entry.crc, now), written_stamp(written)

@@ -6,6 +6,7 @@ import base64
 from collections.abc import Mapping
 from typing import Final
 
+from blockstore.codec.versions import object_key
 from blockstore.gateway.objects.media_types import guess_type, is_active_type
 from blockstore.gateway.objects.reading import ObjectDownload
 from blockstore.gateway.s3.errors import S3Error, not_implemented
@@ -21,7 +22,6 @@ RESERVED_METADATA_BYTES: Final = 256
 _UNSUPPORTED_PREFIXES: Final = {
     "x-amz-server-side-encryption-": "server-side encryption with customer keys or KMS",
     "x-amz-copy-source-server-side-encryption": "server-side encryption with customer keys",
-    "x-amz-object-lock-": "Object Lock. Put a hold on a snapshot instead",
     "x-amz-grant-": "access control lists",
     "x-amz-write-offset-bytes": "appending",
     "x-amz-website-redirect-location": "website redirects",
@@ -33,7 +33,6 @@ _HARMLESS: Final = {
         ("private", "bucket-owner-full-control"),
         "this ACL. For public read access, use a bucket policy or `s3 serve --public`",
     ),
-    "x-amz-bucket-object-lock-enabled": (("false",), "Object Lock. Put a hold on a snapshot instead"),
 }
 """Headers that clients send by default, with the values that request no feature."""
 
@@ -78,10 +77,16 @@ def metadata_from(headers: Mapping[str, str]) -> dict[str, str]:
             metadata[f":{name}"] = _text(value)
     if "x-amz-tagging" in headers:
         metadata = with_tags(metadata, tags_of_header(headers["x-amz-tagging"]))
-    n_bytes_max = METADATA_BYTES_MAX - RESERVED_METADATA_BYTES
-    if metadata and metadata_bytes(metadata) > n_bytes_max:
-        raise S3Error("MetadataTooLarge", f"Metadata and tags can total at most {n_bytes_max} bytes.")
+    if metadata:
+        check_requested_metadata(metadata)
     return metadata
+
+
+def check_requested_metadata(metadata: Mapping[str, str]) -> None:
+    """Raise MetadataTooLarge unless the metadata leaves enough space for the gateway's own fields."""
+    n_bytes_max = METADATA_BYTES_MAX - RESERVED_METADATA_BYTES
+    if metadata_bytes(metadata) > n_bytes_max:
+        raise S3Error("MetadataTooLarge", f"Metadata and tags can total at most {n_bytes_max} bytes.")
 
 
 def headers_of(version: ObjectDownload, *, overrides_type: bool = False) -> dict[str, str]:
@@ -92,9 +97,9 @@ def headers_of(version: ObjectDownload, *, overrides_type: bool = False) -> dict
     """
     headers = {
         "ETag": f'"{version.etag}"',
-        "Last-Modified": http_date(int(version.modified)),
+        "Last-Modified": http_date(int(version.last_modified)),
         "Accept-Ranges": "bytes",
-        "Content-Type": guess_type(name_of(version.entry.key), "binary/octet-stream"),
+        "Content-Type": guess_type(name_of(object_key(version.entry.key)), "binary/octet-stream"),
     }
     if is_active_type(headers["Content-Type"]) and not (
         overrides_type or ":content-type" in version.metadata

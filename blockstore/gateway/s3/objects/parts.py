@@ -22,6 +22,7 @@ from blockstore.gateway.s3.errors import S3Error, not_implemented
 from blockstore.gateway.s3.objects.conditions import check_read
 from blockstore.gateway.s3.request import S3Request, parse_unsigned
 from blockstore.gateway.s3.snapshot_folder import locate_indexed
+from blockstore.gateway.s3.versions.headers import version_headers
 from blockstore.gateway.s3.xml_documents import document, leaf, tag
 from blockstore.models.multipart import PARTS_MAX
 from blockstore.models.s3_checksums import find_part_checksums
@@ -51,9 +52,9 @@ async def open_part(call: S3Request, bucket: OpenBucket, name: str, at: int) -> 
         raise S3Error("InvalidRequest", "A request cannot have both a Range header and partNumber.")
     find = stat_object if call.request.method == "HEAD" else read_object
     for _ in range(READ_ATTEMPTS_MAX):
-        version = await stat_object(bucket, name, at)
+        version = await stat_object(bucket, name, at, version_id=call.version_id)
         check_read(call.headers, version, query=None if call.key is None else call.query)
-        part = await find(bucket, name, at, _range_of(version, number))
+        part = await find(bucket, name, at, _range_of(version, number), call.version_id)
         if part.entry.sequence == version.entry.sequence:  # Another version may have other parts.
             return part
     raise Unavailable("The object kept changing while its part was located. Retry the request.")
@@ -82,7 +83,7 @@ async def get_object_attributes(call: S3Request, bucket: OpenBucket) -> HttpResp
         raise S3Error(
             "InvalidArgument", f"x-amz-object-attributes must list one or more of {', '.join(_ATTRIBUTES)}."
         )
-    version = await stat_object(*await locate_indexed(bucket, call.name))
+    version = await stat_object(*await locate_indexed(bucket, call.name), version_id=call.version_id)
     check_read(call.headers, version)
     checksum = stored_checksum_of(version) or native_checksum(version.entry.crc)
     # Unlike everywhere else, Amazon S3 reports the ETag without quotes and the checksum without a part count.
@@ -100,7 +101,8 @@ async def get_object_attributes(call: S3Request, bucket: OpenBucket) -> HttpResp
     response = document(
         "GetObjectAttributesResponse", *(elements[name] for name in elements if name in names)
     )
-    response.headers["Last-Modified"] = http_date(int(version.modified))
+    response.headers["Last-Modified"] = http_date(int(version.last_modified))
+    response.headers |= version_headers(version.stamp)
     return response
 
 

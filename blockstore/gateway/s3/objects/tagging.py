@@ -1,7 +1,7 @@
 """PutObjectTagging, GetObjectTagging and DeleteObjectTagging.
 
-Tags are an entry of the object's metadata. A change writes a new version that references the same data and
-keeps the modification time and the S3 ETag. It commits only if the version that it read is still current.
+Tags are an entry of the object's metadata. A change keeps the data, the modification time, the S3 ETag and
+the version ID. It commits only if the entry that it read is unchanged.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from blockstore.codec.messages import ChangeKeys, KeyMutation
+from blockstore.codec.messages import ChangeKeys, ChangeVersions, KeyMutation, VersionStep
+from blockstore.codec.versions import Stamp, is_head
 from blockstore.errors import PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.permissions import find_refusal, strip_snapshot
@@ -21,6 +22,7 @@ from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.request import S3Request
 from blockstore.gateway.s3.snapshot_folder import locate_indexed
 from blockstore.gateway.s3.tags import OBJECT_TAGS_MAX, tagging_document, tags_of_document
+from blockstore.gateway.s3.versions.headers import version_headers
 from blockstore.models.bucket import METADATA_BYTES_MAX, encode_meta
 from blockstore.models.s3_metadata import (
     PART_CHECKSUMS,
@@ -38,22 +40,24 @@ CHANGE_ATTEMPTS_MAX: Final = 8
 
 async def get_object_tagging(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle GetObjectTagging."""
-    version = await stat_object(*await locate_indexed(bucket, call.name))
+    version = await stat_object(*await locate_indexed(bucket, call.name), version_id=call.version_id)
     if tags := find_tags(version.metadata):
         check_may_see(call, "GetObjectTagging")
-    return tagging_document(tags)
+    response = tagging_document(tags)
+    response.headers |= version_headers(version.stamp)
+    return response
 
 
 async def put_object_tagging(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle PutObjectTagging."""
-    await _replace_tags(bucket, call.name, tags_of_document(await read_document(call), OBJECT_TAGS_MAX))
-    return HttpResponse(200)
+    stamp = await _replace_tags(call, bucket, tags_of_document(await read_document(call), OBJECT_TAGS_MAX))
+    return HttpResponse(200, version_headers(stamp))
 
 
 async def delete_object_tagging(call: S3Request, bucket: OpenBucket) -> HttpResponse:
     """Handle DeleteObjectTagging."""
-    await _replace_tags(bucket, call.name, {})
-    return HttpResponse(204)
+    stamp = await _replace_tags(call, bucket, {})
+    return HttpResponse(204, version_headers(stamp))
 
 
 def may_see_tags(call: S3Request, bucket: str, name: str) -> bool:
@@ -70,20 +74,26 @@ def check_metadata_fits(metadata: Mapping[str, str]) -> None:
         )
 
 
-async def _replace_tags(bucket: OpenBucket, name: str, tags: Mapping[str, str]) -> None:
+async def _replace_tags(call: S3Request, bucket: OpenBucket, tags: Mapping[str, str]) -> Stamp | None:
     session = bucket.session
     for _ in range(CHANGE_ATTEMPTS_MAX):
-        version = await stat_object(bucket, name)
+        version = await stat_object(bucket, call.name, version_id=call.version_id)
+        if not is_head(version.entry.key):
+            call.check_key("changing a noncurrent version", "write", call.name)
         if find_tags(version.metadata) == tags:
-            return
+            return version.stamp
         await session.cluster.require_level(LEVEL_WITH_KEY_MUTATIONS, "changing tags", None)
         entry = version.entry
-        pinned = with_pinned_etag(version.metadata, entry.sequence, entry.crc, version.modified)
+        pinned = with_pinned_etag(version.metadata, version.created_sequence, entry.crc, version.modified)
         metadata = shrink_to_fit(with_tags(pinned, tags), PART_CHECKSUMS)
         check_metadata_fits(metadata)
         meta = encode_meta(metadata, version.modified)
         mutation = KeyMutation(entry.key, meta, expected=entry.sequence, source=entry.key)
         with suppress(PreconditionFailed):
-            await session.request(ChangeKeys((mutation,)), None)
-            return
+            if entry.stamp or await bucket.fetch_versioning() is not None:
+                step = VersionStep("amend", entry.key, entry.sequence, meta=meta)
+                await session.request(ChangeVersions((step,)), None)
+            else:
+                await session.request(ChangeKeys((mutation,)), None)
+            return version.stamp
     raise Unavailable("The object kept changing while its tags were replaced. Retry the request.")

@@ -1,13 +1,8 @@
-"""Getting, putting and deleting objects."""
+"""Getting and putting objects."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Final
-from xml.etree.ElementTree import Element
-
-from blockstore.codec.messages import ABSENT, Delete
-from blockstore.errors import NotFound, PreconditionFailed
+from blockstore.client.versions import format_version_id
 from blockstore.gateway.objects.buckets import OpenBucket
 from blockstore.gateway.objects.reading import (
     FULL_RANGE,
@@ -18,36 +13,29 @@ from blockstore.gateway.objects.reading import (
 )
 from blockstore.gateway.objects.upload_buffer import UploadBudget
 from blockstore.gateway.objects.writing import write_object
-from blockstore.gateway.s3.body import S3RequestBody, read_document
+from blockstore.gateway.s3.body import S3RequestBody
 from blockstore.gateway.s3.checksums import (
     checksum_headers,
     choose_checksum,
     native_checksum,
     stored_checksum_of,
 )
-from blockstore.gateway.s3.errors import S3Error, not_implemented
+from blockstore.gateway.s3.errors import S3Error
 from blockstore.gateway.s3.objects.conditions import (
-    IF_SIZE,
-    IF_TIME,
     check_read,
     check_write_conditions,
-    fetch_expected_version,
     matches_if_range,
 )
 from blockstore.gateway.s3.objects.headers import header_value, headers_of, metadata_from
 from blockstore.gateway.s3.objects.parts import open_part, part_headers
 from blockstore.gateway.s3.objects.tagging import may_see_tags
-from blockstore.gateway.s3.request import S3Request, check_name
-from blockstore.gateway.s3.snapshot_folder import check_may_change, locate_indexed
-from blockstore.gateway.s3.xml_documents import document, leaf, parse, tag
-from blockstore.models.bucket import is_missing_object, key_of
+from blockstore.gateway.s3.request import S3Request
+from blockstore.gateway.s3.snapshot_folder import locate_indexed
+from blockstore.gateway.s3.versions.headers import VERSION_HEADER
+from blockstore.gateway.s3.versions.locks import fetch_lock_headers
+from blockstore.gateway.s3.versions.upload_locks import check_upload_lock, finish_upload
 from blockstore.models.s3_metadata import STORED_HEADERS, TAGS, find_tags
 from blockstore.runtime.http.messages import HttpResponse
-
-DELETED_MAX: Final = 1_000
-
-_CONDITION_HEADERS: Final = {"ETag": "if-match", "LastModifiedTime": IF_TIME, "Size": IF_SIZE}
-"""For each condition of DeleteObjects, the equivalent header of DeleteObject."""
 
 
 async def get_object(call: S3Request, bucket: OpenBucket) -> HttpResponse:
@@ -67,6 +55,12 @@ async def get_object(call: S3Request, bucket: OpenBucket) -> HttpResponse:
             response_headers = checksum_headers(checksum)
     overrides_type = call.key is not None and bool(call.query.get("response-content-type"))
     response_headers = headers_of(version, overrides_type=overrides_type) | response_headers
+    if (stamp := version.stamp) is not None:
+        response_headers[VERSION_HEADER] = format_version_id(stamp)
+        if (stamp.mode or stamp.is_held) and may_see_tags(call, call.bucket, call.name):
+            response_headers |= await fetch_lock_headers(bucket, stamp)
+    elif call.version_id is not None:
+        response_headers[VERSION_HEADER] = "null"
     if TAGS in version.metadata and may_see_tags(call, call.bucket, call.name):
         response_headers["x-amz-tagging-count"] = str(len(find_tags(version.metadata)))
     if call.query and call.key is not None:  # otherwise anyone could have a public object served as HTML
@@ -85,9 +79,9 @@ async def _open_range(
     headers = call.headers
     span = parse_range(headers["range"]) if "range" in headers else None
     find = stat_object if call.request.method == "HEAD" else read_object
-    version = await find(bucket, name, at, span or FULL_RANGE)
+    version = await find(bucket, name, at, span or FULL_RANGE, call.version_id)
     if span is not None and not matches_if_range(headers, version):
-        span, version = None, await find(bucket, name, at)
+        span, version = None, await find(bucket, name, at, FULL_RANGE, call.version_id)
     check_read(headers, version, query=None if call.key is None else call.query)
     if span is None:
         return version, {}
@@ -104,8 +98,9 @@ async def _open_range(
 async def put_object(call: S3Request, bucket: OpenBucket, intake: UploadBudget) -> HttpResponse:
     metadata, body = metadata_from(call.headers), S3RequestBody(call)
     checksum = choose_checksum(call.headers, body)
+    lock = await check_upload_lock(call, bucket)
     expected = await check_write_conditions(call, bucket)
-    etag = await write_object(
+    etag, stamp = await write_object(
         bucket,
         intake,
         call.name,
@@ -116,70 +111,5 @@ async def put_object(call: S3Request, bucket: OpenBucket, intake: UploadBudget) 
         stored_checksum=None if checksum is None else checksum.result,
     )
     stored = {} if checksum is None else checksum_headers(checksum.result())
+    stored |= await finish_upload(call, bucket, stamp, lock)
     return HttpResponse(200, {"ETag": f'"{etag}"', **call.verified_checksums, **stored})
-
-
-async def delete_object(call: S3Request, bucket: OpenBucket) -> HttpResponse:
-    await _delete_if(bucket, call.name, call.headers)
-    return HttpResponse(204)
-
-
-async def delete_objects(call: S3Request, bucket: OpenBucket) -> HttpResponse:
-    """Delete the objects that have a condition one by one, and all others in one batch."""
-    root = parse(await read_document(call), "Delete")
-    entries = [_fields_of(element) for element in root.findall("Object")]
-    if not 1 <= len(entries) <= DELETED_MAX:
-        raise S3Error("MalformedXML", f"The request must list between 1 and {DELETED_MAX} objects.")
-    names, unconditional, refused = [], [], []
-    for fields in entries:
-        name = fields.pop("Key")
-        try:
-            check_name(name)
-            check_may_change(name)
-            call.check_key("DeleteObjects", "edit", name)
-            check_version(fields.pop("VersionId", None))
-            if unknown := fields.keys() - _CONDITION_HEADERS.keys():
-                raise not_implemented(f"the condition <{min(unknown)[:64]}>")
-            if fields:
-                headers = {_CONDITION_HEADERS[field]: text.strip() for field, text in fields.items()}
-                await _delete_if(bucket, name, headers)
-            else:
-                unconditional.append(name)
-            names.append(name)
-        except (S3Error, PreconditionFailed) as error:
-            code = error.code if isinstance(error, S3Error) else "PreconditionFailed"
-            refused.append(tag("Error", leaf("Key", name), leaf("Code", code), leaf("Message", error)))
-    await bucket.bucket.delete_many(unconditional)
-    is_quiet = (root.findtext("Quiet") or "").strip().lower() == "true"
-    deleted = [] if is_quiet else [tag("Deleted", leaf("Key", name)) for name in names]
-    return document("DeleteResult", *deleted, *refused)
-
-
-async def _delete_if(bucket: OpenBucket, name: str, headers: Mapping[str, str]) -> None:
-    """Delete the version for which the conditions in `headers` hold. A missing object is not an error."""
-    try:
-        expected = await fetch_expected_version(bucket, name, headers)
-        if expected.sequence != ABSENT:
-            await expected.commit(lambda version: bucket.session.request(Delete(key_of(name), version), None))
-    except NotFound as error:
-        if not is_missing_object(error):
-            raise
-
-
-def _fields_of(element: Element) -> dict[str, str]:
-    """Validate an `<Object>` element and return the text of its children by tag."""
-    fields = {child.tag: child.text or "" for child in element}
-    if not fields.get("Key"):
-        raise S3Error("MalformedXML", "Each object needs a <Key>.")
-    if len(fields) < len(element) or any(len(child) for child in element):
-        raise S3Error("MalformedXML", "An <Object> must not have repeated or nested elements.")
-    return fields
-
-
-def check_version(version: str | None) -> None:
-    """Raise NoSuchVersion for any version ID but `null`, which is an object's only version."""
-    if version not in (None, "", "null"):
-        raise S3Error(
-            "NoSuchVersion",
-            "Object versioning is not supported. Read earlier versions from .snapshots/ instead.",
-        )
