@@ -23,7 +23,7 @@ from blockstore.ids import KiB, MiB
 from blockstore.mirroring.cycle import CycleProgress, OnProgress
 from blockstore.mirroring.fetcher import ValueFetcher
 from blockstore.mirroring.plan import DiffCursor, Step, batch_steps, listing_as_diff, merge_diffs, split_steps
-from blockstore.mirroring.versions_driver import move_versions
+from blockstore.mirroring.versions_driver import check_new_versions, move_versions
 from blockstore.mirroring.window import Window
 from blockstore.runtime.loop.owned_nursery import OwnedNursery
 
@@ -222,6 +222,7 @@ class Transfer:
         while theirs.needs_page or ours.needs_page:
             await self._fetch_next_page(theirs, ours)
             if steps := list(merge_diffs(theirs, ours, self._base, is_moved=True)):
+                await check_new_versions(self._mirror, self._until, steps, REQUEST_SECONDS)
                 self._tally.add(listed_bytes=sum(step.mutation.size for step in steps))
             for batch in batch_steps(steps):
                 await self._listed.acquire(_listed_bytes(batch))

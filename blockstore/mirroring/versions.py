@@ -12,8 +12,8 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from blockstore.codec.messages import Entry, KeyMutation
-from blockstore.codec.versions import VersioningSetting, decode_stamp
-from blockstore.errors import PreconditionFailed
+from blockstore.codec.versions import COMPLIANCE, VersioningSetting, decode_stamp
+from blockstore.errors import PreconditionFailed, object_locked
 from blockstore.mirroring.plan import Step
 
 
@@ -69,3 +69,12 @@ def plan_moves(steps: Sequence[Step], present: Sequence[Entry | None]) -> list[S
             # Another copier may have stored the next version under that key since it was read.
             moves[entry.key] = change._replace(mutation=replace(change.mutation, expected=entry.sequence))
     return list(moves.values())
+
+
+def check_unique(steps: Sequence[Step], present: Sequence[Entry | None]) -> None:
+    """Refuse a second version with the ID of a locked one, which a read by that ID could return instead."""
+    for step, entry in zip(steps, present, strict=True):
+        if entry and entry.key != step.mutation.key and decode_stamp(entry.stamp, 0).mode == COMPLIANCE:
+            raise object_locked(
+                "The mirror has stopped, because the source reuses the ID of a locked version."
+            )

@@ -12,10 +12,16 @@ from blockstore.client.versions import fetch_version_entries, fetch_versioning
 from blockstore.client.volume_roles import write_mirrored
 from blockstore.client.volume_settings import change_setting
 from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
-from blockstore.codec.messages import FIND_VERSIONS_MAX, VERSIONING_SETTING
+from blockstore.codec.messages import FIND_VERSIONS_MAX, VERSIONING_SETTING, Entry
 from blockstore.codec.versions import VersioningSetting, decode_stamp, encode_versioning, object_key
 from blockstore.mirroring.plan import Step, split_steps
-from blockstore.mirroring.versions import choose_setting, find_movable, is_comparable, plan_moves
+from blockstore.mirroring.versions import (
+    check_unique,
+    choose_setting,
+    find_movable,
+    is_comparable,
+    plan_moves,
+)
 
 MOVES_MAX = FIND_VERSIONS_MAX // 2
 """The moves in one write, each of which names three keys."""
@@ -69,9 +75,23 @@ async def move_versions(mirror: VolumeSession, until: int, steps: Sequence[Step]
     size = min(MOVES_MAX, config.BATCH_KEYS_MAX // 2)
     for start in range(0, len(movable), size):
         batch = movable[start : start + size]
-        refs = [(object_key(step.mutation.key), decode_stamp(step.stamp, 0).id) for step in batch]
-        if moves := plan_moves(batch, await fetch_version_entries(mirror, refs, timeout, until)):
+        if moves := plan_moves(batch, await _fetch_present(mirror, until, batch, timeout)):
             changes, stamps = split_steps(moves)
             await write_mirrored(mirror, until, changes, timeout, (), stamps)
             n_keys += len(moves)
     return n_keys
+
+
+async def check_new_versions(
+    mirror: VolumeSession, until: int, steps: Sequence[Step], timeout: TimeLimit
+) -> None:
+    """Raise `ObjectLocked` if a step that remains after the moves would hide a locked version."""
+    if stamped := [step for step in steps if step.stamp]:
+        check_unique(stamped, await _fetch_present(mirror, until, stamped, timeout))
+
+
+async def _fetch_present(
+    mirror: VolumeSession, until: int, steps: Sequence[Step], timeout: TimeLimit
+) -> list[Entry | None]:
+    refs = [(object_key(step.mutation.key), decode_stamp(step.stamp, 0).id) for step in steps]
+    return await fetch_version_entries(mirror, refs, timeout, until)

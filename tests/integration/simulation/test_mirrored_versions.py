@@ -210,3 +210,20 @@ def test_history_follows_once_the_mirror_can_store_it(monkeypatch) -> None:
         assert await read_history(mirror) == await read_history(source)
 
     run_pair(script)
+
+
+@pytest.mark.parametrize("is_marker", [False, True])
+def test_source_cannot_hide_a_locked_version_behind_its_id(monkeypatch, is_marker) -> None:
+    async def script(case, source, mirror) -> None:
+        await configure(source, **LOCKED)
+        locked = (await source.put("key", b"backup")).sequence
+        await source.put("key", b"later")
+        await sync(source, mirror)
+        stamp = changes.Stamp
+        monkeypatch.setattr(changes, "Stamp", lambda _, *fields, **flags: stamp(locked, *fields, **flags))
+        await (source.delete("key") if is_marker else source.put("key", b"forged"))
+        with pytest.raises(ObjectLocked):
+            await sync(source, mirror)
+        assert await mirror.get("key", version=locked) == b"backup"
+
+    run_pair(script)
