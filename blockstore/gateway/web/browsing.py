@@ -10,7 +10,7 @@ from blockstore.client.history import choose_snapshot, fetch_snapshots
 from blockstore.client.versions import (
     fetch_version_page,
     fetch_versioning,
-    locate_version,
+    no_version,
     stamp_of,
 )
 from blockstore.codec.messages import Entry, KeyPage, ListKeys, ListVersions, SnapshotRecord
@@ -20,6 +20,7 @@ from blockstore.gateway.objects.reading import (
     FULL_RANGE,
     ObjectDownload,
     ObjectRange,
+    VersionIsMarker,
     parse_range,
     read_object,
     stat_object,
@@ -33,7 +34,7 @@ from blockstore.gateway.web.viewer import Viewer
 from blockstore.models.bucket import CommonPrefix, ObjectInfo, name_of, prefix_key
 from blockstore.models.s3_metadata import CONTENT_TYPE
 from blockstore.objects.versions.log import fetch_log
-from blockstore.objects.versions.reading import check_not_marker, object_info_of, ref_of
+from blockstore.objects.versions.reading import object_info_of, ref_of
 from blockstore.runtime.http.messages import HttpRequest, HttpResponse
 
 PAGE_NAMES = 200
@@ -137,13 +138,11 @@ async def _read_file(
     """Open the path's version, or the file at the snapshot sequence `at`."""
     if not web_path.version:
         return await read_object(bucket, web_path.name, at, span)
-    lookup, inline = await locate_version(
-        bucket.session, ref_of(web_path.name, web_path.version), 0, -1, None
-    )
-    check_not_marker(web_path.bucket, lookup.entry)
-    return ObjectDownload(
-        bucket.session, 0, lookup, span, inline and inline[slice(*span.within(lookup.entry.size))]
-    )
+    ref = ref_of(web_path.name, web_path.version)
+    try:
+        return await read_object(bucket, web_path.name, 0, span, ref[1])
+    except VersionIsMarker:
+        raise no_version(web_path.bucket, ref) from None
 
 
 async def send_file(

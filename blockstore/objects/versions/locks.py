@@ -12,7 +12,8 @@ from blockstore.client.timeouts import TimeLimit
 from blockstore.client.versions import change_versioning, fetch_versioning
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import GUARD_LOCKED, GUARD_VERSIONED
-from blockstore.codec.versions import NO_RETENTION, RETENTION_DAYS_MAX, VersioningSetting
+from blockstore.codec.versions import NO_RETENTION, VersioningSetting
+from blockstore.codec.versions import RETENTION_DAYS_MAX as RETENTION_DAYS_MAX
 from blockstore.errors import BlockStoreError, InvalidRequest, ObjectLocked, ReadOnlyVolume
 from blockstore.objects.versions.reading import MODE_NAMES
 
@@ -79,10 +80,9 @@ async def _try_delete_empty(volumes: VolumeSessions, session: VolumeSession, tim
         await change_versioning(
             session, lambda setting: replace(setting, is_locked=False, mode=0, days=0, years=0), timeout
         )
+        await volumes.delete(session, timeout, GUARD_VERSIONED)
     except (ObjectLocked, ReadOnlyVolume):
         return False
-    try:
-        await volumes.delete(session, timeout, GUARD_VERSIONED)
     except BlockStoreError:
         if previous is not None:
             with suppress(BlockStoreError):  # A bucket that stays must keep its lock.

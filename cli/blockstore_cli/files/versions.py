@@ -115,9 +115,9 @@ def _check_known(bucket: blockstore.Bucket, address: ObjectAddress, prefix: str 
 def _parse_since(text: str) -> float:
     """Return the earliest time that `text` can mean. `yesterday` includes all of that day."""
     times = parse_times("yesterday 0:00" if text.strip().lower() == "yesterday" else text)
-    if not times:
+    if not times or not 1970 < times[0].year < 9999:
         raise InvalidRequest(f"{text!r} is not a time such as '2026-11-23 18:30', 'yesterday' or '2h ago'.")
-    return math.floor(times[0].timestamp()) if times[0].year > 1970 else 1.0
+    return math.floor(times[0].timestamp())
 
 
 def _check_unchanged(bucket: blockstore.Bucket, shown: blockstore.VersionInfo) -> None:

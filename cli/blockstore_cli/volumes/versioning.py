@@ -5,20 +5,21 @@ from __future__ import annotations
 import math
 import time
 from contextlib import suppress
-from typing import Any
+from typing import Any, Literal
 
 import click
 
 import blockstore
-from blockstore.codec.versions import RETENTION_DAYS_MAX
 from blockstore.errors import InvalidRequest, Unavailable
 from blockstore.formatting import escape_name, format_count
-from blockstore.models.object_history import RetentionMode
+from blockstore.objects.versions.locks import DAY_SECONDS, RETENTION_DAYS_MAX
 from blockstore_cli.address import ObjectAddress, parse_writable_address
 from blockstore_cli.files.version_output import bypass_option, format_locks, version_fields, version_option
 from blockstore_cli.output import confirm, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_times
+
+RetentionMode = Literal["governance", "compliance"]
 
 COUNT_SECONDS = 5.0
 """How long `show` and `delete` wait for the number of versions, which a new clone must count first."""
@@ -107,7 +108,7 @@ def retain(
     if (days is not None) + (until is not None) + clear != 1 or clear == (mode is not None):
         raise click.UsageError("Pass --mode with either --days or --until, or pass --clear.")
     address = parse_writable_address(target, name_needed=True)
-    end = _parse_until(until) if until is not None else days and math.floor(time.time()) + days * 86_400
+    end = _parse_until(until) if until is not None else days and math.floor(time.time()) + days * DAY_SECONDS
     with settings().open() as store:
         bucket = store.bucket(address.bucket)
         version = bucket.version_info(address.name, version).id

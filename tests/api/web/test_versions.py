@@ -20,6 +20,8 @@ def test_deleted_file_is_found_downloaded_and_restored(served, editor, name, mon
     question = editor.get(f"/b/{name}/?file={file}&delete")
     assert not question.all("p", id="loss")
     undo = editor.confirm(question).links("button")[-1]
+    marker = served.do(bucket.version_info, file).id
+    assert editor.get(f"/b/{name}/?file={file}&version={marker}&download").status == 404
     folder = editor.get(f"/b/{name}/")
     assert not folder.links("file")
     [history] = editor.get(folder.all("a", id="toggle-deleted")[0]["href"]).links("file")

@@ -20,7 +20,7 @@ __all__ = ["command"]
 
 GROUPS: dict[str, click.Group] = {"bucket": bucket, "block": block, "fs": fs}
 OWN = {
-    "bucket": {"expire", "rules", "log-deletes", "set-quota"},
+    "bucket": {"expire", "rules", "log-deletes", "set-quota", "versioning", "lock", "retain", "legal-hold"},
     "block": {"attach", "detach", "diff", "discard", "read", "resize", "write"},
     "fs": {
         "cat", "check", "cp", "diff", "du", "find", "log", "log-deletes", "ls", "mkdir", "mv", "restore",

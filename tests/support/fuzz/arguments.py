@@ -10,12 +10,15 @@ from unittest.mock import patch
 from blockstore.api.blocking_tree import _parse_open_flags
 from blockstore.backup import locations
 from blockstore.gateway.fuse.mount_options import parse_flags
+from blockstore.objects.versions.locks import parse_retention
 from blockstore_cli.bench import backups
 from blockstore_cli.cluster.commands import parse_zone_levels
 from blockstore_cli.files.objects import _parse_metadata
+from blockstore_cli.files.versions import _parse_since
 from blockstore_cli.gateways.attach import _parse_device_and_snapshot
 from blockstore_cli.trees.paths import parse_tree_snapshot
 from blockstore_cli.volumes.kinds import parse_volume_snapshot
+from blockstore_cli.volumes.versioning import _parse_until
 from tests.support.fuzz.decoder import FuzzTarget
 from tests.support.fuzz.mutator import TEXT
 
@@ -55,6 +58,9 @@ ARGUMENTS: dict[str, FuzzTarget] = {
     "zone-levels": _argument(parse_zone_levels, b"site/rack", b"/rack/"),
     "metadata-options": _argument(lambda text: _parse_metadata(tuple(text.split(" "))), b"a=1", b"a= b=c=d"),
     "device-name": _argument(_parse_device_and_snapshot, b"disk", b"disk@monday"),
+    "retention-mode": _argument(lambda text: parse_retention(text, 2.0, 1.0), b"governance", b"COMPLIANCE"),
+    "retained-until": _argument(_parse_until, b"2126-11-23 18:30", b"2126-11-23T18:30:00.5+01:00"),
+    "deleted-since": _argument(_parse_since, b"yesterday", *_TIMES),
     "tree-snapshot": _argument(lambda text: parse_tree_snapshot(_EMPTY_VOLUME, text), *_TIMES),
     "volume-snapshot": _argument(
         lambda text: parse_volume_snapshot(_VOLUME_KIND, _EMPTY_VOLUME, text), *_TIMES

@@ -41,7 +41,8 @@ OWN = {
 }  # fmt: skip
 """Methods that exist in only one variant."""
 ELSEWHERE = {
-    "open", "list", "diff", "samples", "cached", "batch", "commit", "locked", "copy_in", "copy_out"
+    "open", "list", "diff", "samples", "cached", "batch", "commit", "locked", "copy_in", "copy_out",
+    "versions",
 }  # fmt: skip
 """Methods that are more than a single call to the async variant."""
 
@@ -257,7 +258,7 @@ def test_timeouts_are_forwarded_by_multi_call_methods(heard, monkeypatch):
     for reading in (bucket, snapshot):
         for mode in ("rb", "r"):
             reading.open("x", mode, timeout=7.5)
-    assert calls == [("_open_version", {"name": "x", "timeout": 7.5})] * 4
+    assert calls == [("_open_version", {"name": "x", "timeout": 7.5, "version_id": None})] * 4
     calls.clear()
     batch = bucket.batch()
     monkeypatch.setattr(blockstore.Bucket, "_commit", lambda _, *args: calls.append(args))

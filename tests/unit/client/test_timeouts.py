@@ -21,11 +21,11 @@ ARGUMENTS = {
     "policy": "replicated(3)", "keep": "daily=3", "role": "read", "directory": "/d",
     "repository": "/r", "secret": "s", "volume": 1, "taken": 1.0, "at": "s", "digest": "drain-1-0-0123456789",
     "disk": 1, "overlap": 1.0, "path": "/nowhere/new.pem", "enabled": True,
-    "address": "tcp://127.0.0.1:1", "peer": "p",
+    "address": "tcp://127.0.0.1:1", "peer": "p", "version": "1", "mode": None,
     "rule": aio.Expiry(days=1), "rules": [aio.Expiry(days=1)],
 }  # fmt: skip
 """Values for required parameters."""
-EXCLUDED_METHODS = {"list", "diff", "samples", "create_credential", "rotate_node_key"}
+EXCLUDED_METHODS = {"list", "versions", "diff", "samples", "create_credential", "rotate_node_key"}
 """Methods that send requests only when iterated, or that do other work first."""
 
 
@@ -60,7 +60,7 @@ async def test_call_to_unresponsive_store_times_out(fake, opened, bucket, kind, 
         else:
             fake.paused.add(node)
     target = {"Store": opened[1], "Bucket": bucket, "Snapshot": snapshot}[kind]
-    if name in ("restore", "restore_missing"):
+    if name in ("restore", "restore_missing", "undelete"):
         arguments = {**arguments, "names": "x"}
     for timeout in (0, 0.4, 7.0):
         began = trio.current_time()
@@ -69,7 +69,7 @@ async def test_call_to_unresponsive_store_times_out(fake, opened, bucket, kind, 
         assert 0.5 * timeout <= trio.current_time() - began < timeout + 0.1
 
 
-@pytest.mark.parametrize("begin", ["list", "diff", "samples"])
+@pytest.mark.parametrize("begin", ["list", "diff", "samples", "versions"])
 async def test_iterators_time_out(fake, bucket, begin):
     snapshot = await bucket.snapshot("s")
     fake.paused |= set(fake.addresses)
@@ -78,6 +78,8 @@ async def test_iterators_time_out(fake, bucket, begin):
         if begin == "samples":
             async with snapshot.samples(timeout=3.0) as batches:
                 await anext(batches)
+        elif begin == "versions":
+            await anext(bucket.versions(timeout=3.0))
         else:
             await anext(bucket.list(timeout=3.0) if begin == "list" else bucket.diff("s", timeout=3.0))
 
