@@ -24,7 +24,6 @@ from blockstore_cli.address import (
     parse_writable_address,
     resolve_destination,
 )
-from blockstore_cli.files import transfers
 from blockstore_cli.files.copy_messages import check_regular_file
 from blockstore_cli.files.history import object_to_json
 from blockstore_cli.files.output_streams import open_output_stream
@@ -283,6 +282,8 @@ def _remove_folders(addresses: list[ObjectAddress], yes: bool) -> int:
 
 def _remove_folder(address: ObjectAddress, yes: bool) -> int:
     """Delete the objects in a folder after confirmation, and return their number."""
+    from blockstore_cli.files import transfers  # The other commands start faster without the async API.
+
     with settings().open() as store:
         progress = ProgressLine("found", 0, 0)
         names: list[str] = []
