@@ -157,8 +157,10 @@ S3 = {
     "s3-lifecycle": FuzzTarget(
         _allow_s3_errors(s3_lifecycle.read_document), [s3_lifecycle.DOCUMENT], tokens=TOKENS
     ),
-    "s3-lock-document": Decoder(_allow_s3_errors(s3_locks.read_document), [s3_locks.DOCUMENT], tokens=TOKENS),
-    "s3-lock-headers": Decoder(_allow_s3_errors(s3_locks.read_headers), [s3_locks.HEADERS], tokens=TOKENS),
+    "s3-lock-document": FuzzTarget(
+        _allow_s3_errors(s3_locks.read_document), [s3_locks.DOCUMENT], tokens=TOKENS
+    ),
+    "s3-lock-headers": FuzzTarget(_allow_s3_errors(s3_locks.read_headers), [s3_locks.HEADERS], tokens=TOKENS),
     "s3-cors-setting": FuzzTarget(s3_browsers.read_cors_setting, [s3_browsers.CORS_SETTING], tokens=TOKENS),
     "s3-chunks": FuzzTarget(_allow_s3_errors(_chunks), [b"2\r\nab\r\n0\r\na:b\r\n\r\n"], tokens=TOKENS),
     "s3-document": FuzzTarget(
