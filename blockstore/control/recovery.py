@@ -26,6 +26,7 @@ from blockstore.codec.files.control_record import (
     DeletedVolumeRecord,
     DiskRecord,
     ExpiryRecord,
+    GuardRecord,
     JournalChunk,
     MirrorRecord,
     NameRecord,
@@ -53,6 +54,7 @@ from blockstore.control.state.views import (
     deleted_key,
     disk_key,
     expiry_key,
+    guard_key,
     mirror_key,
     name_key,
     node_key,
@@ -342,6 +344,9 @@ class _StateBuilder:
         for setting in self._all("setting/", BucketSettingRecord):
             if setting.volume not in buckets:
                 del self._items[bucket_setting_key(setting.volume, setting.name)]
+        for guard in self._all("guard/", GuardRecord):
+            if guard.volume not in buckets:
+                del self._items[guard_key(guard.volume)]
 
     def _suspend_expiry_rules(self) -> None:
         """Withdraw every confirmation, because the copy may predate a suspension or a change of the rules."""
@@ -416,6 +421,8 @@ class _StateBuilder:
         self._put(name_key(name), NameRecord(volume))
         self._put(volume_key(volume), replace(record, epoch=epoch, owner=NodeId(0)))
         self._restore_clone(volume, copied is not None, note)
+        if note is not None and note.guard > self._copy.guard(volume):
+            self._put(guard_key(volume), GuardRecord(volume, note.guard))
         label = f"{kind_words(record.kind).capitalize()} {name!r}"
         if copied is None:
             self.report(

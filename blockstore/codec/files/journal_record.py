@@ -366,6 +366,7 @@ class ControlCopyRecord(_Record, frozen=True, tag=30):
 
     volume: bytes
     clone: bytes = b""
+    guard: int = 0  # That of `guard/<id>`, from level 6 on.
 
 
 class AuditStamp(_Record, frozen=True):

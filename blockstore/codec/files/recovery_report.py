@@ -42,6 +42,7 @@ class RecoveredNote(_Value, frozen=True):
     offset: int  # The offset in that chunk. Higher is newer.
     volume: bytes
     clone: bytes
+    guard: int = 0
 
 
 class DiskRecoveryReport(_Value, frozen=True):

@@ -146,7 +146,7 @@ def _read_notes(file: DiskFile, chunk: ChunkId, position: int, batch: BatchHeade
     except (Corrupt, DiskFailed):
         return []
     return [
-        RecoveredNote(_last_named(record), position + index, record.volume, record.clone)
+        RecoveredNote(_last_named(record), position + index, record.volume, record.clone, record.guard)
         for index, record in enumerate(records)
         if isinstance(record, ControlCopyRecord)
     ]

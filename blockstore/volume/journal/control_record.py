@@ -99,7 +99,10 @@ class ControlRecordWriter:
         current = self.current()
         clone = self._services.control.views.clone(current.volume)
         self._noted = frozenset(entry.chunk for entry in current.journal)
-        return ControlCopyRecord(encode_record(current), b"" if clone is None else encode_record(clone))
+        guard = self._services.control.views.guard(current.volume)
+        return ControlCopyRecord(
+            encode_record(current), b"" if clone is None else encode_record(clone), guard
+        )
 
     def journal_chunks(self) -> frozenset[ChunkId]:
         """Return the journal chunks listed in the control plane or in the last `note`."""

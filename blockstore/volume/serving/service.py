@@ -490,6 +490,7 @@ class VolumeService:
         def write(reply: OnResult) -> None:
             if self.state.versioning and self.state.versioning.is_locked and not requested.is_locked:
                 self._usage.require_stored_count()
+            self._note()  # A recovery of the control plane finds the guard there.
             self._write(call, message, reply)
 
         self._guard.change(requested, write, partial(send_result, call))

@@ -11,6 +11,7 @@ import trio
 from blockstore.client import version_changes
 from blockstore.client.versions import fetch_versioning, stamp_of
 from blockstore.codec import messages as m
+from blockstore.codec.files.journal_record import ControlCopyRecord, SettingRecord
 from blockstore.codec.versions import COMPLIANCE, GOVERNANCE, VersioningSetting, encode_versioning, object_key
 from blockstore.errors import BlockStoreError, ObjectLocked, PermissionDenied
 from blockstore.ids import RequestId
@@ -203,3 +204,13 @@ def test_guard_covers_the_setting_at_every_crash(monkeypatch) -> None:
         assert len(outcomes) >= 3
 
     run("replicated(1)", 1, script)
+
+
+def test_journal_has_a_copy_of_the_guard_before_the_setting(monkeypatch) -> None:
+    applied, apply = [], VolumeState.apply
+    monkeypatch.setattr(VolumeState, "apply", lambda *args: (applied.append(args[1]), apply(*args))[1])
+    run("replicated(1)", 1, lambda case: configure(case.bucket, is_locked=True))
+    *_, note, setting = [
+        record for record in applied if isinstance(record, ControlCopyRecord | SettingRecord)
+    ]
+    assert (note.guard, setting.name) == (m.GUARD_LOCKED, "versioning")

@@ -22,7 +22,7 @@ from blockstore.codec.files.control_record import (
 from blockstore.codec.files.fence_file import LAST_EPOCH
 from blockstore.codec.files.raft_messages import Members
 from blockstore.codec.files.recovery_report import DiskRecoveryReport, NodeRecoveryReport, RecoveredNote
-from blockstore.codec.messages import ChangeExpiry
+from blockstore.codec.messages import GUARD_LOCKED, ChangeExpiry
 from blockstore.control.recovery import (
     EPOCHS_SKIPPED,
     IDS_SKIPPED,
@@ -133,6 +133,13 @@ def test_newest_note_defines_the_volume() -> None:
     surveyed[2] = with_disk(surveyed[2], notes=(note(chunk(1), replace(record, created=4.0), 90),))
     restored = record_of(recovered_views(recover(surveyed, NODES)), "photos")
     assert (restored.created, restored.journal) == (3.0, (JournalChunk(chunk(2), DISKS, -1),))
+
+
+def test_guard_that_the_copy_lacks_is_taken_from_the_journal() -> None:
+    source = cluster("photos")
+    surveyed, noted = nodes(copy_of(source)), note(chunk(2), record_of(source, "photos"))
+    surveyed[0] = with_disk(surveyed[0], notes=(replace(noted, guard=GUARD_LOCKED),))
+    assert recovered_views(recover(surveyed, NODES)).guard(PHOTOS) == GUARD_LOCKED
 
 
 def test_sealed_length_is_taken_from_the_copy() -> None:
