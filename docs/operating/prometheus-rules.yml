@@ -126,7 +126,7 @@ groups:
           runbook_url: "file:///usr/share/blockstore/health.md#{{ $labels.code }}"
 
       - alert: BlockstoreQuotaNear
-        expr: blockstore_volume_quota_used_bytes >= 0.9 * blockstore_volume_quota_bytes or blockstore_volume_keys >= 0.9 * blockstore_volume_quota_objects
+        expr: blockstore_volume_quota_used_bytes >= 0.9 * blockstore_volume_quota_bytes or (blockstore_volume_keys + blockstore_volume_quota_versions or blockstore_volume_keys) >= 0.9 * blockstore_volume_quota_objects
         for: 5m
         labels:
           severity: warning

@@ -45,7 +45,7 @@ def _quota_stats(state: VolumeState) -> dict[str, int]:
     stats = {
         "used_bytes": state.map.usage.n_bytes,
         "upload_bytes": state.map.usage.upload_bytes or None,
-        "versions": state.map.usage.n_versions or None,
+        "versions": state.map.usage.n_versions,
         "quota_bytes": state.quota.n_bytes,
         "quota_objects": state.quota.n_objects,
     }
@@ -147,6 +147,7 @@ _METRICS = (
 
 _QUOTA_METRICS = (
     ("used_bytes", "volume_quota_used_bytes", "Bytes that count toward the quota, if the volume has one."),
+    ("versions", "volume_quota_versions", "Noncurrent versions and markers that count toward the quota."),
     ("quota_bytes", "volume_quota_bytes", "The quota's limit on bytes, if there is one."),
     ("quota_objects", "volume_quota_objects", "The quota's limit on objects, if there is one."),
 )
