@@ -23,9 +23,9 @@ from blockstore.client.group_snapshot import TOKEN_BYTES
 from blockstore.client.history import fetch_snapshots
 from blockstore.client.reads.snapshot_reader import CachedSnapshotReader, VersionSource
 from blockstore.client.session import VolumeSession
-from blockstore.client.versions import change_versioning, fetch_version_page, fetch_versioning
+from blockstore.client.versions import fetch_version_page, fetch_versioning
 from blockstore.client.volume_sessions import VolumeSessions
-from blockstore.codec.messages import GUARD_VERSIONED, NO_GUARD, HoldChanges, ListKeys, ListVersions
+from blockstore.codec.messages import HoldChanges, ListKeys, ListVersions
 from blockstore.codec.versions import VersioningSetting
 from blockstore.errors import (
     BlockStoreError,
@@ -39,6 +39,7 @@ from blockstore.gateway.objects.access_keys import FETCH_SECONDS
 from blockstore.gateway.objects.snapshot_indexes import SnapshotIndexes
 from blockstore.gateway.objects.upload_buffer import WriteWindow
 from blockstore.objects.copying import supports_key_mutations
+from blockstore.objects.versions.locks import delete_bucket
 
 T = TypeVar("T")
 
@@ -188,7 +189,7 @@ class BucketCache:
         await _check_empty(session)  # avoids freezing the writers of a nonempty bucket
         async with _freeze_writes(session):
             await _check_empty(session)
-            await _delete_empty(session)
+            await delete_bucket(VolumeSessions(session.cluster), session, None, even_locked=False)  # by ID
         self._cache.pop(name, None)
 
 
@@ -205,21 +206,6 @@ async def _freeze_writes(session: VolumeSession) -> AsyncGenerator[None]:
     except BlockStoreError:
         with suppress(BlockStoreError):
             await session.request(HoldChanges(token, 0.0), HOLD_SECONDS)
-        raise
-
-
-async def _delete_empty(session: VolumeSession) -> None:
-    """Delete an empty bucket by its ID. If that fails, the bucket gets its Object Lock back."""
-    volumes, setting = VolumeSessions(session.cluster), await fetch_versioning(session, None)
-    if setting is None or not setting.is_locked:
-        await volumes.delete(session, None, NO_GUARD if setting is None else GUARD_VERSIONED)
-        return
-    try:
-        await change_versioning(session, lambda _: VersioningSetting(), None)
-        await volumes.delete(session, None, GUARD_VERSIONED)
-    except BaseException:
-        with trio.CancelScope(shield=True), suppress(BlockStoreError):
-            await change_versioning(session, lambda now: now if now.is_locked else setting, HOLD_SECONDS)
         raise
 
 

@@ -18,6 +18,7 @@ from blockstore.errors import BlockStoreError, InvalidRequest, ObjectLocked, Rea
 from blockstore.objects.versions.reading import MODE_NAMES
 
 DAY_SECONDS = 86_400
+RELOCK_SECONDS = 5.0
 
 
 def lock_setting(mode: str | None, days: int | None) -> VersioningSetting:
@@ -83,11 +84,11 @@ async def _try_delete_empty(volumes: VolumeSessions, session: VolumeSession, tim
         await volumes.delete(session, timeout, GUARD_VERSIONED)
     except (ObjectLocked, ReadOnlyVolume):
         return False
-    except BlockStoreError:
-        if previous is not None:
-            with suppress(BlockStoreError):  # A bucket that stays must keep its lock.
+    except BaseException:
+        if previous is not None and previous.is_locked:  # A bucket that stays must keep its lock.
+            with session.cluster.caller.shield(RELOCK_SECONDS), suppress(BlockStoreError):
                 await change_versioning(
-                    session, lambda setting: setting if setting.is_locked else previous, timeout
+                    session, lambda setting: setting if setting.is_locked else previous, RELOCK_SECONDS
                 )
         raise
     return True

@@ -24,7 +24,7 @@ from blockstore.objects.versions import reading
 BATCH_NAMES = 100
 """A request has four keys for each name, and must fit a record even with the longest names."""
 CLOCK_LAG_SECONDS = 1.0
-"""The owner records the time once a second, so a marker can be dated this much too early."""
+"""By this much, the cluster's clocks, which date a marker, may be behind the caller's."""
 
 
 class _DeletedObject(NamedTuple):
