@@ -68,6 +68,8 @@ READ_EVERYTHING: Final = PolicyStatement(
     frozenset({GET_OBJECT, LIST_BUCKET, GET_BUCKET_LOCATION}), re.compile(".*", re.DOTALL)
 )
 """What `--public` and the ACL `public-read` allow. Versions would expose deleted and replaced objects."""
+ALL_READS: Final = PolicyStatement(frozenset(_ACTIONS.values()), re.compile(".*", re.DOTALL))
+"""What they allow in a bucket that was never versioned, where every version is a current object."""
 
 
 def parse_policy(body: bytes, bucket: str) -> tuple[PolicyStatement, ...]:

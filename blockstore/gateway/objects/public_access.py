@@ -14,6 +14,7 @@ from typing import Final
 
 from blockstore.errors import InvalidRequest
 from blockstore.gateway.objects.bucket_policy import (
+    ALL_READS,
     GET_OBJECT,
     READ_EVERYTHING,
     PolicyStatement,
@@ -51,6 +52,12 @@ class PublicAccess:
         for lookup in (self.settings.find, self.settings.recheck):
             settings = await lookup(bucket) if self.allows_policies else {}
             if any(statement.allows(read) for statement in self.statements(bucket, settings)):
+                return True
+            if (
+                has_public_acl(settings)
+                and ALL_READS.allows(read)
+                and await bucket.fetch_versioning() is None
+            ):
                 return True
         return False
 

@@ -222,12 +222,19 @@ def test_versions_are_public_only_by_policy(store, store_path, key, bucket, name
     with harness.gateway(store_path, allows_policies=True) as port, closing(harness.client(port, key)) as s3:
         site = BucketClient(s3, name)
         site.create_bucket(ACL="private" if name == PUBLIC else "public-read")
+        site.put_object(Key="x", Body=b"unversioned")
+        assert {
+            send(port, "GET", f"/{name}{path}").status for path in ("?versions", "/x?versionId=null")
+        } == {200}
         old = f"/{name}/x?versionId={site.set_status().put('x')}"
         site.put("x")
         copy = signed(port, outsider, "PUT", f"/{bucket.name}/x", b"", {"x-amz-copy-source": old})
 
         def fetch_statuses():
-            reads = {send(port, "GET", target).status for target in (old, f"/{name}?versions")}
+            reads = {
+                send(port, "GET", target).status
+                for target in (old, f"/{name}?versions", f"/{name}/x?versionId=null")
+            }
             return reads | {send(port, "PUT", f"/{bucket.name}/x", b"", copy).status}
 
         assert send(port, "GET", f"/{name}/x").status == 200

@@ -97,7 +97,7 @@ TABLE = {
     "DeletePublicAccessBlock": Row("DELETE /BUCKET?publicAccessBlock=", "write", status=204),
     "ListObjects": read("GET /BUCKET?prefix=FOLDER%2F", for_policy=True),
     "ListObjectsV2": read("GET /BUCKET?list-type=2&prefix=FOLDER%2F", for_policy=True),
-    "ListObjectVersions": Row("GET /BUCKET?versions=&prefix=FOLDER%2F", "read", for_policy=True),
+    "ListObjectVersions": read("GET /BUCKET?versions=&prefix=FOLDER%2F", for_policy=True),
     # These buckets stay unversioned, so an authorized request fails later. See `test_lock_table.py`.
     "PutBucketVersioning": Row(
         "PUT /BUCKET?versioning=", "write", body="<VersioningConfiguration/>", status=400

@@ -63,8 +63,9 @@ class PolicyQuestion:
     """A read that the request's key does not allow. `refusal` stands unless the bucket makes it public."""
 
     bucket: str
-    read: PublicRead
+    read: PublicRead | None  # None if no policy can allow it.
     refusal: S3Error
+    is_public_if_unversioned: bool = False  # `--public` allows it if every version is a current object.
 
 
 def check_allowed(
@@ -72,17 +73,23 @@ def check_allowed(
 ) -> PolicyQuestion | None:
     """Raise S3Error unless the key may perform the operation and all requested features are supported.
 
-    With `allows_policies`, a refusal that a bucket's policy or ACL could overturn is returned instead. The
-    caller must then pass it to `check_policy`.
+    With `allows_policies`, a refusal that a bucket's policy or ACL could overturn is returned instead, and
+    so is one that depends on the versioning of a public bucket. The caller must
+    then pass it to `check_policy`.
     """
     question = None
     for needed, bucket, name, version_id in _needs(operation, call):
         try:
             check_permission(call, needed, bucket, name, public if version_id is None else ())
         except S3Error as refusal:
-            if not (allows_policies and needed in _POLICY_ACTIONS):
+            is_public = bucket in public and not (name or "").startswith(FOLDER)
+            is_public &= needed.role == "anybody" or needed is S3Operation.LIST_VERSIONS
+            read = None
+            if allows_policies and needed in _POLICY_ACTIONS:
+                read = _public_read(needed, call, name or "", version_id)
+            elif not is_public:
                 raise
-            question = PolicyQuestion(bucket, _public_read(needed, call, name or "", version_id), refusal)
+            question = PolicyQuestion(bucket, read, refusal, is_public)
     if operation.changes:
         check_may_change(call.name)
         reject_unsupported_features(call.headers, checks_acl=operation in _WITH_ACL)

@@ -84,7 +84,8 @@ async def check_policy(
     """
 
     async def check(bucket: OpenBucket) -> None:
-        if not await access.allows(bucket, question.read):
+        is_public = question.is_public_if_unversioned and await bucket.fetch_versioning() is None
+        if not is_public and (question.read is None or not await access.allows(bucket, question.read)):
             raise question.refusal
         call.policy_bucket = question.bucket, bucket.session.volume
 
