@@ -21,7 +21,14 @@ from blockstore.client.timeouts import TimeLimit, seconds
 from blockstore.client.volume_roles import fetch_role
 from blockstore.codec.credential import Bundle, parse_bundle
 from blockstore.codec.feature_level import LEVEL_WITH_HANDOVERS, LEVEL_WITH_MIRRORS
-from blockstore.codec.messages import CreateVolume, FetchAdmission, MirrorView, PeerAccess, VolumeView
+from blockstore.codec.messages import (
+    CreateVolume,
+    FetchAdmission,
+    MirrorReport,
+    MirrorView,
+    PeerAccess,
+    VolumeView,
+)
 from blockstore.codec.wire.role_messages import DEMOTED, NO_ROLE, PRIMARY
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import (
@@ -29,6 +36,7 @@ from blockstore.errors import (
     BlockStoreError,
     InvalidRequest,
     NotFound,
+    ObjectLocked,
     PermissionDenied,
     PreconditionFailed,
     kind_words,
@@ -168,9 +176,16 @@ async def sync_mirror(
         raise no_mirror(session.name)
 
     async def sync(peer: VolumeSession, local: VolumeSession, window: Window) -> PairResult:
-        result = await pair_driver.sync_pair(
-            peer, local, window=window, record=record, progress=progress, timeout=timeout
-        )
+        try:
+            result = await pair_driver.sync_pair(
+                peer, local, window=window, record=record, progress=progress, timeout=timeout
+            )
+        except ObjectLocked as error:  # This lasts, and the job's next cycle may be hours away.
+            with suppress(BlockStoreError):
+                report = replace(record.report or MirrorReport(record.since), error=str(error))
+                await control_requests.record_report(local, report, timeout)
+                await _clear_one_way(peer, local, timeout)
+            raise
         await sync_settings(peer, local, result.local, timeout, resets=resets)
         with suppress(BlockStoreError):  # The job corrects the report in its next cycle.
             await _clear_one_way(peer, local, timeout)

@@ -123,7 +123,7 @@ def check_pair(
             )
     elif record.report and record.report.error:
         yield _advise_sync("failing", record, f"The last cycle of {name} failed. {record.report.error}")
-    elif step is not PairStep.COPY:
+    elif step is not PairStep.COPY or (pair.is_complete(local) and local.published < peer.promoted_at):
         yield _advise_sync("late", record, f"{name} does not follow the promotion at {record.peer} yet.")
     elif pair.is_complete(local) and is_late(record, lag_seconds):
         lag = "unknown" if lag_seconds is None or lag_seconds < 0 else format_duration(lag_seconds)
