@@ -32,6 +32,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
         errors.FileRefused: errors.DiskFailed,
         errors.QuotaExceeded: errors.NoSpace,
         errors.ReadOnlyVolume: errors.PermissionDenied,
+        errors.ObjectLocked: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
     }

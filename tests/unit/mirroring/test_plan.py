@@ -65,7 +65,7 @@ def test_steps_turn_any_mirror_into_the_source() -> None:
             mirror.update({key: version for key, version in state.items() if rng.random() < 0.3})
         steps = plan(diff(base, source), diff(base, mirror), rng)
         assert len({step.mutation.key for step in steps}) == len(steps)
-        for mutation, sequence in steps:
+        for mutation, sequence, _ in steps:
             key = mutation.key
             assert mirror.get(key) != source.get(key), "a finished key is not sent again"
             if mutation.source:
