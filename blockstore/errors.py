@@ -442,7 +442,7 @@ class QuotaExceeded(NoSpace):
     wire_name = "NoSpace"
     next_step = (
         "Delete data in this volume, or raise its quota with `blockstore bucket set-quota` or `blockstore fs "
-        "set-quota`."
+        "set-quota`. In a versioned bucket, delete versions."
     )
 
     def _format_message(self) -> str:

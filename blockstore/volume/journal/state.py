@@ -118,7 +118,14 @@ from blockstore.volume.lsm.versioned_map import (
     are_identical,
     have_equal_checksums,
 )
-from blockstore.volume.versions.changes import KeyUpdate, check_names, plan_steps, plan_write, stamp_of
+from blockstore.volume.versions.changes import (
+    KeyUpdate,
+    check_names,
+    plan_steps,
+    plan_write,
+    setting_for_restore,
+    stamp_of,
+)
 from blockstore.volume.versions.locks import next_setting, protect_mirrored
 
 VIEWS_MAX = 64
@@ -343,12 +350,13 @@ class VolumeState:
         if self.quota is not None:
             check_quota(self.quota, self.map, sizes, self.versioning)
 
-    def _store(self, key: bytes, version: StoredVersion) -> None:
+    def _store(self, key: bytes, version: StoredVersion, *, is_restore: bool = False) -> None:
         """Store the outcome of an ordinary change, whose references the caller has added."""
         if self.versioning is None or key < FIRST_VISIBLE_KEY:
             self._free_versions(self.map.put(key, version, self.newest_seen))
         else:
-            self._update(plan_write(self.versioning, self.map, key, version, self.clock))
+            setting = setting_for_restore(self.versioning, self.map, key) if is_restore else self.versioning
+            self._update(plan_write(setting, self.map, key, version, self.clock))
 
     def _update(self, updates: Sequence[KeyUpdate]) -> None:
         """Apply the updates of a versioned bucket."""
@@ -446,8 +454,8 @@ class VolumeState:
             self.check_quota(sizes)
         for key, version in versions:  # Add references before freeing any, because keys may swap values.
             self._add_references(key, version)
-        for key, version in versions:
-            self._store(key, version)
+        for mutation, (key, version) in zip(record.mutations, versions, strict=True):
+            self._store(key, version, is_restore=bool(mutation.at))
         return WriteResponse(sequence, self._versioning_state)
 
     def _outcome(
@@ -591,7 +599,7 @@ class VolumeState:
                     snapshot_version.crc,
                     snapshot_version.extents,
                 )
-            self._store(target, version)
+            self._store(target, version, is_restore=True)
         return WriteResponse(sequence, self._versioning_state)
 
     def _change_setting(self, record: SettingRecord) -> Ok:

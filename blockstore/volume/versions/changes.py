@@ -66,6 +66,11 @@ def find_freed(setting: VersioningSetting, keys: VersionedMap, name: bytes) -> S
     return head if head is not None and stamp_of(head).is_null else keys.find(null_slot(name))
 
 
+def setting_for_restore(setting: VersioningSetting, keys: VersionedMap, name: bytes) -> VersioningSetting:
+    """Lift a suspension that would free a noncurrent version, which undoing the restore cannot bring back."""
+    return setting if keys.find(null_slot(name)) is None else replace(setting, is_suspended=False)
+
+
 def plan_write(
     setting: VersioningSetting, keys: VersionedMap, name: bytes, version: StoredVersion, clock: float
 ) -> list[KeyUpdate]:

@@ -74,7 +74,8 @@ def lost_writes(context: click.Context, target: str) -> None:
         if kind == "bucket" and store.bucket(name).versioning().state != "off":
             print_notice(
                 f"This compares only current objects. {name}@{kept} may also hold versions and locks that "
-                "the other site lacks. Clone it to list them before you delete it."
+                "the other site lacks. Before you delete it, clone it and run `ls --versions` on the clone. "
+                "The clone shows locks only after `bucket lock`."
             )
         if base is None:
             print_notice(

@@ -15,7 +15,7 @@ from blockstore.formatting import escape_name, format_count
 from blockstore.objects.versions.locks import DAY_SECONDS, RETENTION_DAYS_MAX
 from blockstore_cli.address import ObjectAddress, parse_writable_address
 from blockstore_cli.files.version_output import bypass_option, format_locks, version_fields, version_option
-from blockstore_cli.output import confirm, print_result
+from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 from blockstore_cli.timestamps import format_timestamp, parse_times
 
@@ -46,6 +46,11 @@ def versioning(name: str, state: str | None) -> None:
         bucket = store.bucket(name)
         if state is not None:
             bucket.set_versioning(state == "on")
+        if state == "suspend" and bucket.versioning().state == "suspended":
+            print_notice(
+                "Overwriting or deleting a name now destroys its null version, such as one from before "
+                "versioning, even if that version is not current."
+            )
         _print_setting(bucket)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 
+import pytest
 import trio
 
 from blockstore import Expiry
@@ -13,7 +14,7 @@ from blockstore.ids import KiB
 from blockstore.volume.journal.state import VolumeState
 from tests.integration.simulation.test_quotas import restart_owner
 from tests.support.seeds import seeds
-from tests.support.simulation.scenario import SimScenario, run
+from tests.support.simulation.scenario import VALUES, SimScenario, run
 from tests.support.simulation.versions import NAMES, T, VersionModel
 
 SETTINGS = {"CHECKPOINT_JOURNAL_BYTES": 16 * KiB, "KEYS_EXAMINED_MAX": 7}
@@ -27,7 +28,7 @@ async def roll_back(case: SimScenario, model: VersionModel) -> None:
     changes: list = []
     await model.bucket.rollback(name, on_changes=changes.extend, timeout=T)
     for change in changes:
-        model.write(change.name, before.get(change.name))
+        model.write(change.name, before.get(change.name), is_restore=True)
     assert model.current() == before
     for snapshot in await model.bucket.snapshots(timeout=T):
         await model.bucket.delete_snapshot(snapshot.name, timeout=T)
@@ -122,3 +123,21 @@ def test_history_agrees_with_the_model(monkeypatch) -> None:
     counts = sum(map(run_history, seeds(2)), Counter())
     assert all(counts[name] for name in ("expired", "locked", "removed", "over quota")), counts
     assert any(key.startswith(b"\0z") for key, _, _ in moved)
+
+
+@pytest.mark.parametrize("method", ["restore", "restore_missing"])
+def test_restore_in_a_suspended_bucket_keeps_the_noncurrent_null_version(method: str) -> None:
+    async def script(case: SimScenario) -> None:
+        bucket = case.bucket
+        await bucket.set_versioning()
+        await bucket.put("1", b"in the snapshot")
+        await bucket.snapshot("s")
+        await bucket.delete("1")
+        await bucket.set_versioning(False)
+        await getattr(bucket, method)("1", at="s")
+        assert (await bucket.get("1"), await bucket.get("1", version="null")) == (
+            b"in the snapshot",
+            VALUES["1"],
+        )
+
+    run("replicated(1)", 1, script)

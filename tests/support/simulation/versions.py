@@ -72,8 +72,9 @@ class VersionModel:
         every = [version for own in self.names.values() for version in own]
         return sum(len(version.value or b"") for version in every), len(every)
 
-    def write(self, name: str, value: bytes | None) -> None:
+    def write(self, name: str, value: bytes | None, *, is_restore: bool = False) -> None:
         own, is_null = self.names[name], self.state in ("off", "suspended")
+        is_null &= not (is_restore and any(version.id == NULL_ID for version in own[1:]))
         if own:
             own[0].day = self.day
         own[:] = [version for version in own if not (is_null and version.id == NULL_ID)]
