@@ -1,4 +1,4 @@
-"""The CPU time of versioned and unversioned buckets, beside a release without versioning."""
+"""The CPU time of versioned and unversioned buckets, beside a commit without versioning."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from benchmarks.markdown import section, table
 from tests.support.processes.release import released
 
 N_ROUNDS, N_NAMES, N_VERSIONS = 40, 2_000, 100_000
-BASELINE = "1756af66"
+BASELINE = "30ac71f8"
+"""The last commit without versioning."""
 WORKER = Path(__file__).with_name("versioning_worker.py")
 
 Worker = Callable[[str], float]
