@@ -9,8 +9,9 @@ from pathlib import Path
 
 
 def copy_store(source: Path, target: Path, *excluded: str) -> Path:
-    """Copy the store, skipping names that match any of the given patterns."""
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns(*excluded), copy_function=_copy_written)
+    """Copy the store, skipping its sockets and names that match any of the given patterns."""
+    ignored = shutil.ignore_patterns("*.sock", *excluded)
+    shutil.copytree(source, target, ignore=ignored, copy_function=_copy_written)
     return target
 
 
