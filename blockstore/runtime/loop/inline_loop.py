@@ -139,10 +139,12 @@ class InlineLoop:
                     for chore in chores:
                         chore.hand_over()
                     chores = [] if inline_chore is None else self._run_inline(inline_chore.run_inline())
+            if errors:
+                raise errors[0]
+        except trio.RunFinishedError:  # trio refuses callbacks a few iterations before its loop ends.
+            raise LoopEnded from None
         finally:
             resume_signals()
-        if errors:
-            raise errors[0]
 
     def defer_job(self, chore: DiskJob) -> None:
         """Leave a job for the thread that is running the current inline step."""
@@ -159,10 +161,7 @@ class InlineLoop:
             finally:
                 done.set()
 
-        try:
-            self._token.run_sync_soon(run_step)
-        except trio.RunFinishedError:
-            raise LoopEnded from None
+        self._token.run_sync_soon(run_step)
         while not done.wait(POLL_SECONDS):
             if self._has_ended:
                 raise LoopEnded

@@ -248,3 +248,14 @@ def test_unknown_trio_internals_fall_back_to_loop_thread(monkeypatch: pytest.Mon
 
     trio.run(main)
     assert recorded == [threading.current_thread()]
+
+
+@pytest.mark.parametrize("is_at_end", [False, True])
+def test_work_during_the_last_iterations_reports_that_the_loop_ended(lender, monkeypatch, is_at_end) -> None:
+    def schedule() -> None:
+        trio.lowlevel.current_trio_token().run_sync_soon(bool)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lender.loop._token._reentry_queue, "done", True)  # as after the main task has returned
+        with pytest.raises(LoopEnded):
+            lender.loop.run((lambda: current_step().at_end(schedule)) if is_at_end else schedule)
