@@ -22,6 +22,7 @@ from blockstore_cli.bench.markdown_report import source_version
 SECTIONS = {
     "cluster": "builtin:measure_cluster",
     "ceph": "ceph:measure",
+    "ceph_encrypted": "ceph:measure_encrypted",
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",
     "volumes": "many_volumes:measure",
@@ -39,6 +40,7 @@ SECTIONS = {
     "large_mount": "large_mount:measure",
     "file_handles": "file_handles:measure",
     "s3": "s3_rates:measure",
+    "s3_servers": "s3_servers:measure",
     "nbd": "nbd_rates:measure",
     "aging": "aging:measure",
     "backups": "builtin:measure_backups",
@@ -63,7 +65,7 @@ UNPUBLISHED = {
     "start",
 }
 """Sections for developers, which run only with `--only`."""
-PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", *ceph_cluster.PROGRAMS)
+PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", "minio", "weed", "strace", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
 
 

@@ -19,6 +19,7 @@ from benchmarks import remote_rates
 from benchmarks.ceph_cluster import COMMAND_SECONDS_MAX, POOLS, PROGRAMS, CephCluster, start_ceph
 from benchmarks.markdown import paragraph, section, table
 from benchmarks.remote_rates import DELETED_BYTES_MIN, IDLE_SECONDS_MAX, READ_BYTES, WRITE_BYTES
+from blockstore.daemon.setup.setup import Security
 from blockstore.ids import GiB, KiB, MiB
 from blockstore_cli.bench.command import N_OBJECTS, BenchScenario, Rates
 from blockstore_cli.files.transfers import run
@@ -30,13 +31,13 @@ IMAGE_POOL = POOLS["replicated(3)"]
 """RBD keeps an image's metadata in a replicated pool, even if its data is erasure-coded."""
 
 
-def list_workloads(only: Sequence[str] = ()) -> list[BenchScenario]:
+def list_workloads(only: Sequence[str] = (), security: Security = "plain") -> list[BenchScenario]:
     """Return the workloads whose name contains any text in `only`, or all of them. Reads come first."""
     objects = [(size, n_in_flight) for size in N_OBJECTS for n_in_flight in (16, 1)]
     blocks = [(MiB, 16), (4 * KiB, 16), (4 * KiB, 1)]
     shapes = {"get": objects, "device read": blocks, "put": objects, "device write": blocks}
     workloads = [
-        BenchScenario(operation, policy, size, n_in_flight)
+        BenchScenario(operation, policy, size, n_in_flight, security)
         for operation in shapes
         for size, n_in_flight in shapes[operation]
         for policy in POOLS
@@ -44,13 +45,18 @@ def list_workloads(only: Sequence[str] = ()) -> list[BenchScenario]:
     return [workload for workload in workloads if not only or any(text in str(workload) for text in only)]
 
 
-def measure(only: Sequence[str] = (), rounds: int = ROUNDS, seconds: int = SECONDS) -> str:
-    workloads = list_workloads(only)
+def measure(
+    only: Sequence[str] = (), rounds: int = ROUNDS, seconds: int = SECONDS, security: Security = "plain"
+) -> str:
+    workloads = list_workloads(only, security)
     theirs: Rates = {workload: [] for workload in workloads}
     ours: Rates = {workload: [] for workload in workloads}
     print("Starting Ceph", file=sys.stderr, flush=True)
     osd_bytes = max(2, seconds) * GiB  # A put workload fills the OSDs in proportion to its length.
-    with temporary_folder("ceph-") as folder, start_ceph(folder / "ceph", osd_bytes) as ceph:
+    with (
+        temporary_folder("ceph-") as folder,
+        start_ceph(folder / "ceph", osd_bytes, is_encrypted=security == "tls") as ceph,
+    ):
         version = ceph.run("rados", "--version").split()[2]
         _fill(ceph, workloads)
         for number in range(rounds):
@@ -64,10 +70,14 @@ def measure(only: Sequence[str] = (), rounds: int = ROUNDS, seconds: int = SECON
                 theirs[workload].append(measure_rate(ceph, workload, seconds))
                 remote_rates.report("Ceph", workload, theirs[workload][-1])
             with ceph.suspended():
-                rates = remote_rates.measure_round(workloads, "plain", seconds, folder)
+                rates = remote_rates.measure_round(workloads, security, seconds, folder)
             for workload, rate in zip(workloads, rates, strict=True):
                 ours[workload].append(rate)
     return format_section(theirs, ours, version, seconds)
+
+
+def measure_encrypted() -> str:
+    return measure(security="tls")
 
 
 def _rados_bench(policy: str, seconds: int, mode: str, name: str, *options: object) -> tuple[object, ...]:
@@ -148,6 +158,19 @@ def format_section(theirs: Rates, ours: Rates, version: str, seconds: int) -> st
             [*cells, f"**{ratio}**" if blockstore < ceph else ratio, f"{min(rates) / max(rates):.2f}"]
         )
     n_rounds = len(next(iter(ours.values())))
+    results = table(
+        ["Workload", "Policy", "In flight", "Ceph", "blockstore", "Ratio", "Slowest / fastest"], rows
+    )
+    if next(iter(ours)).security == "tls":
+        return section(
+            "Comparison with Ceph, encrypted",
+            f"""blockstore uses TLS, which is its default. Ceph {version} does not encrypt data by default.
+            Here it uses cephx, and the `secure` mode on all connections. The rates are medians of {n_rounds}
+            rounds of {seconds} s, and the method is otherwise that of the unencrypted comparison. blockstore
+            is slower in {n_behind} of {len(rows)} workloads. Command:
+            `python -m benchmarks.ceph --encrypted`.""",
+            results,
+        )
     return section(
         "Comparison with Ceph",
         f"""Six OSDs of Ceph {version} and six blockstore nodes take turns on loopback, in {n_rounds} rounds
@@ -155,7 +178,7 @@ def format_section(theirs: Rates, ours: Rates, version: str, seconds: int) -> st
         encryption or authentication, and neither reads the daemons' files or caches data. blockstore is
         slower in {n_behind} of {len(rows)} workloads, whose ratios are bold. The rates are medians, and the
         last column divides blockstore's slowest run by its fastest. Command: `python -m benchmarks.ceph`.""",
-        table(["Workload", "Policy", "In flight", "Ceph", "blockstore", "Ratio", "Slowest / fastest"], rows),
+        results,
         paragraph(
             f"""Both sides do the same work. Every write is durable before it is acknowledged. Puts create new
             objects. Gets choose at random among {N_OBJECTS[4 * MiB]} objects of 4 MiB, {N_OBJECTS[128 * KiB]}
@@ -184,17 +207,20 @@ def main() -> None:
                         help="run the workloads whose name contains TEXT; may be repeated")  # fmt: skip
     parser.add_argument("--rounds", type=int, default=ROUNDS, help="number of rounds (default: %(default)s)")
     parser.add_argument("--seconds", type=int, default=SECONDS, help="length of a run (default: %(default)s)")
+    parser.add_argument("--encrypted", action="store_true", help="use TLS, and Ceph's secure mode")
     args = parser.parse_args()
+    security: Security = "tls" if args.encrypted else "plain"
     if args.rounds < 1 or not 1 <= args.seconds <= 60:
         parser.error("--rounds must be at least 1, and --seconds from 1 to 60")
     for text in args.only:
-        if not list_workloads([text]):
-            parser.error(f"no workload name contains {text!r}; an example is {str(list_workloads()[0])!r}")
+        if not list_workloads([text], security):
+            example = str(list_workloads((), security)[0])
+            parser.error(f"no workload name contains {text!r}; an example is {example!r}")
     if missing := [name for name in PROGRAMS if shutil.which(name) is None]:
         parser.error(f"install these programs first: {', '.join(missing)}")
     try:
         with interrupt_on_termination():
-            print(measure(args.only, args.rounds, args.seconds))
+            print(measure(args.only, args.rounds, args.seconds, security))
     except KeyboardInterrupt:
         parser.exit(130, "Interrupted.\n")
 

@@ -18,7 +18,10 @@ from pathlib import Path
 
 from blockstore.daemon.local_cluster import find_free_ports
 
-PROGRAMS = ("ceph", "ceph-mon", "ceph-mgr", "ceph-osd", "monmaptool", "rados", "rbd", "fio", "setpriv")
+PROGRAMS = (
+    "ceph", "ceph-authtool", "ceph-mon", "ceph-mgr", "ceph-osd", "monmaptool", "rados", "rbd", "fio",
+    "setpriv",
+)  # fmt: skip
 N_OSDS = 6
 N_PLACEMENT_GROUPS = 32
 POOLS = {"replicated(3)": "replicated", "ec(4,2)": "coded"}
@@ -30,10 +33,14 @@ fsid = {fsid}
 mon_host = {monitor}
 public_addr = 127.0.0.1
 cluster_addr = 127.0.0.1
-auth_cluster_required = none
-auth_service_required = none
-auth_client_required = none
-keyring = /dev/null
+auth_cluster_required = {authentication}
+auth_service_required = {authentication}
+auth_client_required = {authentication}
+keyring = {directory}/keyring
+# With only one mode allowed, a connection cannot fall back to the other.
+ms_cluster_mode = {mode}
+ms_service_mode = {mode}
+ms_client_mode = {mode}
 run_dir = {directory}
 crash_dir = {directory}
 admin_socket = ""
@@ -106,12 +113,20 @@ class CephCluster:
         finally:
             self._signal(signal.SIGCONT)
 
-    def start(self, osd_bytes: int) -> None:
+    def start(self, osd_bytes: int, *, is_encrypted: bool) -> None:
         """Create the cluster and its pools, and wait until they are ready."""
         fsid, monitor = uuid.uuid4(), f"[v2:127.0.0.1:{find_free_ports(1)}]"
         self._configuration.write_text(
-            CONFIGURATION.format(fsid=fsid, monitor=monitor, directory=self._directory, osd_bytes=osd_bytes)
+            CONFIGURATION.format(
+                fsid=fsid,
+                monitor=monitor,
+                directory=self._directory,
+                osd_bytes=osd_bytes,
+                authentication="cephx" if is_encrypted else "none",
+                mode="secure" if is_encrypted else "crc",
+            )
         )
+        self._write_keyring()
         osds = {number: uuid.uuid4() for number in range(N_OSDS)}
         for name in ("mon", "mgr", *(f"osd.{number}" for number in osds)):
             (self._directory / name).mkdir()
@@ -167,6 +182,14 @@ class CephCluster:
         for daemon in self._daemons:
             daemon.wait()
 
+    def _write_keyring(self) -> None:
+        """Create one keyring for the client and all daemons, which the monitor imports when it is created."""
+        capabilities = "".join(f'caps {service} = "allow *"\n' for service in ("mon", "mgr", "osd"))
+        with (self._directory / "keyring").open("w") as keyring:
+            for name in ("mon.", "client.admin", "mgr.x", *(f"osd.{number}" for number in range(N_OSDS))):
+                key = self.run("ceph-authtool", "--gen-print-key").strip()
+                keyring.write(f"[{name}]\nkey = {key}\n{capabilities}")
+
     def _spawn(self, kind: str, name: str) -> None:
         """Start a daemon that does not receive Ctrl-C, and that the kernel kills if this process dies."""
         command = ["setpriv", "--pdeathsig", "KILL", f"ceph-{kind}", "-f", "-i", name]
@@ -199,12 +222,12 @@ class CephCluster:
 
 
 @contextmanager
-def start_ceph(directory: Path, osd_bytes: int) -> Generator[CephCluster]:
+def start_ceph(directory: Path, osd_bytes: int, *, is_encrypted: bool) -> Generator[CephCluster]:
     """Yield a running cluster in the new directory, and kill its daemons on exit."""
     directory.mkdir()
     cluster = CephCluster(directory.resolve())
     try:
-        cluster.start(osd_bytes)
+        cluster.start(osd_bytes, is_encrypted=is_encrypted)
         yield cluster
     finally:
         cluster.kill()

@@ -20,3 +20,8 @@ def test_table_shows_medians_losses_and_spread() -> None:
     assert "| 16 | 419 | 839 | 2.00 | 0.25 |" in page
     assert "| 16 | 1,000 | 500 | **0.50** | 1.00 |" in page
     assert "1 of 2 workloads" in " ".join(page.split())
+
+
+def test_encrypted_workloads_get_their_own_section() -> None:
+    rates = {workload: [1.0] for workload in list_workloads(security="tls")}
+    assert format_section(rates, rates, "16.2", 2).startswith("## Comparison with Ceph, encrypted")
