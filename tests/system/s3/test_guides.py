@@ -55,12 +55,15 @@ def test_s3_guide(tmp_path: Path) -> None:
 def test_web_ui_guide(tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "data") as store:
         photos = store.create_bucket("photos")
+        photos.set_versioning(True)
         photos.put("2026/beach.jpg", b"beach")
+        version = photos.version_info("2026/beach.jpg").id
         photos.snapshot("monday")
         home = store.create_file_tree("home")
         home.mkdir("/anna")
         home.snapshot("monday")
     paths = re.findall(r"^\| `(/.*?)` ", (ROOT / "docs/guides/web-ui.md").read_text(), re.MULTILINE)
+    paths = [path.replace("=ID", f"={version}") for path in paths]
     assert paths
     requests = [f"curl -fsS -u anna:{SECRET} -o response 'http://127.0.0.1:9001{path}'\n" for path in paths]
     requests.sort(key=lambda request: "?open" in request)  # The last response is checked below.
