@@ -92,6 +92,8 @@ async def change_versioning(
 ) -> None:
     """Atomically replace the setting with `change(current)`. Without one, `change` gets plain versioning.
 
+    Any change cancels an unfinished deletion of the bucket.
+
     Raises:
         InvalidRequest: The result contradicts itself, or a node runs an older release.
         ObjectLocked: The result has no lock, but the bucket has a lock and versions.
@@ -100,7 +102,7 @@ async def change_versioning(
     for _ in conflict_attempts(session, timeout):
         stored = await fetch_setting(session, VERSIONING_SETTING, timeout)
         current = VersioningSetting() if stored is None else decode_versioning(stored)
-        value = encode_versioning(replace(change(current), origin=0))
+        value = encode_versioning(replace(change(replace(current, is_deleting=False)), origin=0))
         with suppress(PreconditionFailed):
             await change_setting(session, VERSIONING_SETTING, value, timeout, expected=stored)
             return

@@ -122,6 +122,8 @@ class VersioningSetting(msgspec.Struct, frozen=True, array_like=True, gc=False, 
     """The sequence that enabled versioning, at either site of a pair. Only a copier sends it."""
     complete_after: int = 0
     """On a mirror, the last state that was copied without versions. Only the owner sets it."""
+    is_deleting: bool = False
+    """Whether the bucket is empty and refuses all writes, so that it may be deleted despite its lock."""
 
 
 _setting_decoder = msgspec.msgpack.Decoder(VersioningSetting)

@@ -25,6 +25,7 @@ def choose_setting(
     Raises:
         PreconditionFailed: The mirror has a history that the source has never received.
     """
+    source = source and replace(source, is_deleting=False)
     if mirror is None:
         return source
     if source is None or source.origin != mirror.origin:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
-from blockstore.client.versions import change_versioning, fetch_versioning
+from blockstore.client.versions import change_versioning
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec.messages import GUARD_LOCKED, GUARD_VERSIONED
 from blockstore.codec.versions import NO_RETENTION, VersioningSetting
@@ -18,7 +18,7 @@ from blockstore.errors import BlockStoreError, InvalidRequest, ObjectLocked, Rea
 from blockstore.objects.versions.reading import MODE_NAMES
 
 DAY_SECONDS = 86_400
-RELOCK_SECONDS = 5.0
+REOPEN_SECONDS = 5.0
 
 
 def lock_setting(mode: str | None, days: int | None) -> VersioningSetting:
@@ -75,20 +75,18 @@ async def delete_bucket(
 
 
 async def _try_delete_empty(volumes: VolumeSessions, session: VolumeSession, timeout: TimeLimit) -> bool:
-    """Clear the lock and delete the bucket. Return False if the owner refuses, as it does for any version."""
-    previous = await fetch_versioning(session, timeout)
+    """Close the bucket to writes and delete it. Return False if it has a version or is read-only.
+
+    The bucket keeps its lock throughout, and stays closed if this process dies between the two steps.
+    """
     try:
-        await change_versioning(
-            session, lambda setting: replace(setting, is_locked=False, mode=0, days=0, years=0), timeout
-        )
+        await change_versioning(session, lambda setting: replace(setting, is_deleting=True), timeout)
         await volumes.delete(session, timeout, GUARD_VERSIONED)
     except (ObjectLocked, ReadOnlyVolume):
         return False
     except BaseException:
-        if previous is not None and previous.is_locked:  # A bucket that stays must keep its lock.
-            with session.cluster.caller.shield(RELOCK_SECONDS), suppress(BlockStoreError):
-                await change_versioning(
-                    session, lambda setting: setting if setting.is_locked else previous, RELOCK_SECONDS
-                )
+        # If this fails too, the error of the next write says how to reopen the bucket.
+        with session.cluster.caller.shield(REOPEN_SECONDS), suppress(BlockStoreError):
+            await change_versioning(session, lambda setting: setting, REOPEN_SECONDS)
         raise
     return True

@@ -126,7 +126,7 @@ from blockstore.volume.versions.changes import (
     setting_for_restore,
     stamp_of,
 )
-from blockstore.volume.versions.locks import next_setting, protect_mirrored
+from blockstore.volume.versions.locks import check_not_deleting, next_setting, protect_mirrored
 
 VIEWS_MAX = 64
 """Limit for concurrent multi-page listings that each keep a consistent view."""
@@ -277,6 +277,7 @@ class VolumeState:
     ) -> Result:
         """Apply a request record according to its type and return the result."""
         if isinstance(record, CHANGES):
+            check_not_deleting(self.versioning)
             if isinstance(record, MirroredChangeRecord):
                 return self._write_mirrored(record, chunk, value_offset)
             if not self.role.published:

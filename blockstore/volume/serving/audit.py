@@ -291,6 +291,8 @@ def _lock_events(record: AuditedVersionsRecord) -> Iterator[tuple[str, str, str]
 
 def _describe_versioning(value: bytes) -> str:
     setting = decode_versioning(value)
+    if setting.is_deleting:
+        return "closed to writes for the bucket's deletion"
     if not setting.is_locked:
         return "suspended" if setting.is_suspended else "enabled"
     mode = "COMPLIANCE" if setting.mode == COMPLIANCE else "GOVERNANCE"

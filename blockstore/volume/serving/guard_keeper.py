@@ -31,7 +31,7 @@ def guard_for(setting: VersioningSetting | None) -> int:
     """Return the guard that a bucket with this setting needs."""
     if setting is None:
         return NO_GUARD
-    return GUARD_LOCKED if setting.is_locked else GUARD_VERSIONED
+    return GUARD_LOCKED if setting.is_locked and not setting.is_deleting else GUARD_VERSIONED
 
 
 class GuardKeeper:

@@ -488,7 +488,8 @@ class VolumeService:
         requested = decode_versioning(op.value or b"")
 
         def write(reply: OnResult) -> None:
-            if self.state.versioning and self.state.versioning.is_locked and not requested.is_locked:
+            is_locked = self.state.versioning and self.state.versioning.is_locked
+            if requested.is_deleting or (is_locked and not requested.is_locked):
                 self._usage.require_stored_count()
             self._note()  # A recovery of the control plane finds the guard there.
             self._write(call, message, reply)

@@ -32,11 +32,22 @@ def next_setting(
             raise PreconditionFailed("The bucket is not a mirror of the source's versions.")
     elif role.is_read_only:
         raise read_only_volume(role.role, is_migration=role.is_migration)
+    if requested.is_deleting and not is_empty:
+        raise object_locked("A bucket with Object Lock cannot be deleted while it has versions.")
     if current is None:
         return replace(requested, origin=requested.origin or sequence, complete_after=role.published)
     if current.is_locked and not requested.is_locked and not is_empty:
         raise object_locked("Object Lock cannot be turned off while the bucket has versions.")
     return replace(requested, origin=current.origin, complete_after=current.complete_after)
+
+
+def check_not_deleting(setting: VersioningSetting | None) -> None:
+    """Refuse a write that no guard would protect."""
+    if setting is not None and setting.is_deleting:
+        raise object_locked(
+            "The bucket is being deleted, so nothing was written. If the deletion was interrupted, repeat "
+            "it, or keep the bucket with `blockstore bucket versioning NAME on`."
+        )
 
 
 def check_step(

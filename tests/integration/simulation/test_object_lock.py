@@ -10,6 +10,7 @@ import trio
 
 from blockstore.client import version_changes
 from blockstore.client.versions import fetch_versioning, stamp_of
+from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.codec import messages as m
 from blockstore.codec.files.journal_record import ControlCopyRecord, SettingRecord
 from blockstore.codec.versions import COMPLIANCE, GOVERNANCE, VersioningSetting, encode_versioning, object_key
@@ -63,7 +64,12 @@ def list_attempts(entry, empty: int) -> list:
         m.VersionStep("purge", *target),
         m.VersionStep("mark", key),
     ]
-    settings = VersioningSetting(), VersioningSetting(is_suspended=True), VersioningSetting(1, True, True)
+    settings = [
+        VersioningSetting(),
+        VersioningSetting(is_suspended=True),
+        VersioningSetting(is_suspended=True, is_locked=True),
+        VersioningSetting(is_locked=True, is_deleting=True),
+    ]
     return [
         *(m.ChangeVersions((step,), bypasses) for step in steps for bypasses in (False, True)),
         *(m.ChangeSetting("versioning", value) for value in (None, *map(encode_versioning, settings))),
@@ -202,6 +208,39 @@ def test_guard_covers_the_setting_at_every_crash(monkeypatch) -> None:
             is_live, is_locked = True, setting.is_locked
         assert max(gaps) == 0
         assert len(outcomes) >= 3
+
+    run("replicated(1)", 1, script)
+
+
+@pytest.mark.parametrize("interlude", ["nothing", "restart", "reopening"])
+def test_put_during_a_deletion_is_refused_or_kept(monkeypatch, interlude: str) -> None:
+    async def script(case: SimScenario) -> None:
+        bucket, delete, outcomes = await case.store.create_bucket("vault"), VolumeSessions.delete, []
+        await configure(bucket, is_locked=True, mode=COMPLIANCE, days=30)
+
+        async def put_and_delete(*args) -> None:
+            if outcomes:  # The guard has refused the first attempt.
+                if interlude == "restart":
+                    case.cluster.kill(case.cluster.node(1), power=True)
+                    case.cluster.start(case.cluster.node(1))
+                elif interlude == "reopening":
+                    await bucket.set_versioning(True)
+                with suppress(ObjectLocked):
+                    await bucket.put("key", b"backup")
+                    outcomes.append("stored")
+            outcomes.append("attempt")
+            await delete(*args)
+
+        monkeypatch.setattr(VolumeSessions, "delete", put_and_delete)
+        if interlude == "reopening":
+            with pytest.raises(ObjectLocked):
+                await case.store.delete_bucket("vault")
+            [entry] = await list_entries(bucket)
+            assert stamp_of(entry).mode == COMPLIANCE
+        else:
+            await case.store.delete_bucket("vault")
+            assert outcomes == ["attempt", "attempt"]
+            assert "vault" not in [view.name for view in await case.store.buckets()]
 
     run("replicated(1)", 1, script)
 
