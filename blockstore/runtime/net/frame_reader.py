@@ -29,7 +29,7 @@ _TAIL_BYTES: Final = 4 * KiB  # read after a payload: enough for the next header
 class FrameReader:
     __slots__ = (
         "_end", "_filled", "_message", "_needed", "_on_frame", "_payload", "_pool", "_prefix", "_start",
-        "_view", "_wire", "drained", "received_total",
+        "_view", "_was_direct", "_wire", "drained", "received_total",
     )  # fmt: skip
 
     def __init__(self, wire: FrameCodec, pool: BufferPool, on_frame: OnFrame) -> None:
@@ -46,6 +46,7 @@ class FrameReader:
         # the frame whose payload is being received directly
         self._payload: Payload | None = None
         self._filled = 0
+        self._was_direct = False  # such a frame has just ended, so the next one is probably large too
         self._prefix: FramePrefix | None = None
         self._message: Message = None
 
@@ -76,8 +77,13 @@ class FrameReader:
         else:
             self._prepare_buffer()
             free = self._view[self._end :]
-            count = sock.recv_into(free)
-            self.drained = sock.is_drained if isinstance(sock, TlsStream) else count < free.nbytes
+            if isinstance(sock, TlsStream):
+                # The stream has its own buffer, so a short read is cheap, and saves copying a payload.
+                count = sock.recv_into(free[:_TAIL_BYTES] if self._was_direct else free)
+                self.drained, self._was_direct = sock.is_drained, False
+            else:
+                count = sock.recv_into(free)
+                self.drained = count < free.nbytes
             self._end += count
         self.received_total += count
         return count
@@ -147,6 +153,7 @@ class FrameReader:
         assert payload is not None
         assert prefix is not None
         self._payload = self._prefix = self._message = None
+        self._was_direct = True
         self._on_frame(prefix, message, payload)
 
     def _prepare_buffer(self) -> None:

@@ -95,6 +95,10 @@ class FrameWriter:
     def _flush_tls(self, stream: TlsStream) -> FlushResult:
         """Encrypt and send queued data batch by batch until it is all sent or the socket blocks."""
         pieces = self._pieces
+        if not self._n_encrypted and 0 < self.queued_total - self.sent_total <= RECORD_BYTES:
+            stream.encrypt(b"".join(pieces))  # the usual case of a small request or response
+            pieces.clear()
+            self._n_encrypted = self.queued_total - self.sent_total
         while self._n_encrypted or pieces:
             if not self._n_encrypted:
                 while pieces and self._n_encrypted < BATCH_BYTES:

@@ -15,12 +15,16 @@ from contextlib import suppress
 from typing import Final
 
 from blockstore.ids import KiB
+from blockstore.runtime.interfaces import Buffer
 
 RECORD_BYTES: Final = 16 * KiB
 """The most plaintext that one TLS record holds (RFC 8446, section 5.1)."""
 
 BATCH_BYTES: Final = 256 * KiB
 """The bytes per system call. Larger batches leave the CPU cache, and OpenSSL never shrinks its buffers."""
+
+_RECEIVE_BYTES_MAX: Final = BATCH_BYTES + 4 * KiB
+"""A batch with its record headers fits, so that one `recv` neither splits a record nor needs a second."""
 
 
 class TlsStream:
@@ -50,7 +54,7 @@ class TlsStream:
             sock.close()
             raise
         self._scratch = memoryview(bytearray(4 * KiB))  # grows whenever a `recv` fills it
-        self._unsent = memoryview(b"")  # ciphertext that precedes the content of `_outgoing`
+        self._unsent: Buffer = b""  # ciphertext that precedes the content of `_outgoing`
         self._error: ssl.SSLError | None = None
         self._is_established = self._is_closed_by_peer = self._was_short = False
 
@@ -98,21 +102,21 @@ class TlsStream:
 
     # --- sending
 
-    def encrypt(self, data: memoryview) -> None:
-        """Encrypt `data` for the next `flush`. The caller bounds the amount between two flushes."""
+    def encrypt(self, data: Buffer) -> None:
+        """Encrypt bytes for the next `flush`. The caller bounds the amount between two flushes."""
         count = self._tls.write(data)
-        while count < data.nbytes:
+        while count < len(data):
             count += self._tls.write(data[count:])
 
     def flush(self) -> bool:
         """Send the ciphertext. Return False if the socket is full and some of it remains."""
         while self._unsent or self._outgoing.pending:
-            unsent = self._unsent = self._unsent or memoryview(self._outgoing.read())
+            unsent = self._unsent = self._unsent or self._outgoing.read()
             try:
                 sent = self.sock.send(unsent)
             except BlockingIOError:
                 return False
-            self._unsent = unsent[sent:] if sent < unsent.nbytes else memoryview(b"")  # frees the batch
+            self._unsent = memoryview(unsent)[sent:] if sent < len(unsent) else b""  # frees the batch
         return True
 
     # --- receiving
@@ -131,11 +135,13 @@ class TlsStream:
             BlockingIOError: No complete record has arrived.
             OSError: The connection failed.
         """
-        while not (self._has_input() and (count := self._decrypt_into(buffer))):
+        count = self._decrypt_into(buffer) if self._has_input() else 0
+        while not count:
             if self._error is not None:
                 raise self._error
             if self._is_closed_by_peer or not self._fill():
                 return 0
+            count = self._decrypt_into(buffer)
         return count
 
     def _has_input(self) -> bool:
@@ -170,8 +176,8 @@ class TlsStream:
         count = self.sock.recv_into(scratch)
         self._incoming.write(scratch[:count])
         self._was_short = count < scratch.nbytes
-        if not self._was_short and count < BATCH_BYTES:
-            self._scratch = memoryview(bytearray(min(4 * count, BATCH_BYTES)))
+        if not self._was_short and count < _RECEIVE_BYTES_MAX:
+            self._scratch = memoryview(bytearray(min(4 * count + 4 * KiB, _RECEIVE_BYTES_MAX)))
         return count
 
 

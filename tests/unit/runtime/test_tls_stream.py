@@ -10,8 +10,15 @@ from contextlib import suppress
 from typing import Any
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
+from blockstore.codec.frame import FrameWire
+from blockstore.codec.messages import Ok
 from blockstore.ids import KiB, MiB
+from blockstore.runtime.buffers import BufferPool
+from blockstore.runtime.interfaces import RESPONSE
+from blockstore.runtime.net.frame_reader import FrameReader
 from blockstore.runtime.net.frame_writer import FrameWriter
 from blockstore.runtime.net.tls import client_context, server_context
 from blockstore.runtime.net.tls_stream import BATCH_BYTES, TlsStream
@@ -79,6 +86,31 @@ def test_large_frame_takes_one_system_call_per_batch() -> None:
     assert link.receive() == b"header" + payload
     assert link.sending.n_calls == 4 * MiB // BATCH_BYTES
     assert link.receiving.n_calls <= 4 * MiB // BATCH_BYTES + 4  # the receive buffer grows first
+
+
+def test_batch_that_arrives_alone_takes_one_system_call() -> None:
+    link, payload = Link(), bytes(BATCH_BYTES)
+    for _ in range(2):  # The first one lets the receive buffer grow.
+        link.receiving.n_calls = 0
+        link.send(b"header", payload)
+        assert link.receive() == b"header" + payload
+    assert link.receiving.n_calls == 1
+
+
+@given(
+    st.lists(st.sampled_from([0, 100, 4 * KiB, 16 * KiB, 16 * KiB + 1, 300 * KiB]), min_size=1, max_size=8)
+)
+def test_frames_of_mixed_sizes_arrive_before_the_reader_waits(sizes: list[int]) -> None:
+    link, wire, outbox, received = Link(), FrameWire(), FrameWriter(), []
+    inbox = FrameReader(wire, BufferPool(), lambda _, __, payload: received.append(payload.take_bytes()))
+    payloads = [random.Random(number).randbytes(size) for number, size in enumerate(sizes)]
+    for payload in payloads:
+        outbox.put(wire.encode(RESPONSE, 1, Ok(), len(payload), 0), [payload], None)
+    assert outbox.flush(link.sender) == "all"
+    while link.wire or not inbox.drained:
+        inbox.receive(link.receiver)
+        inbox.parse()
+    assert received == payloads
 
 
 def test_small_frame_takes_one_system_call_on_each_side() -> None:
