@@ -149,8 +149,12 @@ class ChunkReader:
         Return None if the range needs several members or the response is late or invalid. The caller must
         then use a regular read.
         """
-        [data] = await self._read_local((request,), deadline)
-        return await self._try_one(request, deadline) if data is None else data
+        extents, _, start, end = request
+        data = self.read_now(extents, start, end)
+        if data is None:
+            return await self._try_one(request, deadline)
+        await self._caller.sleep(0)  # yield to other tasks, as a remote read would
+        return data
 
     def read_now(self, extents: Sequence[Extent], start: int, end: int) -> bytes | None:
         """Read a range from a local file without blocking, or return None."""

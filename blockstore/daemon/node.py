@@ -458,9 +458,9 @@ class StorageNode:
         if _decides_chunk_ends(call.message) and not self.control.may_report_chunk_ends:
             call.fail(Busy("this node is still starting"))
             return
-        parts = (self._server, self.host, self.control, self._repairer, self._scrubber)
-        if any(part.handle(call) for part in parts):
-            return
+        for part in (self._server, self.host, self.control, self._repairer, self._scrubber):
+            if part.handle(call):
+                return
         if isinstance(call.message, Ping):
             call.respond(Ok())
         elif isinstance(call.message, ProbeNode):

@@ -23,7 +23,7 @@ def boot_time() -> float:
 class RealClock:
     def now(self) -> float:
         """Return the monotonic time in seconds."""
-        return boot_time()
+        return time.clock_gettime(_CLOCK)
 
     def wall(self) -> float:
         """Return the Unix time in seconds."""
