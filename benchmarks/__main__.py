@@ -2,6 +2,9 @@
 
 Run it as root, which is needed to drop the page cache, on a machine that does nothing else. If
 `BENCHMARK_DATA` names a directory, the training and dataset sections keep their data there for later runs.
+
+With `--output`, finished sections are saved in `build/benchmarks/`. After a failure or an interruption, the
+next run on the same day and at the same commit measures only the missing ones.
 """
 
 from __future__ import annotations
@@ -11,7 +14,9 @@ import importlib
 import os
 import platform
 import shutil
+import subprocess
 import sys
+import time
 from datetime import date
 from pathlib import Path
 
@@ -67,6 +72,7 @@ UNPUBLISHED = {
 """Sections for developers, which run only with `--only`."""
 PROGRAMS = ("restic", "borg", "qemu-nbd", "nbdcopy", "minio", "weed", "strace", *ceph_cluster.PROGRAMS)
 LOAD_MAX = 0.5
+SAVED = Path(__file__).parents[1] / "build" / "benchmarks"
 
 
 def introduction() -> str:
@@ -82,14 +88,46 @@ def introduction() -> str:
             ),
             paragraph(
                 """**The client and all nodes shared this one machine.** They competed for its cores and its
-                disk, and there was no network latency. In "Objects and block devices" and "Comparison with
-                Ceph", the client is *remote*: with `BLOCKSTORE_REMOTE=1`, all processes use TCP and none
-                reads another's files. In the other sections, the client uses Unix sockets and can read the
-                nodes' files directly, so expect lower read rates from another machine."""
+                disk, and there was no network latency. In "Objects and block devices", the comparisons with
+                Ceph, and wherever a section says so, the client is *remote*: with `BLOCKSTORE_REMOTE=1`, all
+                processes use TCP and none reads another's files. In the other sections, the client uses Unix
+                sockets and can read the nodes' files directly, so expect lower read rates from another
+                machine."""
             ),
             "Each figure is a median. The lowest and highest results follow in parentheses.",
         ]
     )
+
+
+def measure_section(name: str) -> str:
+    module, _, function = SECTIONS[name].partition(":")
+    text: str = getattr(importlib.import_module(f"benchmarks.{module}"), function)()
+    return text
+
+
+def run_section(name: str, file: Path) -> None:
+    """Measure a section in its own process, because some tune the allocator or import large libraries."""
+    began = time.monotonic()
+    subprocess.run([sys.executable, "-m", "benchmarks", "--only", name, "--save", file], check=False)
+    print(f"== {name} took {time.monotonic() - began:.0f} s", file=sys.stderr, flush=True)
+
+
+def write_page(output: Path, saved: Path) -> list[str]:
+    """Measure the sections that are not in the folder `saved`, and return the names of those that failed.
+
+    The page is written only if it is complete.
+    """
+    saved.mkdir(parents=True, exist_ok=True)
+    files = {name: saved / f"{name}.md" for name in SECTIONS if name not in UNPUBLISHED}
+    for name, file in files.items():
+        if not file.exists():
+            run_section(name, file)
+    failed = [name for name, file in files.items() if not file.exists()]
+    if not failed:
+        output.write_text(
+            "\n\n".join([introduction(), *(file.read_text() for file in files.values())]) + "\n"
+        )
+    return failed
 
 
 def main() -> None:
@@ -97,19 +135,25 @@ def main() -> None:
     target = parser.add_mutually_exclusive_group()
     target.add_argument("--only", action="append", choices=SECTIONS, help="run only this section")
     target.add_argument("--output", type=Path, help="write the complete page to this file")
+    parser.add_argument("--save", type=Path, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if not args.only and (missing := [name for name in PROGRAMS if shutil.which(name) is None]):
         parser.error(f"install these programs first: {', '.join(missing)}")
-    if args.output and (load := os.getloadavg()[0]) > LOAD_MAX:
-        parser.error(f"the machine is busy (load {load:.1f}); published figures need a quiet machine")
-    parts = [introduction()]
+    if args.output:
+        if (load := os.getloadavg()[0]) > LOAD_MAX:
+            parser.error(f"the machine is busy (load {load:.1f}); published figures need a quiet machine")
+        if (version := source_version()).endswith("with changes"):
+            parser.error("commit your changes first, because the page names the commit that it measures")
+        if failed := write_page(args.output, SAVED / f"{date.today()}-{version.split()[1]}"):
+            parser.exit(1, f"These sections failed, so the page is unchanged: {', '.join(failed)}.\n")
+        return
+    if not args.save:
+        print(introduction(), end="\n\n")
     for name in args.only or [name for name in SECTIONS if name not in UNPUBLISHED]:
         print(f"== {name}", file=sys.stderr, flush=True)
-        module, _, function = SECTIONS[name].partition(":")
-        parts.append(getattr(importlib.import_module(f"benchmarks.{module}"), function)())
-        print(parts[-1], end="\n\n", flush=True)
-    if args.output:
-        args.output.write_text("\n\n".join(parts) + "\n")
+        print(text := measure_section(name), end="\n\n", flush=True)
+        if args.save:
+            args.save.write_text(text)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,23 @@
+"""Assembling the benchmark page from sections that may fail."""
+
+from __future__ import annotations
+
+from benchmarks import __main__ as page
+
+
+def test_page_is_written_only_when_every_section_is_measured(tmp_path, monkeypatch) -> None:
+    measured, broken, output = [], {"second"}, tmp_path / "page.md"
+
+    def run_section(name, file):
+        measured.append(name)
+        if name not in broken:
+            file.write_text(f"## {name}")
+
+    monkeypatch.setattr(page, "SECTIONS", dict.fromkeys(["first", "second", "third"]))
+    monkeypatch.setattr(page, "run_section", run_section)
+    assert page.write_page(output, tmp_path / "saved") == ["second"]
+    assert not output.exists()
+    broken.clear()
+    assert page.write_page(output, tmp_path / "saved") == []
+    assert measured == ["first", "second", "third", "second"]
+    assert output.read_text().endswith("## first\n\n## second\n\n## third\n")
