@@ -7,14 +7,17 @@ from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 from typing import Final
 
+from blockstore.client.cluster import ClusterSession
 from blockstore.client.reads.snapshot_reader import VersionSource
 from blockstore.client.versions import VersionRef, fetch_version_entry, locate_version, no_version, stamp_of
 from blockstore.codec.checksum import crc32c
 from blockstore.codec.feature_level import LEVEL_WITH_VERSIONS
 from blockstore.codec.messages import NULL_ID, Entry, Found
+from blockstore.codec.segments import is_segmented
 from blockstore.codec.versions import Stamp
 from blockstore.errors import Corrupt, NotFound, PreconditionFailed, Unavailable
 from blockstore.gateway.objects.buckets import OpenBucket
+from blockstore.gateway.objects.local_download import LocalDownload
 from blockstore.ids import MiB
 from blockstore.models.bucket import decode_meta, key_of
 from blockstore.models.s3_metadata import s3_etag
@@ -88,6 +91,15 @@ class ObjectDownload:
         self.etag = s3_etag(self.metadata, self.created_sequence, entry.crc, self.modified)
         self.start, self.end = span.within(entry.size)
         self._position, self._crc = self.start, 0
+        self._local: LocalDownload | None = None
+
+    def allow_local_reads(self, cluster: ClusterSession) -> None:
+        """Read a range of several pieces from the files of nodes on this machine, where that is possible."""
+        extents, placements = self.entry.extents, self._lookup.placements
+        if self.end - self.start > PIECE_BYTES and cluster.near is not None and not is_segmented(extents):
+            self._local = LocalDownload(
+                cluster.near, cluster.caller, cluster.nodes, extents, placements, self.end
+            )
 
     async def read(self) -> bytes:
         """Return the next piece, or b"" at the end. Raise Unavailable if the version no longer exists."""
@@ -98,10 +110,12 @@ class ObjectDownload:
             self._position = end
             return self._data
         self._position = until = min(end, start + PIECE_BYTES)
-        try:
-            piece = await self._source.fetch_version(self._lookup, self.at, start, until, None)
-        except PreconditionFailed as error:
-            raise Unavailable(str(error)) from None
+        piece = None if self._local is None else await self._local.read(start, until)
+        if piece is None:
+            try:
+                piece = await self._source.fetch_version(self._lookup, self.at, start, until, None)
+            except PreconditionFailed as error:
+                raise Unavailable(str(error)) from None
         if end - self.start == entry.size > PIECE_BYTES:
             self._crc = crc32c(piece, self._crc)
             if until == end and self._crc != entry.crc:
@@ -142,7 +156,9 @@ async def read_object(
             raise bucket.bucket.not_found(name, error) from None
     if data is not None and span.start < 0:
         data = data[span.start :]
-    return ObjectDownload(source, at, lookup, span, data)
+    download = ObjectDownload(source, at, lookup, span, data)
+    download.allow_local_reads(bucket.session.cluster)
+    return download
 
 
 async def stat_object(

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from pathlib import Path
+
+import pytest
 
 from blockstore import connect
 from blockstore.chunk.short_circuit import READS_BEFORE_LOCATE
+from blockstore.client.session import VolumeSession
 from blockstore.daemon.local_cluster import LocalCluster
+from blockstore.gateway.objects import local_download
 from blockstore.ids import KiB, MiB
+from tests.support.s3 import harness
+from tests.support.waiting import LIMIT_SECONDS
 
 
 def test_device_snapshot_is_readable_while_daemons_are_frozen(tmp_path: Path) -> None:
@@ -32,3 +39,23 @@ def test_device_snapshot_is_readable_while_daemons_are_frozen(tmp_path: Path) ->
         finally:
             for node in cluster.nodes:
                 node.thaw()
+
+
+def test_gateway_requests_no_data_for_large_downloads(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content = os.urandom(5 * MiB + 7)
+    monkeypatch.setattr(local_download, "LOCATE_SECONDS", LIMIT_SECONDS)
+    monkeypatch.setattr(local_download, "PREFETCH_SECONDS", LIMIT_SECONDS)
+    with (
+        LocalCluster.create(tmp_path / "cluster", 1, security="tls") as cluster,
+        connect(cluster.location, credentials=cluster.credentials) as store,
+    ):
+        monkeypatch.setenv("BLOCKSTORE_CREDENTIALS", str(cluster.credentials))
+        store.create_bucket("videos", policy="replicated(1)").put("large", content)
+        key = store.create_access_key("viewer", "read")
+        with harness.gateway(cluster.location) as port, closing(harness.client(port, key)) as s3:
+            monkeypatch.delattr(VolumeSession, "fetch_version")
+            assert s3.get_object(Bucket="videos", Key="large")["Body"].read() == content
+            tail = s3.get_object(Bucket="videos", Key="large", Range="bytes=3000001-")
+            assert tail["Body"].read() == content[3_000_001:]
