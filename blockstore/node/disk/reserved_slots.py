@@ -48,6 +48,15 @@ N_FOR_CHECKPOINTS = 4
 """The reserved slots that journals may not use, because only a checkpoint releases space."""
 
 
+def has_original_reservation(header: FragmentHeader, allocated_bytes: int) -> bool:
+    """Return True if a free slot was created with `RESERVED_RANGES` and has never held a fragment.
+
+    Allocating its space again would only dirty the inode. A former fragment may have the same amount of space
+    in other ranges.
+    """
+    return header.tenancy == 0 and allocated_bytes == RESERVED_SLOT_BYTES
+
+
 class ReservedSlots:
     def __init__(self) -> None:
         self._free: list[FragmentHeader] = []

@@ -32,6 +32,7 @@ from blockstore.node.disk.reserved_slots import (
     RESERVED_RANGES,
     RESERVED_SLOT_BYTES,
     ReservedSlots,
+    has_original_reservation,
 )
 from blockstore.node.disk.slots import SlotPool, slot_bytes_for
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
@@ -286,12 +287,11 @@ class SlotFiles:
             return False
         file = self._disk.open(file_name(header.slot))
         try:
-            if (
-                self.reserved.should_reserve(header.slot_bytes)
-                and file.allocated_bytes() >= RESERVED_SLOT_BYTES
-            ):
+            allocated_bytes = file.allocated_bytes()
+            if self.reserved.should_reserve(header.slot_bytes) and allocated_bytes >= RESERVED_SLOT_BYTES:
                 with suppress(NoSpace):
-                    file.allocate(RESERVED_RANGES)  # usually already allocated
+                    if not has_original_reservation(header, allocated_bytes):
+                        file.allocate(RESERVED_RANGES)
                     self.reserved.put(header)
                     return True
             if file.allocated_bytes() > 2 * FIRST_BYTES:

@@ -2,16 +2,26 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from random import Random
 
 import pytest
 
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.files.fragment_file import encode_header
 from blockstore.codec.messages import FragmentSpec
 from blockstore.config import RESERVE_CHUNK_BYTES, RESERVE_JOURNAL_BYTES, RESERVE_RUN_BYTES
 from blockstore.errors import FragmentFull, NoSpace
 from blockstore.ids import KiB, MiB
-from blockstore.node.disk.reserved_slots import N_FOR_CHECKPOINTS, N_RESERVED
+from blockstore.node.disk.reserved_slots import (
+    N_FOR_CHECKPOINTS,
+    N_RESERVED,
+    RESERVED_RANGES,
+    RESERVED_SLOT_BYTES,
+)
+from blockstore.node.disk.slots_driver import file_name
+from blockstore.runtime.interfaces import FileWrite
+from tests.support.simulator.disk import SimFile
 from tests.unit.node.disks import DiskHarness, chunk
 
 PIECE = Random(1).randbytes(256 * KiB)
@@ -23,6 +33,15 @@ def filled() -> DiskHarness:
     harness = DiskHarness()
     harness.disk.settle()
     harness.disk.capacity_bytes -= harness.disk.free_bytes()
+    return harness
+
+
+@pytest.fixture
+def exact(monkeypatch: pytest.MonkeyPatch) -> DiskHarness:
+    """A disk that allocates space in blocks of 4 KiB, like most real file systems."""
+    monkeypatch.setattr("tests.support.simulator.disk_content.ALLOCATION_BYTES", 4 * KiB)
+    harness = DiskHarness()
+    harness.disk.settle()
     return harness
 
 
@@ -70,3 +89,28 @@ def test_reserve_is_refilled_when_space_returns(filled: DiskHarness) -> None:
     filled.store.replenish_reserve()
     filled.disk.settle()
     assert filled.store._slots.reserved.n_missing == 0
+
+
+def test_restart_does_not_allocate_unused_reserved_slots_again(
+    exact: DiskHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allocations = list[object]()
+    monkeypatch.setattr(SimFile, "allocate", lambda _, ranges: allocations.append(ranges))
+    exact.restart()
+    assert RESERVED_RANGES not in allocations
+    assert exact.store._slots.reserved.n_missing == 0
+
+
+@pytest.mark.parametrize(("tenancy", "extra_bytes"), [(1, 0), (0, 64 * KiB)])
+def test_restart_completes_a_reserved_slot_with_space_in_other_ranges(
+    exact: DiskHarness, tenancy: int, extra_bytes: int
+) -> None:
+    header = exact.store._slots.reserved.take(RESERVE_RUN_BYTES)
+    assert header is not None
+    file = exact.disk.open(file_name(header.slot))
+    file.trim(((64 * KiB, 128 * KiB),))
+    file.allocate(((3 * MiB, 3 * MiB + 64 * KiB + extra_bytes),))
+    file.write((FileWrite(0, (encode_header(replace(header, tenancy=tenancy)),)),))
+    assert file.allocated_bytes() == RESERVED_SLOT_BYTES + extra_bytes
+    exact.restart()
+    assert file.allocated_bytes() == RESERVED_SLOT_BYTES + extra_bytes + 64 * KiB
