@@ -197,6 +197,7 @@ class RaftLog:
         self._current: _Segment | None = None
         self._spare: _Segment | None = None
         self._creating_spare = False
+        self._appended_bytes = 0  # since the log was loaded
         self._waits_for_spare = False
         self._error: BlockStoreError | None = None
         self._queue: deque[LogBatch] = deque()
@@ -276,10 +277,14 @@ class RaftLog:
         if error is None:
             batch = self._queue.popleft()
             assert self._current is not None
-            self._current.offset += batch_bytes(batch.entries)
+            n_bytes = batch_bytes(batch.entries)
+            self._current.offset += n_bytes
+            self._appended_bytes += n_bytes
             self._sequence += 1
             self._last_is_mark = not batch.entries
-            if self._current.offset > RAFT_SEGMENT_BYTES // 2 and self._spare is None:
+            # `load` removes an unused segment, so a short-lived process creates one only when it needs it.
+            is_long_lived = self._appended_bytes > RAFT_SEGMENT_BYTES // 32
+            if self._current.offset > RAFT_SEGMENT_BYTES // 2 and self._spare is None and is_long_lived:
                 self._create_spare()
         self._write_next()
 

@@ -449,3 +449,23 @@ def test_a_full_disk_does_not_keep_the_log_from_loading(n_entries: int) -> None:
         disk.settle()
         assert outcome == [None]
     assert open_log(disk)[1].entries == entries
+
+
+@pytest.mark.parametrize("n_appends", [1, 4])
+def test_only_a_long_lived_log_creates_a_segment_in_advance(
+    monkeypatch: pytest.MonkeyPatch, n_appends: int
+) -> None:
+    monkeypatch.setattr(raft_log, "RAFT_SEGMENT_BYTES", 32 * BLOCK_BYTES)
+    disk, outcomes, created_at = new_disk(), list[BlockStoreError | None](), 0
+    for first in range(1, 21, n_appends):
+        log, loaded = open_log(disk)
+        assert len(loaded.entries) == first - 1
+        for index in range(first, first + n_appends):
+            log.append([entry(index, 0)], outcomes.append)
+            disk.settle()
+            if not created_at and disk.read_file(segment_name(2)) is not None:
+                created_at = index
+        disk.crash(random.Random(first))
+    assert outcomes == [None] * 20
+    # With the mark that each load adds, entry 16 is the first that does not fit, and 12 passes the middle.
+    assert created_at == {1: 16, 4: 12}[n_appends]
