@@ -302,7 +302,7 @@ def has_later_tenant(log: Buffer, tenancy: int) -> bool:
     because a power failure can persist it without its header.
     """
     content = bytes(memoryview(log))
-    return any(
+    return content != _BLANK and any(
         fields[6] == tenancy + 1 and fields[5] == index and fields[3] > 0
         for index, fields in enumerate(_RECORD.iter_unpack(content))
     )

@@ -238,7 +238,10 @@ def scan_segment(content: bytes, number: int) -> ScannedSegment:
             return ScannedSegment(header, tuple(batches), last_offset, True, last_offset)
         batches.append(batch)
     later = range(offset + BLOCK_BYTES, len(content), BLOCK_BYTES)
-    damaged = any(_find_batch(content, header, at) is not None for at in later)
+    # Most of a segment is usually unwritten, so the first byte of all later blocks is tested in one step.
+    damaged = _BATCH_MAGIC[0] in content[later.start :: BLOCK_BYTES] and any(
+        _find_batch(content, header, at) is not None for at in later
+    )
     return ScannedSegment(header, tuple(batches), offset, damaged, last_offset)
 
 
