@@ -91,6 +91,7 @@ class Replica:
         self._on_changed = on_changed
         self._hints = Views(ControlState(), moved)
         self._members_written = 0
+        self._durable_members: bytes | None = None  # the content of both members files at the start
         self._members_wait = False  # the last write failed for lack of space or file descriptors
         self._watches = Watches()
         self._n_proposing = 0
@@ -134,11 +135,17 @@ class Replica:
         self._n_requests += 1
         return RequestId(self._session, self._n_requests)
 
-    def load_members(self) -> None:
-        """Load the saved members. Raise Corrupt or UnknownFormat if neither file is intact."""
+    def load_members(self, *, is_disk_synced: bool = False) -> None:
+        """Load the saved members. Raise Corrupt or UnknownFormat if neither file is intact.
+
+        If `is_disk_synced`, the files are durable, so they need not be replaced with the same content.
+        """
         members = read_members(self._disk)
         if members is not None:
             self._hints.state.restore(members)
+        if is_disk_synced:
+            first, second = (read_redundant_file(self._disk, name) for name in MEMBERS_FILES)
+            self._durable_members = first if first == second else None
 
     def save_members(self) -> None:
         """Save the member records if they have changed.
@@ -153,7 +160,9 @@ class Replica:
             self._members_written = revision  # avoids scanning the same changes again
             return
         try:
-            write_members(self._disk, self.state)
+            durable, self._durable_members = self._durable_members, None
+            if durable is None or durable != encode_snapshot(_members_of(self.state)):
+                write_members(self._disk, self.state)
         except (NoSpace, Busy) as error:
             if not self._members_wait:
                 log.warning("member_list_write_failed why=%s", error)

@@ -104,6 +104,7 @@ class ControlPlane:
         moved: Mapping[NodeId, AddressOverride] = NO_ADDRESS_OVERRIDES,
         fingerprint: str = "",
         parts: GenerationStorage | None = None,
+        is_disk_synced: bool = False,
     ) -> None:
         """Create the service without starting it.
 
@@ -111,9 +112,10 @@ class ControlPlane:
         probes the addresses of joining nodes, which are trusted if it is None. `moved` lists nodes that got
         new addresses while the cluster was stopped. `fingerprint` identifies this node's certificate and must
         be the registered one for the node to announce itself. `parts` stores the generation; without it, a
-        restore goes undetected.
+        restore goes undetected. `is_disk_synced` is True if all files on `disk` are known to be durable.
         """
         self.me = me
+        self._is_disk_synced = is_disk_synced
         self.release = release
         self.on_credentials_changed: OnCredentials | None = None
         """Called with the fingerprints that are no longer admitted, so that their connections are closed."""
@@ -505,7 +507,7 @@ class ControlPlane:
         announcement. Cancellation is equivalent to a crash: the next run recovers from the log. `listening`
         holds the advertised addresses, and `capacities` returns the current disk capacities.
         """
-        self._replica.load_members()
+        self._replica.load_members(is_disk_synced=self._is_disk_synced)
         self._listed = listed_fingerprints(self.last_known_views)
         async with trio.open_nursery() as nursery:
             self._nursery = nursery

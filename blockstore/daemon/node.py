@@ -261,6 +261,7 @@ class StorageNode:
             moved=backend.moved,
             fingerprint=backend.fingerprint,
             parts=self._generations,
+            is_disk_synced=node_file.security == "embedded",  # See `sync_node_files`.
         )
         self.guard = TaskGuard(backend.clock, self.control.event, node_file.node)
         self.admission_monitor = AdmissionMonitor(self.control, network, backend.clock, backend.fingerprint)

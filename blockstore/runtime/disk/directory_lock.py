@@ -57,8 +57,8 @@ class DirectoryLock:
         """
         lock = cls(directory, os.O_RDWR, fcntl.LOCK_EX, open_or_create)
         try:
-            os.ftruncate(lock._fd, 0)
-            os.pwrite(lock._fd, f"{os.getpid()}\n".encode(), 0)
+            # Truncating to zero first would free and reallocate the file's block at every open.
+            os.ftruncate(lock._fd, os.pwrite(lock._fd, f"{os.getpid()}\n".encode(), 0))
         except OSError as error:
             lock.release()
             raise of_store_file(error, str(directory)) from error
