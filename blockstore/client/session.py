@@ -398,12 +398,18 @@ class VolumeSession(CombiningSession):
             else:
                 return lookup, data
             remaining = deadline - self._caller.now()
+            failure = f"{data_of(entry.key)} could not be read in time: {attempts.describe()}."
             if remaining <= 0:
-                raise Unavailable(f"{data_of(entry.key)} could not be read in time: {attempts.describe()}.")
+                raise Unavailable(failure)
             await self._caller.sleep(min(backoff.next(), remaining))
             await self._watch(deadline)
             remaining = max(0.0, deadline - self._caller.now())
-            refreshed, inline = await self._look_up_again(entry, at, start, end, remaining)
+            try:
+                refreshed, inline = await self._look_up_again(entry, at, start, end, remaining)
+            except Unavailable as error:
+                if remaining < config.ATTEMPT_SECONDS:  # The owner had too little time to be the cause.
+                    raise Unavailable(failure) from error
+                raise
             if inline is not None:
                 return lookup, inline
             lookup = refreshed

@@ -7,10 +7,12 @@ from functools import partial
 import pytest
 import trio
 
+from blockstore.chunk.reader_driver import ChunkReader
 from blockstore.codec.messages import Status
-from blockstore.errors import Corrupt, Unavailable
+from blockstore.errors import ConnectionLost, Corrupt, Unavailable
 from blockstore.ids import DiskId
 from tests.support.simulation.disk_changes import DiskScenario, retry, run_disk_scenario
+from tests.support.simulation.scenario import run
 
 POLICY = "replicated(1)"
 
@@ -81,3 +83,18 @@ def test_read_fails_quickly_only_after_its_disk_is_given_up() -> None:
         assert codes_of(await store.status(), "photos") == {"data-lost"}
 
     run_disk_scenario(scenario, policy=POLICY)
+
+
+def test_timeout_of_a_read_names_the_failure_of_the_storage_nodes(monkeypatch) -> None:
+    async def fail(*_) -> bytes:
+        raise ConnectionLost("the storage node is down")
+
+    async def script(case) -> None:
+        await case.bucket.put("large", bytes(200_000))
+        monkeypatch.setattr(ChunkReader, "read", fail)
+        for timeout in (0.3, 1, 5):
+            with pytest.raises(Unavailable, match="the storage node is down"):
+                await case.bucket.get("large", timeout=timeout)
+        monkeypatch.undo()
+
+    run(POLICY, 1, script)
