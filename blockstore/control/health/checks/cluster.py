@@ -428,7 +428,7 @@ def _disk_damaged(disk: DiskId, n_fragments: int, margin: int | None) -> Fact:
         0.0,
         "Damaged data is never returned. The affected chunks have reduced redundancy."
         + _describe_margin(margin),
-        "Reads use the intact fragments, and the damaged ones are rebuilt from them.",
+        "If enough fragments of a chunk are intact, reads use them and the damaged ones are rebuilt.",
         "Check the health of the disk, because more damage often follows.",
         subject=str(disk),
     )
