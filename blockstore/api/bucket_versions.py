@@ -36,7 +36,8 @@ class VersionMethods:
             return Versioning("off")
         if setting.is_suspended:
             return Versioning("suspended")
-        return Versioning("enabled", setting.is_locked, MODE_NAMES.get(setting.mode), setting.days or None)
+        mode, days = MODE_NAMES.get(setting.mode), setting.days or None
+        return Versioning("enabled", setting.is_locked, mode, days, setting.is_deleting)
 
     async def set_versioning(self, enabled: bool = True, *, timeout: TimeLimit = OPERATION_SECONDS) -> None:
         """Keep every overwritten or deleted object as a version, or suspend that if `enabled` is false.

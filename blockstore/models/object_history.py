@@ -43,12 +43,15 @@ class Versioning(msgspec.Struct, frozen=True, gc=False):
         is_locked: True if the bucket has Object Lock.
         mode: The mode of the default retention, or None.
         days: The length of the default retention, or None.
+        is_deleting: True if the bucket refuses writes because its deletion has begun. If that deletion was
+            interrupted, repeat it, or keep the bucket with `set_versioning()`.
     """
 
     state: Literal["off", "enabled", "suspended"]
     is_locked: bool = False
     mode: RetentionMode | None = None
     days: int | None = None
+    is_deleting: bool = False
 
 
 @public("blockstore")

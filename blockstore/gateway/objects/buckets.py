@@ -32,6 +32,7 @@ from blockstore.errors import (
     FirstCopyIncomplete,
     InvalidRequest,
     NotFound,
+    ObjectLocked,
     PreconditionFailed,
     Unavailable,
 )
@@ -189,7 +190,11 @@ class BucketCache:
         await _check_empty(session)  # avoids freezing the writers of a nonempty bucket
         async with _freeze_writes(session):
             await _check_empty(session)
-            await delete_bucket(VolumeSessions(session.cluster), session, None, even_locked=False)  # by ID
+            try:  # The session names the bucket by its ID.
+                await delete_bucket(VolumeSessions(session.cluster), session, None, even_locked=False)
+            except ObjectLocked:
+                await _check_empty(session)  # A put that was queued before the freeze has added a version.
+                raise
         self._cache.pop(name, None)
 
 

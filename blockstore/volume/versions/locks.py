@@ -46,7 +46,7 @@ def check_not_deleting(setting: VersioningSetting | None) -> None:
     if setting is not None and setting.is_deleting:
         raise object_locked(
             "The bucket is being deleted, so nothing was written. If the deletion was interrupted, repeat "
-            "it, or keep the bucket with `blockstore bucket versioning NAME on`."
+            "it, or keep the bucket by enabling versioning again (`blockstore bucket versioning NAME on`)."
         )
 
 

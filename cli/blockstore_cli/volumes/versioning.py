@@ -195,7 +195,8 @@ def _format_setting(setting: blockstore.Versioning) -> str:
         if setting.days
         else "no default retention"
     )
-    return f"enabled, with Object Lock and {default}"
+    deletion = ", but writes are refused because the bucket's deletion has begun" * setting.is_deleting
+    return f"enabled, with Object Lock and {default}{deletion}"
 
 
 def _setting_to_json(setting: blockstore.Versioning) -> dict[str, Any]:
@@ -204,6 +205,7 @@ def _setting_to_json(setting: blockstore.Versioning) -> dict[str, Any]:
         "object_lock": setting.is_locked,
         "retention_mode": setting.mode,
         "retention_days": setting.days,
+        "deleting": setting.is_deleting,
     }
 
 

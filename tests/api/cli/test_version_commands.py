@@ -5,8 +5,11 @@ from __future__ import annotations
 import shlex
 
 import pytest
+from msgspec.structs import replace
 
 from blockstore import InvalidRequest, NotFound, ObjectLocked, Versioning
+from blockstore.client.versions import change_versioning
+from blockstore.objects.versions import locks
 from tests.support.command_line import command, mentions
 from tests.support.embedded_store import directory, select_store, store
 
@@ -112,3 +115,20 @@ def test_conflicting_options_change_nothing(command, bucket):
     ):
         assert command.run(*line.replace("ID", version.id).split()).code in (REFUSED, 64), line
     assert list(bucket.versions()) == [version]
+
+
+def test_interrupted_deletion_is_shown_and_can_be_canceled(command, store, bucket, monkeypatch):
+    async def close_and_die(volumes, session, timeout):
+        await change_versioning(session, lambda setting: replace(setting, is_deleting=True), timeout)
+        return False
+
+    bucket.set_lock("compliance", 1)
+    monkeypatch.setattr(locks, "_try_delete_empty", close_and_die)
+    with pytest.raises(ObjectLocked):
+        store.delete_bucket("b")
+    with pytest.raises(ObjectLocked):
+        bucket.put("a", b"refused")
+    assert command("bucket", "show", "b", "--json").json()["deleting"] is True
+    assert command("bucket", "versioning", "b", "on", "--json").json()["deleting"] is False
+    bucket.put("a", b"stored")
+    assert [version.mode for version in bucket.versions()] == ["compliance"]

@@ -9,6 +9,7 @@ import pytest
 
 from blockstore.client.volume_sessions import VolumeSessions
 from blockstore.errors import Unavailable
+from blockstore.gateway.objects import buckets
 from blockstore.gateway.s3.versions import upload_locks
 from tests.support.s3 import harness
 from tests.support.s3.forms import post_form, presign
@@ -167,3 +168,18 @@ def test_bucket_keeps_its_lock_if_its_deletion_fails(vault, monkeypatch):
         vault.set_lock(Mode="COMPLIANCE", Days=1).delete_bucket()
     vault.put("x")
     assert lock_of(vault, "x")["ObjectLockMode"] == "COMPLIANCE"
+
+
+def test_bucket_that_gains_a_version_during_its_deletion_is_not_empty(vault, monkeypatch):
+    check_empty, checked = buckets._check_empty, []
+
+    async def miss_the_version(session):
+        checked.append(session)
+        if len(checked) > 2:
+            await check_empty(session)
+
+    version = vault.put("x")
+    monkeypatch.setattr(buckets, "_check_empty", miss_the_version)
+    with raises_s3_error("BucketNotEmpty"):
+        vault.delete_bucket()
+    assert vault.ids() == [version]
