@@ -15,6 +15,7 @@ from blockstore.formatting import format_size
 from blockstore.ids import MiB
 from blockstore_cli.bench import mounts
 from blockstore_cli.bench.command import BUCKETS, SIZE_NAMES
+from blockstore_cli.bench.embedded import OPEN_CYCLES
 
 BACKUP_MB, BACKUP_ROUNDS = 300, 3
 BACKUP_STEPS = {
@@ -73,9 +74,10 @@ def measure_embedded() -> str:
     ]
     return section(
         "Embedded store",
-        """One thread reads and writes 1 KB values, in rounds that alternate between the stores. All three
+        f"""One thread reads and writes 1 KB values, in rounds that alternate between the stores. All three
         stores sync every write. SQLite uses its write-ahead log. The 4 KiB columns are gets per second in
-        random order: the first read of each value after reopening the store, and a second, cached read.""",
+        random order: the first read of each value after reopening the store, and a second, cached read.
+        The time to open is that of a store that has been opened and written {OPEN_CYCLES} times.""",
         table(
             [
                 "Store",
