@@ -28,6 +28,7 @@ SECTIONS = {
     "cluster": "builtin:measure_cluster",
     "ceph": "ceph:measure",
     "ceph_encrypted": "ceph:measure_encrypted",
+    "release": "release_rates:measure",
     "coded": "coded_puts:measure",
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",
@@ -60,6 +61,7 @@ SECTIONS = {
     "start": "command_start:measure",
 }
 UNPUBLISHED = {
+    "release",
     "claims",
     "large",
     "large_mount",

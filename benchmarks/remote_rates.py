@@ -10,7 +10,8 @@ import itertools
 import os
 import random
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 
@@ -35,6 +36,8 @@ WRITE_BYTES = 256 * MiB
 DELETED_BYTES_MIN = 128 * KiB
 """Objects of at least this size are deleted after a put workload. Smaller ones take little space."""
 IDLE_SECONDS_MAX = 2.0
+
+_object_numbers = itertools.count()
 
 
 async def wait_for_background_work(pids: Sequence[int]) -> None:
@@ -69,8 +72,22 @@ def measure_round(
 
 
 async def _measure(cluster: LocalCluster, workloads: Sequence[BenchScenario], seconds: float) -> list[float]:
-    content = os.urandom(max(N_OBJECTS))
     rates = []
+    async with prepare_workloads(cluster, workloads) as measure_rate:
+        for workload in workloads:
+            if workload.is_write or workload is workloads[0]:  # Reads come first, and leave no work behind.
+                await wait_for_background_work([node.pid for node in cluster.nodes])
+            rates.append(await measure_rate(workload, seconds))
+            report("blockstore", workload, rates[-1])
+    return rates
+
+
+@asynccontextmanager
+async def prepare_workloads(
+    cluster: LocalCluster, workloads: Sequence[BenchScenario]
+) -> AsyncGenerator[Callable[[BenchScenario, float], Awaitable[float]]]:
+    """Create and fill the workloads' volumes. Yield a function that runs one and returns its rate."""
+    content = os.urandom(max(N_OBJECTS))
     async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
         buckets, devices = {}, {}
         for policy in sorted({workload.policy for workload in workloads if not workload.uses_device}):
@@ -82,16 +99,13 @@ async def _measure(cluster: LocalCluster, workloads: Sequence[BenchScenario], se
             devices[policy] = await store.create_block_device(name, n_bytes, policy=policy)
             write = partial(_write, devices[policy], content[:MiB])
             await run_concurrently(range(0, n_bytes, MiB), write)
-        for workload in workloads:
-            if workload.is_write or workload is workloads[0]:  # Reads come first, and leave no work behind.
-                await wait_for_background_work([node.pid for node in cluster.nodes])
+
+        async def measure_rate(workload: BenchScenario, seconds: float) -> float:
             if workload.uses_device:
-                rate = await _measure_device(devices[workload.policy], workload, content, seconds)
-            else:
-                rate = await _measure_bucket(buckets[workload.policy], workload, content, seconds)
-            report("blockstore", workload, rate)
-            rates.append(rate)
-    return rates
+                return await _measure_device(devices[workload.policy], workload, content, seconds)
+            return await _measure_bucket(buckets[workload.policy], workload, content, seconds)
+
+        yield measure_rate
 
 
 def list_object_sets(workloads: Sequence[BenchScenario]) -> list[tuple[str, int]]:
@@ -119,7 +133,7 @@ async def _measure_bucket(
     value, names = content[:size], []
 
     async def put() -> int:
-        names.append(f"new/{size}/{workload.n_in_flight}/{len(names)}")
+        names.append(f"new/{size}/{workload.n_in_flight}/{next(_object_numbers)}")
         await bucket.put(names[-1], value)
         return 1
 
