@@ -271,7 +271,9 @@ def measure(n_files: int = N_FILES) -> str:
     epochs = f"""In each of the following runs, a mount reads {min(EPOCH_FILES, n_files // (N_ROUNDS + 1))}
         new files twice. The figure is the second epoch's bytes as a share of the first one's, without traffic
         between nodes. In parentheses are the pages that the whole machine reclaimed during the run, and the
-        evicted pages that it read again during the second epoch. One evicted page costs a whole file."""
+        evicted pages that it read again during the second epoch. One evicted page costs a whole file.
+        The nodes' counters are not read simultaneously, so background traffic can distort a figure, even to
+        below zero."""
     return section("Reading one volume", method, *tables, paragraph(epochs), *epoch_tables)
 
 
