@@ -56,8 +56,8 @@ demo: $(VENV)/installed
 bench: $(VENV)/installed
 	@$(BIN)/blockstore bench
 
-benchmarks: $(VENV)/installed-benchmarks
-	@$(BIN)/python -m benchmarks --output docs/reference/benchmarks.md
+benchmarks: $(VENV)-benchmarks/installed
+	@$(VENV)-benchmarks/bin/python -m benchmarks --output docs/reference/benchmarks.md
 
 chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
@@ -233,9 +233,12 @@ $(VENV)/installed-docs: pyproject.toml | $(BIN)/python
 	@$(BIN)/python -m pip install $(QUICKLY) --editable '.[docs]'
 	@touch $@
 
-$(VENV)/installed-benchmarks: $(VENV)/installed-programs
-	@echo "== installing LitData, LMDB and WebDataset into $(VENV)"
-	@$(BIN)/python -m pip install $(QUICKLY) --editable '.[programs,benchmarks]'
+# LitData needs torchvision, whose build on PyPI makes `import lightning` fail beside a CPU build of PyTorch. The
+# benchmarks therefore do not share their packages with the tests.
+$(VENV)-benchmarks/installed: pyproject.toml | $(BIN)/python
+	@echo "== installing blockstore, PyTorch, LitData, LMDB and WebDataset into $(@D)"
+	@$(BIN)/python -m venv --clear $(@D)
+	@$(@D)/bin/python -m pip install $(QUICKLY) --editable '.[dev,programs,benchmarks]'
 	@touch $@
 
 $(VENV)-clients/installed: tests/system/s3/requirements.txt | $(BIN)/python
