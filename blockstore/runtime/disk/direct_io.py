@@ -12,15 +12,14 @@ invalidates the cached pages that a direct write covers, so buffered readers see
 
 from __future__ import annotations
 
-import ctypes
 import errno
 import mmap
 import os
-import struct
 from collections.abc import Sequence
 from dataclasses import dataclass
 
 from blockstore.ids import KiB, MiB
+from blockstore.runtime.disk import statx
 from blockstore.runtime.disk.buffer_address import address_of
 from blockstore.runtime.interfaces import Buffer
 
@@ -32,9 +31,6 @@ from blockstore.runtime.interfaces import Buffer
 
 BLOCK_BYTES = 4 * KiB
 """An alignment that nearly every file system and disk accepts."""
-
-_EMPTY_PATH, _DIOALIGN = 0x1000, 0x2000
-_STATX_BYTES, _DIO_OFFSET = 256, 152  # linux/stat.h: stx_dio_mem_align, stx_dio_offset_align
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,16 +50,10 @@ def query_alignment(fd: int) -> DirectIoAlignment | None:
 
     Kernels before 6.1 and some file systems do not report it. Page alignment is then assumed.
     """
-    library = ctypes.CDLL(None, use_errno=True)
-    if not hasattr(library, "statx"):
+    fields = statx.query(fd, statx.DIRECT_IO_ALIGNMENT)
+    if fields is None:
         return DirectIoAlignment()
-    statx_buffer = ctypes.create_string_buffer(_STATX_BYTES)
-    if library.statx(fd, b"", _EMPTY_PATH, _DIOALIGN, statx_buffer) != 0:
-        return DirectIoAlignment()
-    (mask,) = struct.unpack_from("=I", statx_buffer)
-    if not mask & _DIOALIGN:
-        return DirectIoAlignment()
-    memory, offset = struct.unpack_from("=II", statx_buffer, _DIO_OFFSET)
+    memory, offset = fields
     return DirectIoAlignment(memory, offset) if memory and offset else None
 
 

@@ -47,6 +47,7 @@ from blockstore.runtime.disk.fallocate import allocate, trim
 from blockstore.runtime.disk.file_sync import sync_file_system
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET, NoSpaceTracker
 from blockstore.runtime.disk.presence import DirectoryPresence
+from blockstore.runtime.disk.statx import count_links
 from blockstore.runtime.disk_latency import LatencySamples
 from blockstore.runtime.file_creation import create_directory, create_temporary_file
 from blockstore.runtime.interfaces import Buffer, DiskFile, FileWrite, Range
@@ -462,7 +463,7 @@ class RealFile:
     @property
     def is_deleted(self) -> bool:
         """Whether the open file has been unlinked."""
-        return self._fd >= 0 and not os.fstat(self._fd).st_nlink
+        return self._fd >= 0 and not count_links(self._fd)
 
     def submit(self, writes: Sequence[FileWrite], on_done: OnDone) -> None:
         """Queue writes for the next group commit, which reports to `on_done`."""
