@@ -210,9 +210,9 @@ def test_chunks_with_too_few_fragments() -> None:
     )["v"]
     assert ending.meaning == mentions("no more")
     assert (ending.doing, ending.advice) == (mentions("sealed"), "None.")
-    short = checks_by_subject(
-        assess_cluster(five_node_cluster(), 3, 4, 5, reports=reported, voters=ALL), "under-protected"
-    )["v"]
+    readable = {"v": (((1, 2, 3), 2),), "w": (((1, 2, 3), 2),)}
+    health = assess_cluster(five_node_cluster(), 3, 4, 5, reports=reported, chunks=readable, voters=ALL)
+    short = checks_by_subject(health, "under-protected")["v"]
     assert short.doing == mentions("replicated(3)", "3 nodes", 2)
     assert short.advice == mentions("blockstore cluster join")
 
@@ -356,6 +356,26 @@ def test_too_few_nodes_to_write(policy: str, dead: tuple[int, ...], what: str, i
     )
     assert [fact.what for fact in result.values()] == ([what] if what else [])
     assert all(fact.meaning == impact and fact.severity == "danger" for fact in result.values())
+
+
+@pytest.mark.parametrize(("disks", "is_readable"), [((1, 2, 3), True), ((3, 4, 0), False)])
+def test_too_few_nodes_to_write_promises_reads_only_of_readable_data(disks, is_readable) -> None:
+    cluster = ControlStateHarness(5, 1)
+    cluster.create("v", "replicated(3)")
+    with_journal(cluster, "v", 1, (1, 2, 3))
+    health = assess_cluster(cluster, 2, 3, 4, 5, chunks={"v": ((disks, 2),)}, voters=(1,))
+    (fact,) = checks_by_subject(health, "too-few-to-write").values()
+    assert ("can still be read" in fact.meaning) == is_readable
+
+
+def test_unreadable_chunks_are_not_shown_as_being_rebuilt() -> None:
+    reported = {1: NodeReport(under_protected=((V, 1, -1),), repairs=(RepairFacts(V, 2, MiB, 0, MiB),))}
+    chunks = {"v": (((0, 0, 5), 2),), "w": (((1, 2, 3), 2),)}
+    health = assess_cluster(five_node_cluster(), 5, reports=reported, chunks=chunks, voters=ALL)
+    fact = checks_by_subject(health, "under-protected")["v"]
+    assert fact.meaning == mentions("too few", without=("survive",))
+    assert fact.doing == mentions("cannot be repaired", without=("rebuilding",))
+    assert fact.advice == mentions("back", "do not remove")
 
 
 def test_redundancy_below_policy() -> None:

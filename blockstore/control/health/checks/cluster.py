@@ -484,13 +484,22 @@ def _under_protected(views: Views, observed: ClusterObservation, safety: DataSaf
         tolerance = safety.tolerance_of_volume(volume)
         if tolerance is not None and tolerance.is_lost and volume not in repairs:
             continue  # Nothing can be repaired, and `data-lost` reports the chunks.
+        risk = (
+            f"The affected data can survive {max(spare, 0) or 'no'} more failure{'' if spare == 1 else 's'}."
+        )
+        if tolerance is not None and tolerance.disks < 0:
+            risk = "Some chunks have too few fragments left to be read."
+            if not tolerance.is_lost:
+                waiting = "Those chunks cannot be repaired until enough of their fragments are back."
+                progress = f"{waiting} {shortage}".rstrip()
+                advice = "Bring the missing nodes or disks back. Do not remove or replace them."
         yield Fact(
             "under-protected",
             "danger" if spare < 1 else "warning",
             f"{volume_name(views, volume)} has {n_chunks} chunk{'' if n_chunks == 1 else 's'} with "
             "fewer fragments than its storage policy requires.",
             0.0,
-            f"The affected data can survive {max(spare, 0) or 'no'} more failure{'' if spare == 1 else 's'}.",
+            risk,
             progress,
             advice,
             subject=_subject(views, volume),
@@ -708,6 +717,9 @@ def _check_writable(views: Views, safety: DataSafety) -> Iterable[Fact]:
             needed = describe_domains(policy, policy.min_write, has_classes=has_classes(views))
             is_total = policy.is_replicated and not policy.disk_class
             journals = ", or whose journal has it" if is_total and has_classes(views) else ""
+            tolerance = safety.overall_tolerance()
+            is_readable = tolerance is not None and tolerance.disks >= 0
+            reads = " Existing data can still be read." if is_readable else ""
             yield Fact(
                 "too-few-to-write",
                 "danger",
@@ -715,7 +727,7 @@ def _check_writable(views: Views, safety: DataSafety) -> Iterable[Fact]:
                 f"only {n_up} {'is' if n_up == 1 else 'are'} up.",
                 0.0,
                 ("All writes fail" if is_total else "Writes of objects over 128 KiB fail")
-                + f" in volumes with this policy{journals}. Existing data can still be read.",
+                + f" in volumes with this policy{journals}.{reads}",
                 "Writes resume as soon as enough nodes or disks are back.",
                 advise_on_class(policy.disk_class) if policy.disk_class else ADD_CAPACITY_ADVICE,
                 subject=text,
