@@ -158,10 +158,12 @@ def plain_index(header: FragmentHeader, log: Buffer) -> PieceIndex | None:
     if sys.byteorder == "big":
         fields.byteswap()
     offsets, lengths, crcs, tenancies = fields[0::8], fields[1::8], fields[2::8], fields[6::8]
-    ends = array("I", [0, *map(add, offsets, lengths)])
-    if ends[:-1] != offsets or tenancies.count(header.tenancy) != len(offsets):
+    ends = [0, *map(add, offsets, lengths)]  # Those of corrupt records may not fit into 32 bits.
+    if ends[:-1] != offsets.tolist() or ends[-1] > header.capacity:
         return None
-    return PieceIndex(ends[1:], crcs, [])
+    if tenancies.count(header.tenancy) != len(offsets):
+        return None
+    return PieceIndex(array("I", ends[1:]), crcs, [])
 
 
 def recover_state(header: FragmentHeader, scan: LogScan, tail: memoryview) -> RecoveredState:

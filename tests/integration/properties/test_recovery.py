@@ -21,7 +21,7 @@ from blockstore.config import FRAGMENT_LOG_BYTES, PIECE_BYTES
 from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId, DiskId, KiB, MiB, VolumeId
 from blockstore.node.disk.fragment import Fragment, PendingAppend
-from blockstore.node.disk.recovery import recover_state, scan_log, sealed_index
+from blockstore.node.disk.recovery import plain_index, recover_state, scan_log, sealed_index
 
 FREE = FragmentHeader(SlotState.FREE, 1, DiskId(1), 5, 0, MiB)
 SPEC = FragmentSpec(2, 4, 2, MiB)
@@ -182,3 +182,29 @@ def test_a_flipped_bit_in_a_sealed_fragments_records_costs_one_piece(
     fragment.index = sealed_index(sealed, log)
     intact = sum(end - start for start, end in model.intact_ranges(fragment))
     assert model.ends[-1] - intact <= PIECE_BYTES
+
+
+@given(batches, st.data())
+def test_records_overwritten_with_garbage_lose_only_their_pieces(lengths, data) -> None:
+    model = FragmentModel(lengths)
+    n_records = model.n_records
+    sealed = replace(
+        model.fragment.header, state=SlotState.SEALED, length=model.ends[-1], n_records=n_records
+    )
+    log = bytearray(model.file[LOG_START : LOG_START + n_records * RECORD_BYTES])
+    start = data.draw(st.integers(0, len(log) - 1))
+    n = data.draw(st.integers(1, len(log) - start))
+    log[start : start + n] = data.draw(st.sampled_from([b"\xff" * n, STREAM[start : start + n]]))
+    fragment = Fragment(sealed)
+    fragment.index = sealed_index(sealed, log)
+    intact = sum(end - begin for begin, end in model.intact_ranges(fragment))
+    assert model.ends[-1] - intact <= (n // RECORD_BYTES + 2) * PIECE_BYTES
+
+
+def test_unverified_record_cannot_exceed_the_capacity() -> None:
+    """A local reader would allocate a buffer for the piece."""
+    model = FragmentModel([[512]])
+    log = bytearray(model.file[LOG_START : LOG_START + RECORD_BYTES])
+    assert plain_index(model.fragment.header, log) == model.fragment.index
+    log[4:8] = b"\xff" * 4
+    assert plain_index(model.fragment.header, log) is None
