@@ -187,6 +187,8 @@ class DiskScrub(WireStruct, frozen=True):
         began: The Unix time at which the current scrub started or will start.
         finished: The Unix time at which the previous scrub finished, or 0 if there was none.
         n_damaged: The number of damaged fragments, including those found by ordinary reads.
+        n_found: The number of damaged fragments that the node has found since it started. Unlike
+            `n_damaged`, it does not fall when they are repaired. Nodes before 0.4.0 report 0.
     """
 
     disk: DiskId
@@ -195,6 +197,7 @@ class DiskScrub(WireStruct, frozen=True):
     began: float
     finished: float
     n_damaged: int
+    n_found: int = 0
 
 
 class ScrubProgress(WireStruct, frozen=True, tag=114):

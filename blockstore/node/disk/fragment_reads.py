@@ -58,6 +58,7 @@ class FragmentReader:
         """
         self.damaged: set[ChunkId] = set()  # found by reads; a restart checks only open fragments
         self.n_discoveries = 0  # how often new damage was found
+        self.n_found = 0  # how many fragments were found damaged, including those repaired since
         self.has_lost_open_file = False
         self.n_queued = 0  # reads waiting for a disk thread
         self._disk_id, self._fragments, self._slots = disk_id, fragments, slots
@@ -286,6 +287,7 @@ class FragmentReader:
         if not lost:
             return False
         self.n_discoveries += 1
+        self.n_found += sum(fragment.chunk not in self.damaged for fragment in lost)
         self.has_lost_open_file |= not all(fragment.sealed for fragment in lost)
         for fragment in lost:
             fragment.damaged = True
@@ -305,7 +307,9 @@ class FragmentReader:
 
     def _quarantine(self, fragment: Fragment, text: str) -> None:
         """Mark the fragment as damaged, and report it the first time."""
-        self.n_discoveries += fragment.chunk not in self.damaged
+        is_new = fragment.chunk not in self.damaged
+        self.n_discoveries += is_new
+        self.n_found += is_new
         self.damaged.add(fragment.chunk)
         if not fragment.damaged:
             fragment.damaged = True

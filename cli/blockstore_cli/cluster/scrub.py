@@ -8,6 +8,7 @@ from typing import Any
 import click
 
 import blockstore
+from blockstore.ids import DiskId
 from blockstore_cli.output import ProgressLine, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -27,15 +28,14 @@ def scrub(wait: bool) -> None:
             if not node.live:
                 print_notice(f"Skipping the disks of node {node.node}, which is offline.")
         started = {disk.disk: disk for disk in store.scrub(begin=True)}
-        if wait:
-            _wait(store, {disk_id: disk.finished for disk_id, disk in started.items()})
-        disks = store.scrub()
-    n_damaged = sum(disk.n_damaged for disk in disks)
+        disks = _wait(store, started) if wait else store.scrub()
+    found = {disk.disk: _count_found(started.get(disk.disk, disk), disk) for disk in disks}
+    n_damaged = sum(found.values())
     report: dict[str, Any] = {
         "disks": [
             {
                 "disk": disk.disk, "bytes": disk.total_bytes, "read_bytes": disk.read_bytes,
-                "finished": disk.finished, "damaged": disk.n_damaged,
+                "finished": disk.finished, "damaged": disk.n_damaged, "found": found[disk.disk],
             }
             for disk in disks
         ]
@@ -56,12 +56,23 @@ def scrub(wait: bool) -> None:
         print_result(report, f"Scrubbed {counted} and found no damage.")
 
 
-def _wait(store: blockstore.Store, last_finished: dict[int, float]) -> None:
-    """Wait until every reachable disk has finished a scrub since its time in `last_finished`."""
+def _count_found(before: blockstore.DiskScrub, after: blockstore.DiskScrub) -> int:
+    """Return the number of fragments that were damaged during the scrub, even if they are repaired now."""
+    return max(after.n_damaged, before.n_damaged + max(after.n_found - before.n_found, 0))
+
+
+def _wait(store: blockstore.Store, started: dict[DiskId, blockstore.DiskScrub]) -> list[blockstore.DiskScrub]:
+    """Wait until the started scrubs have finished, and return each disk's last report.
+
+    Raises `Unavailable` if a disk stopped responding before it had finished.
+    """
+    last_finished = {disk_id: disk.finished for disk_id, disk in started.items()}
+    latest = dict(started)
     progress = ProgressLine("disks scrubbed:", len(last_finished), 0)
     try:
         while True:
             disks = {disk.disk: disk for disk in store.scrub()}
+            latest.update(disks)
             in_progress = [
                 disk for disk_id, disk in disks.items() if disk.finished == last_finished.get(disk_id)
             ]
@@ -69,10 +80,16 @@ def _wait(store: blockstore.Store, last_finished: dict[int, float]) -> None:
             read = progress.n_bytes - sum(disk.total_bytes - disk.read_bytes for disk in in_progress)
             progress.advance(len(disks) - len(in_progress) - progress.items, read - progress.bytes)
             if not in_progress:
-                return
+                break
             time.sleep(POLL_SECONDS)
     except KeyboardInterrupt:
         print_notice("The scrub continues in the background.")
         raise
     finally:
         progress.end()
+    if silent := [str(disk_id) for disk_id in started if latest[disk_id].finished == last_finished[disk_id]]:
+        raise blockstore.Unavailable(
+            f"The scrub is incomplete, because these disks stopped responding: {', '.join(silent)}. Check "
+            "`blockstore cluster status`, and scrub again."
+        )
+    return list(latest.values())

@@ -271,8 +271,21 @@ def test_scrub_starts_in_background(say: ScriptedCommands) -> None:
     assert re.findall(r"[Nn]ode (\d+).* offline", say.err) == ["2", "4"]
     assert store.asked[1] == ("scrub", {"begin": True})
     assert say.json("cluster scrub")["disks"][1] == {
-        "disk": 2, "bytes": 100, "read_bytes": 10, "finished": 5, "damaged": 0,
+        "disk": 2, "bytes": 100, "read_bytes": 10, "finished": 5, "damaged": 0, "found": 0,
     }  # fmt: skip
+
+
+def test_scrub_wait_reports_damage_that_is_already_repaired(say: ScriptedCommands) -> None:
+    before, after = DiskScrub(1, 100, 0, NOON, 0, 1, 7), DiskScrub(1, 100, 100, NOON, 9, 0, 9)
+    say.to(ScriptedStore(status=ResultSequence(status(node(1))), scrub=ResultSequence([before], [after])))
+    assert "3 damaged" in say("cluster scrub --wait")
+
+
+def test_scrub_wait_fails_if_a_disk_stops_responding(say: ScriptedCommands) -> None:
+    reports = ResultSequence([disk(1, 0), disk(2, 5)], [disk(1, 9)])
+    say.to(ScriptedStore(status=ResultSequence(status(node(1))), scrub=reports))
+    assert "no damage" not in say("cluster scrub --wait", code=75)
+    assert re.search(r"incomplete.*: 2\.", say.err)
 
 
 def test_scrub_wait_reports_damage_after_all_disks_finish(

@@ -70,6 +70,17 @@ async def test_scrub_finds_corruption_and_bad_sectors(harness: DiskHarness) -> N
     assert harness.disk.peek(header, 0, 8192) == intact, "of a header there are two copies"
 
 
+async def test_damage_stays_counted_when_the_fragment_is_gone(harness: DiskHarness) -> None:
+    harness.appended(chunk(1), 0, VALUE)
+    harness.disk.flip(file_of(harness, chunk(1)), DATA_START + 1)
+    for _ in range(2):
+        result = await scrub_disk(harness)
+        assert (result.n_damaged, result.n_found) == (1, 1)
+    harness.store.reads.forget(chunk(1))
+    result = await scrub_disk(harness)
+    assert (result.n_damaged, result.n_found) == (0, 1)
+
+
 async def test_a_long_fragment_is_read_to_its_end(
     harness: DiskHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
