@@ -408,7 +408,7 @@ class DiskFile(Protocol):
 
     @property
     def is_deleted(self) -> bool:
-        """Whether the file was unlinked, so that its data will be lost when it is closed."""
+        """Whether the file has lost its name, so that its data will not be found after it is closed."""
         ...
 
     def submit(self, writes: Sequence[FileWrite], on_done: Callable[[BlockStoreError | None], None]) -> None:

@@ -64,6 +64,9 @@ class PendingAppend:
         self.waiters: list[AppendCallback] = []
 
 
+FILE_CHECK_BYTES = 256 * KiB
+"""The most that is appended to a busy fragment between two checks of its file."""
+
 PREPARED_BYTES = 256 * KiB
 """Zeros written ahead of small appends. This covers 60 appends of 4 KiB and takes one or two milliseconds."""
 
@@ -242,6 +245,14 @@ class Fragment:
         return unused_ranges(self.header.n_records, self.length, self.header.slot_bytes)
 
     # --- appending
+
+    def is_due_for_file_check(self, n: int) -> bool:
+        """Return True if an append of `n` bytes should first check that the file is still in place.
+
+        A busy fragment checks rarely, because the system call competes with its writer thread for the GIL.
+        """
+        crosses_boundary = self.length % FILE_CHECK_BYTES + n >= FILE_CHECK_BYTES
+        return not self.stopped and (crosses_boundary or not self.pending)
 
     def append(self, offset: int, data: memoryview, crc: int) -> PendingAppend | None:
         """Accept an append and return a new `PendingAppend` with the writes to perform.

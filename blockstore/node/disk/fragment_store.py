@@ -327,7 +327,7 @@ class FragmentStore:
                 )))  # fmt: skip
                 return
             file = self._slots.file(fragment.slot)  # first, so that a failure changes nothing
-            if not fragment.pending and not fragment.stopped and file.is_deleted:
+            if fragment.is_due_for_file_check(len(data)) and file.is_deleted:
                 self.reads.quarantine_missing([fragment])
             pending = fragment.append(offset, data, crc)
         except BlockStoreError as error:

@@ -1,4 +1,4 @@
-"""Detection of an open directory that was unmounted, renamed, deleted or replaced.
+"""Detection of an open directory or file that was unmounted, renamed, deleted or replaced.
 
 Open files in such a directory still accept writes and syncs, but the next start would not find their data.
 The path may lead to a bare mount point or to another store. A directory is identified by its device and inode
@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 
 from blockstore.errors import DiskFailed
+from blockstore.runtime.disk.statx import identify
 
 GONE = "it was unmounted, moved or deleted"
 
@@ -48,3 +50,32 @@ class DirectoryPresence:
         except OSError:
             return False  # This proves nothing, and any access through the path fails too.
         return self._original is None or not os.path.samestat(current, self._original)
+
+
+class FilePresence:
+    """Tracks whether a path still leads to an open file.
+
+    The link count does not show that: a file that was deleted or replaced may have another name in a backup.
+    """
+
+    __slots__ = ("_directory", "_fd", "_identity", "_path")
+
+    def __init__(self, directory: DirectoryPresence, path: str, fd: int) -> None:
+        self._directory, self._path, self._fd = directory, os.fsencode(path), fd
+        self._identity: tuple[int, int] | None = None
+
+    def is_gone(self) -> bool:
+        """Return True if the next start would not find the file in its directory. It must still be open."""
+        with suppress(OSError):
+            if identify(self._path) == self._identity:
+                return False
+        self._identity = identify(self._fd)
+        try:
+            self._directory.check()
+            try:
+                return identify(self._path) != self._identity
+            except (FileNotFoundError, NotADirectoryError):
+                self._directory.check()
+                return True
+        except (DiskFailed, OSError):  # The lookup proves nothing. The whole directory may come back.
+            return not os.fstat(self._fd).st_nlink

@@ -46,8 +46,7 @@ from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.fallocate import allocate, trim
 from blockstore.runtime.disk.file_sync import sync_file_system
 from blockstore.runtime.disk.limits import DESCRIPTOR_BUDGET, NoSpaceTracker
-from blockstore.runtime.disk.presence import DirectoryPresence
-from blockstore.runtime.disk.statx import count_links
+from blockstore.runtime.disk.presence import DirectoryPresence, FilePresence
 from blockstore.runtime.disk_latency import LatencySamples
 from blockstore.runtime.file_creation import create_directory, create_temporary_file
 from blockstore.runtime.interfaces import Buffer, DiskFile, FileWrite, Range
@@ -126,7 +125,7 @@ class RealDisk:
     def __init__(self, directory: Path, token: trio.lowlevel.TrioToken) -> None:
         self._directory = directory.absolute()  # file paths are passed to other local processes
         self._path = str(self._directory)
-        self._presence = DirectoryPresence(self._path)
+        self.presence = DirectoryPresence(self._path)
         self._token = token
         self._step = current_step()
         self.borrowed = current_inline_loop()
@@ -209,7 +208,7 @@ class RealDisk:
 
     def check_present(self, max_age_seconds: float = 0.0) -> None:
         """Raise DiskFailed if the directory is gone, or was at any earlier check."""
-        self._presence.check(max_age_seconds)
+        self.presence.check(max_age_seconds)
 
     def _full_path(self, name: str) -> Path:
         """Return a file's path, unless it would lead to a bare mount point or to another disk."""
@@ -438,6 +437,7 @@ class RealFile:
         "_n_in_flight",
         "_name",
         "_no_wait",
+        "_presence",
         "_queue",
         "_taken_bytes",
     )
@@ -446,6 +446,7 @@ class RealFile:
         self._disk = disk
         self._name = name
         self._fd = fd
+        self._presence = FilePresence(disk.presence, f"{disk.path}/{name}", fd)
         self._direct_fd: int | None = None  # opened for the first large write
         self._queue: list[tuple[Sequence[FileWrite], OnDone]] = []
         self._lock = threading.Lock()
@@ -462,8 +463,8 @@ class RealFile:
 
     @property
     def is_deleted(self) -> bool:
-        """Whether the open file has been unlinked."""
-        return self._fd >= 0 and not count_links(self._fd)
+        """Whether the open file has been unlinked, moved or replaced."""
+        return self._fd >= 0 and self._presence.is_gone()
 
     def submit(self, writes: Sequence[FileWrite], on_done: OnDone) -> None:
         """Queue writes for the next group commit, which reports to `on_done`."""
@@ -634,7 +635,7 @@ class RealFile:
     def _read_stored(self, offset: int, into: memoryview) -> None:
         """Read from the device, bypassing the page cache."""
         if self.is_deleted:
-            raise Corrupt(f"{self._disk.path}/{self._name}", "the file was deleted while it was open")
+            raise Corrupt(f"{self._disk.path}/{self._name}", "the file was deleted or replaced while open")
         fd = self._open_direct()
         try:
             n_read = 0 if fd is None else self._disk.direct.read(fd, offset, into)

@@ -1,6 +1,6 @@
-"""Queries of single attributes of an open file with `statx(2)`, which Python lacks.
+"""Queries of single attributes of a file with `statx(2)`, which Python lacks.
 
-Unlike `fstat`, they do not read the timestamps. Since Linux 6.13, reading those makes the next write set a
+Unlike `stat`, they do not read the timestamps. Since Linux 6.13, reading those makes the next write set a
 new, fine-grained timestamp. That dirties the inode, and the following sync may need another disk write.
 """
 
@@ -20,18 +20,19 @@ class Attribute(NamedTuple):
     format: str
 
 
-LINK_COUNT = Attribute(0x4, 16, "=I")
 DIRECT_IO_ALIGNMENT = Attribute(0x2000, 152, "=II")
+_INODE_AND_DEVICE = Attribute(0x100, 32, "=Q96xII")
 
-_EMPTY_PATH = 0x1000
+_CURRENT_DIRECTORY, _EMPTY_PATH = -100, 0x1000
 _Result = ctypes.c_char * 256
 _statx = getattr(ctypes.CDLL(None), "statx", None)
 
 
-def query(fd: int, attribute: Attribute) -> tuple[int, ...] | None:
-    """Return the attribute's fields, or None if the call fails or does not report them."""
+def query(file: int | bytes, attribute: Attribute) -> tuple[int, ...] | None:
+    """Return the attribute's fields for a descriptor or a path, or None if they are not reported."""
+    where = (file, b"", _EMPTY_PATH) if isinstance(file, int) else (_CURRENT_DIRECTORY, file, 0)
     result = _Result()
-    if _statx is None or _statx(fd, b"", _EMPTY_PATH, attribute.mask, result) != 0:
+    if _statx is None or _statx(*where, attribute.mask, result) != 0:
         return None
     (reported,) = struct.unpack_from("=I", result)
     if not reported & attribute.mask:
@@ -39,7 +40,11 @@ def query(fd: int, attribute: Attribute) -> tuple[int, ...] | None:
     return struct.unpack_from(attribute.format, result, attribute.offset)
 
 
-def count_links(fd: int) -> int:
-    """Return the number of the file's names. Without a result from `statx`, ask `fstat`, which may raise."""
-    fields = query(fd, LINK_COUNT)
-    return os.fstat(fd).st_nlink if fields is None else fields[0]
+def identify(file: int | bytes) -> tuple[int, int]:
+    """Return the device and inode numbers. Without a result from `statx`, ask `stat`, which may raise."""
+    fields = query(file, _INODE_AND_DEVICE)
+    if fields is None:
+        status = os.stat(file)
+        return status.st_dev, status.st_ino
+    inode, major, minor = fields
+    return os.makedev(major, minor), inode

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -50,6 +51,25 @@ def test_no_write_is_acknowledged_after_the_only_journal_was_deleted(tmp_path: P
     shutil.rmtree(tmp_path / "store" / "disk-1" / "fragments", ignore_errors=True)  # any new spare slots
     with pytest.raises(Corrupt):
         blockstore.open(tmp_path / "store")
+
+
+TAMPERINGS = {
+    "linked and deleted": "cp -al fragments ../kept; rm fragments/*",
+    "linked and replaced": "cp -al fragments ../kept; for f in fragments/*; do cp $f t; mv t $f; done",
+    "directory replaced": "cp -a fragments ../copy; mv fragments ../kept; mv ../copy fragments",
+}
+
+
+@pytest.mark.parametrize("how", TAMPERINGS)
+def test_no_write_is_acknowledged_into_a_file_that_has_only_another_name(tmp_path: Path, how: str) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        bucket = store.create_bucket("b")
+        bucket.put("before", b"1")
+        # The node may rename a spare slot meanwhile, which these programs report as an error.
+        subprocess.run(TAMPERINGS[how], shell=True, cwd=tmp_path / "store" / "disk-1", check=False)
+        with pytest.raises(Unavailable):
+            bucket.put("after", b"2", timeout=1)
+        assert bucket.get("before") == b"1"
 
 
 def has_stopped(store: blockstore.Store) -> bool:

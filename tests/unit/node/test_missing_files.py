@@ -15,6 +15,7 @@ from blockstore.codec.checksum import crc32c
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.errors import FragmentSealed
 from blockstore.node import scrub_driver
+from blockstore.node.disk.fragment import FILE_CHECK_BYTES
 from blockstore.node.scrub import ScrubRound, encode_round
 from blockstore.node.scrub_driver import FILE_CHECK_SECONDS, MissingFileDetector, Scrubber
 from blockstore.node.throttle import BackgroundThrottle
@@ -166,3 +167,19 @@ def test_append_to_a_deleted_file_is_refused(harness: DiskHarness, files: list[s
     harness.disk.settle()
     assert [type(outcome) for outcome in outcomes] == [FragmentSealed]
     assert damaged(harness) == {1}
+
+
+def test_busy_fragment_notices_its_deleted_file(harness: DiskHarness) -> None:
+    data = bytes(FILE_CHECK_BYTES // 4)
+    harness.appended(chunk(1), 0, b"x")
+    outcomes = []
+    for number in range(5):  # Nothing completes in between, so the fragment is never idle.
+        offset = 1 + number * len(data)
+        harness.store.append(
+            chunk(1), chunk(1).epoch, offset, memoryview(data), crc32c(data), None, outcomes.append
+        )
+        if number == 0:
+            harness.disk.remove(file_of(harness, chunk(1)))
+    harness.disk.settle()
+    assert damaged(harness) == {1}
+    assert sum(isinstance(outcome, int) for outcome in outcomes) <= 3

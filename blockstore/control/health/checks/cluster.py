@@ -355,7 +355,8 @@ def _node_down(views: Views, node: NodeRecord, observed: ClusterObservation, mar
         f"Node {node.node} ({node.host}:{node.port}) is unreachable.",
         observed.last_heard(node.node),
         "Chunks with a fragment on this node have reduced redundancy." + _describe_margin(margin),
-        "Other nodes take over the volumes that this node served, and new data is written elsewhere. "
+        "Other nodes take over the volumes that this node served, and new data is written elsewhere if "
+        "enough nodes are up. "
         f"{shortage or rebuild_note}",
         "Restart the node. Its fragments become available as soon as it is back.",
         subject=str(node.node),
@@ -776,9 +777,10 @@ def _check_lost_data(views: Views, observed: ClusterObservation, safety: DataSaf
             "danger",
             f"{volume_name(views, volume)} has chunks with too few fragments left to be rebuilt.",
             0.0,
-            "The data in these chunks is lost. The rest of the volume can be read and written.",
+            "The data in these chunks is lost. The rest of the volume can be read, but writes may fail.",
             "The cluster cannot repair these chunks.",
-            "Restore the data from a backup. `blockstore durability explain` lists the chunks.",
+            "If files were deleted, copy the data out before any restart. Otherwise, restore it from a "
+            "backup. `blockstore durability explain` lists the chunks.",
             subject=_subject(views, volume),
         )
 
