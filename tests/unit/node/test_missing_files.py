@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -170,16 +171,18 @@ def test_append_to_a_deleted_file_is_refused(harness: DiskHarness, files: list[s
 
 
 def test_busy_fragment_notices_its_deleted_file(harness: DiskHarness) -> None:
-    data = bytes(FILE_CHECK_BYTES // 4)
-    harness.appended(chunk(1), 0, b"x")
-    outcomes = []
-    for number in range(5):  # Nothing completes in between, so the fragment is never idle.
-        offset = 1 + number * len(data)
+    start = FILE_CHECK_BYTES - 10
+    harness.appended(chunk(1), 0, bytes(start))
+    harness.disk.settle()
+    outcomes = {}
+    for offset in (start, start + 4, start + 8):  # None completes in between, so the fragment stays busy.
+        on_done = partial(outcomes.__setitem__, offset)
         harness.store.append(
-            chunk(1), chunk(1).epoch, offset, memoryview(data), crc32c(data), None, outcomes.append
+            chunk(1), chunk(1).epoch, offset, memoryview(b"more"), crc32c(b"more"), None, on_done
         )
-        if number == 0:
+        if offset == start:
+            assert harness.store.inventory.by_chunk[chunk(1)].pending
             harness.disk.remove(file_of(harness, chunk(1)))
     harness.disk.settle()
     assert damaged(harness) == {1}
-    assert sum(isinstance(outcome, int) for outcome in outcomes) <= 3
+    assert isinstance(outcomes[start + 8], FragmentSealed)
