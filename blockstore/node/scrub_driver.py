@@ -183,8 +183,8 @@ class _DiskScrubber:
         current, total = self._core.round, self._store.inventory.data_bytes
         n_damaged = self._store.stats().n_damaged
         read = min(current.read_bytes, total)
-        disk, n_found = self._store.disk_id, self._store.reads.n_found
-        return DiskScrub(disk, total, read, current.began, current.finished, n_damaged, n_found)
+        disk, n_found, is_paced = self._store.disk_id, self._store.reads.n_found, not self._core.is_urgent
+        return DiskScrub(disk, total, read, current.began, current.finished, n_damaged, n_found, is_paced)
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the Prometheus metrics of scrubbing."""

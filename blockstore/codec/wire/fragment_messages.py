@@ -189,6 +189,8 @@ class DiskScrub(WireStruct, frozen=True):
         n_damaged: The number of damaged fragments, including those found by ordinary reads.
         n_found: The number of damaged fragments that the node has found since it started. Unlike
             `n_damaged`, it does not fall when they are repaired. Nodes before 0.4.0 report 0.
+        is_paced: True if the disk follows its two-week schedule, because no requested scrub is running. A
+            restart of the node ends a requested scrub. Nodes before 0.4.0 report False.
     """
 
     disk: DiskId
@@ -198,6 +200,7 @@ class DiskScrub(WireStruct, frozen=True):
     finished: float
     n_damaged: int
     n_found: int = 0
+    is_paced: bool = False
 
 
 class ScrubProgress(WireStruct, frozen=True, tag=114):

@@ -64,22 +64,23 @@ def _count_found(before: blockstore.DiskScrub, after: blockstore.DiskScrub) -> i
 def _wait(store: blockstore.Store, started: dict[DiskId, blockstore.DiskScrub]) -> list[blockstore.DiskScrub]:
     """Wait until the started scrubs have finished, and return each disk's last report.
 
-    Raises `Unavailable` if a disk stopped responding before it had finished.
+    Raises `Unavailable` if a node stopped or restarted before its disks had finished.
     """
-    last_finished = {disk_id: disk.finished for disk_id, disk in started.items()}
+
+    def is_unfinished(disk: blockstore.DiskScrub) -> bool:
+        return disk.disk in started and disk.finished <= started[disk.disk].finished
+
     latest = dict(started)
-    progress = ProgressLine("disks scrubbed:", len(last_finished), 0)
+    progress = ProgressLine("disks scrubbed:", len(started), 0)
     try:
         while True:
             disks = {disk.disk: disk for disk in store.scrub()}
             latest.update(disks)
-            in_progress = [
-                disk for disk_id, disk in disks.items() if disk.finished == last_finished.get(disk_id)
-            ]
+            in_progress = [disk for disk in disks.values() if is_unfinished(disk)]
             progress.n_bytes = sum(disk.total_bytes for disk in disks.values())
             read = progress.n_bytes - sum(disk.total_bytes - disk.read_bytes for disk in in_progress)
             progress.advance(len(disks) - len(in_progress) - progress.items, read - progress.bytes)
-            if not in_progress:
+            if all(disk.is_paced for disk in in_progress):
                 break
             time.sleep(POLL_SECONDS)
     except KeyboardInterrupt:
@@ -87,9 +88,9 @@ def _wait(store: blockstore.Store, started: dict[DiskId, blockstore.DiskScrub]) 
         raise
     finally:
         progress.end()
-    if silent := [str(disk_id) for disk_id in started if latest[disk_id].finished == last_finished[disk_id]]:
+    if interrupted := [str(disk.disk) for disk in latest.values() if is_unfinished(disk)]:
         raise blockstore.Unavailable(
-            f"The scrub is incomplete, because these disks stopped responding: {', '.join(silent)}. Check "
-            "`blockstore cluster status`, and scrub again."
+            "The scrub is incomplete, because the nodes of these disks restarted or stopped responding: "
+            f"{', '.join(interrupted)}. Check `blockstore cluster status`, and scrub again."
         )
     return list(latest.values())

@@ -281,8 +281,13 @@ def test_scrub_wait_reports_damage_that_is_already_repaired(say: ScriptedCommand
     assert "3 damaged" in say("cluster scrub --wait")
 
 
-def test_scrub_wait_fails_if_a_disk_stops_responding(say: ScriptedCommands) -> None:
-    reports = ResultSequence([disk(1, 0), disk(2, 5)], [disk(1, 9)])
+@pytest.mark.parametrize(
+    "second",
+    [[], *([DiskScrub(2, 100, 0, NOON, finished, 0, is_paced=True)] for finished in (5, 0))],
+    ids=["stopped", "restarted", "restarted without its progress"],
+)
+def test_scrub_wait_fails_if_a_node_is_interrupted(say: ScriptedCommands, second) -> None:
+    reports = ResultSequence([disk(1, 0), disk(2, 5)], [disk(1, 9), *second])
     say.to(ScriptedStore(status=ResultSequence(status(node(1))), scrub=reports))
     assert "no damage" not in say("cluster scrub --wait", code=75)
     assert re.search(r"incomplete.*: 2\.", say.err)

@@ -382,7 +382,7 @@ def test_ctrl_c_leaves_conversion_and_scrub_running(
     say: ScriptedCommands, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     volume = SimpleNamespace(name="v", facts=ResultSequence({"epoch": 4, "bytes_of_former_policy": 9}))
-    disk = SimpleNamespace(disk=1, finished=0.0, total_bytes=9, read_bytes=1, n_damaged=0)
+    disk = SimpleNamespace(disk=1, finished=0.0, total_bytes=9, read_bytes=1, n_damaged=0, is_paced=False)
     say.to(
         ScriptedStore(
             bucket=ResultSequence(volume),

@@ -132,6 +132,18 @@ def test_lost_node() -> None:
     assert numbers_in(in_progress.doing) == [1_234]
 
 
+@pytest.mark.parametrize("why", ["unreadable", "unknown"])
+def test_lost_node_is_not_dispensable_while_data_may_need_it(why) -> None:
+    cluster = five_node_cluster()
+    gone = cluster.views.disks_of(NodeId(5))
+    cluster.apply(departure_transaction(cluster.views, DepartureChanges(lost=gone), cluster.requests.next()))
+    chunks = {"v": (((0, 0, 5) if why == "unreadable" else (1, 2, 3), 2),), "w": (((1, 2, 3), 2),)}
+    dead = (5,) if why == "unreadable" else (5, 2)  # Node 2 owns a volume.
+    fact = checks_by_subject(assess_cluster(cluster, *dead, chunks=chunks, voters=ALL), "node-down")["5"]
+    assert fact.meaning == mentions("only intact copy", without=("rebuilt",))
+    assert fact.advice == mentions("restart", without=("node remove", "--replace"))
+
+
 def test_a_node_that_never_ran() -> None:
     cluster = five_node_cluster()
     cluster.join(6, started=False)

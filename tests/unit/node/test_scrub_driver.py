@@ -81,6 +81,15 @@ async def test_damage_stays_counted_when_the_fragment_is_gone(harness: DiskHarne
     assert (result.n_damaged, result.n_found) == (0, 1)
 
 
+async def test_disk_is_paced_until_a_scrub_is_requested(harness: DiskHarness) -> None:
+    scrubber = Scrubber({DISK: harness.store}, {DISK: harness.disk}, RealClock(), BackgroundThrottle())
+    assert [request_scrub(scrubber, begin=begin).is_paced for begin in (False, True, False)] == [
+        True,
+        False,
+        False,
+    ]
+
+
 async def test_a_long_fragment_is_read_to_its_end(
     harness: DiskHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -328,21 +328,25 @@ def _node_down(views: Views, node: NodeRecord, observed: ClusterObservation, mar
     if _is_declared_lost(views, node):
         n_left = _count_pending_fragments(observed)
         progress = f"Fragments left to rebuild: {n_left:,}." if n_left else "No repairs are pending."
+        meaning = "Its data has been rebuilt on other nodes."
+        advice = (
+            f"Restart the node, replace it with `blockstore cluster join --replace {node.node}`, or remove "
+            f"it with `blockstore node remove {node.node}`."
+        )
+        if _may_need_offline_nodes(views, margin):
+            meaning = "It may hold the only intact copy of some data."
+            advice = "Restart the node. Do not replace or wipe it while data is unreadable or unverified."
+        elif n_left:
+            meaning = "Some of its data has not been rebuilt on other nodes yet."
         return Fact(
             "node-down",
             "danger" if margin is not None and margin < 1 else "warning",
             f"Node {node.node} ({node.host}:{node.port}) is unreachable, and its disks are now treated as "
             "lost.",
             observed.last_heard(node.node),
-            (
-                "Some of its data has not been rebuilt on other nodes yet."
-                if n_left
-                else "Its data has been rebuilt on other nodes."
-            )
-            + _describe_margin(margin),
+            meaning + _describe_margin(margin),
             shortage if n_left and shortage else progress,
-            f"Restart the node, replace it with `blockstore cluster join --replace {node.node}`, or remove "
-            f"it with `blockstore node remove {node.node}`.",
+            advice,
             subject=str(node.node),
         )
     rebuild_note = (
@@ -363,6 +367,11 @@ def _node_down(views: Views, node: NodeRecord, observed: ClusterObservation, mar
     )
 
 
+def _may_need_offline_nodes(views: Views, margin: int | None) -> bool:
+    """Return True unless all data is known to be readable from the nodes that are up."""
+    return bool(views.volume_ids()) if margin is None else margin < 0
+
+
 def _machine_down(views: Views, name: str, observed: ClusterObservation, margin: int | None) -> Fact:
     """Build the one health finding that stands for all nodes of an unreachable machine."""
     nodes = views.machines()[name]
@@ -371,6 +380,12 @@ def _machine_down(views: Views, name: str, observed: ClusterObservation, margin:
         progress = f"Its disks are now treated as lost. Fragments left to rebuild: {n_left:,}."
     else:
         progress = "Other machines take over its volumes, and new data is written elsewhere."
+    advice = (
+        "Restart the machine and its nodes, replace it with `blockstore cluster join --replace`, or remove "
+        "each node with `blockstore node remove`."
+    )
+    if _may_need_offline_nodes(views, margin):
+        advice = "Restart the machine and its nodes. They may hold the only intact copy of some data."
     return Fact(
         "machine-down",
         "danger" if margin is not None and margin < 1 else "warning",
@@ -379,8 +394,7 @@ def _machine_down(views: Views, name: str, observed: ClusterObservation, margin:
         "Chunks with a fragment on this machine have reduced redundancy until they are rebuilt."
         + _describe_margin(margin),
         f"{progress} {_describe_shortage(views, observed)}".rstrip(),
-        "Restart the machine and its nodes, replace it with `blockstore cluster join --replace`, or remove "
-        "each node with `blockstore node remove`.",
+        advice,
         subject=name,
     )
 
