@@ -33,9 +33,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
-from blockstore.daemon.huge_pages import with_huge_pages
 from blockstore.daemon.setup import setup
 from blockstore.daemon.setup.node_directory import list_names
+from blockstore.daemon.tunables import with_tunables
 from blockstore.errors import AddressInUse, InvalidRequest, NotAStore, StoreLocked, Unavailable, of_path
 from blockstore.ids import NodeId
 from blockstore.runtime.file_creation import create_directories, create_temporary_file, open_or_create
@@ -99,7 +99,7 @@ class LocalNode:
             self.process = subprocess.Popen(
                 [*self.wrapper, *command, "--ready-json", "--until-stdin-ends"],
                 stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, start_new_session=True,
-                env=with_huge_pages(os.environ),
+                env=with_tunables(os.environ),
             )  # fmt: skip
 
     def wait_ready(self, seconds: float = READY_SECONDS_MAX) -> None:

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from blockstore.daemon.huge_pages import reexec_with_huge_pages
+from blockstore.daemon.tunables import reexec_with_tunables
 from blockstore.errors import BlockStoreError
 from blockstore_cli.output import print_error, print_notice, print_usage_error
 from blockstore_cli.settings import CliSettings, example, json_option, store_options
@@ -202,7 +202,7 @@ def main() -> None:
     """Prepare the standard streams, run the command line and exit with its code."""
     prepare_standard_streams()
     if [word for word in sys.argv[1:] if not word.startswith("-")][:2] == ["node", "start"]:
-        reexec_with_huge_pages()  # Do this before importing the daemon, which can take a second.
+        reexec_with_tunables()  # Do this before importing the daemon, which can take a second.
     # Ctrl-C can arrive between creating a coroutine and awaiting it. That warning would not help the user.
     warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
     code = run(sys.argv[1:])
