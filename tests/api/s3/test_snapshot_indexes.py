@@ -43,7 +43,13 @@ def owner_requests(monkeypatch):
             requests.append(op)
         return await call(session, op, *args)
 
+    async def record_lookup(session, keys, *args):
+        requests.append(keys)  # The later pieces of a download are read outside the access key's scope.
+        return await look_up(session, keys, *args)
+
+    look_up = VolumeSession.look_up_locations
     monkeypatch.setattr(VolumeSession, "call", record)
+    monkeypatch.setattr(VolumeSession, "look_up_locations", record_lookup)
     return requests
 
 
