@@ -222,6 +222,9 @@ def _describe_data(outlook: FailureMargins, out: str, has_problems: bool, is_rep
         return _paragraph(f"Some data in {outlook.lost} is lost. The rest is readable.", outage)
     if margin < 0:
         return _paragraph("Some data cannot be read until the missing nodes or disks are back.", outage)
+    if outlook.lost:  # The owner has not confirmed which of its chunks the damage affects.
+        damage = f"Some data in {outlook.lost} may be lost, because a disk with its last copy is damaged."
+        return _paragraph(damage, outage)
     if margin == 0:
         readable = f"All data is readable, but {out}." if out else "All data is readable."
         return f"{readable} There is no redundancy: one {unit} failure can lose data."

@@ -167,6 +167,19 @@ def test_a_few_volumes_are_named_and_the_others_counted() -> None:
     )
 
 
+def test_unexamined_damage_to_a_last_copy_is_not_called_readable() -> None:
+    cluster = five_nodes()
+    reports = build_owner_reports(cluster, cluster.nodes, {"v": (((1,), 0),)})
+    [(volumes, tolerance)] = reports[NodeId(1)].tolerances
+    damaged = ((volumes, replace_fields(tolerance, is_lost=True)),)
+    reports[NodeId(1)] = replace(reports[NodeId(1)], tolerances=damaged)
+    health = assess_health(cluster.views, observed(cluster.nodes, reports, 1, ALL), parity_of)
+    assert (
+        health.sentence
+        == "Some data in bucket 'v' may be lost, because a disk with its last copy is damaged."
+    )
+
+
 @pytest.mark.parametrize(("dead", "has", "needs"), [((2, 3), 1, 2), ((1, 2, 3), 0, 2)])
 def test_voters_that_are_missing_are_counted(dead: tuple[int, ...], has: int, needs: int) -> None:
     summary = assess_cluster(five_nodes(), *dead, leader=0, voters=(1, 2, 3)).sentence
