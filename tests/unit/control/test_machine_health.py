@@ -66,6 +66,13 @@ def test_dead_machine_is_one_finding() -> None:
     assert "machine C and node 4 are down" in health.sentence
 
 
+@pytest.mark.parametrize(("disks", "may_remove"), [((1, 3, 5), True), ((0, 0, 5), False)])
+def test_machine_with_the_last_copy_must_not_be_removed(disks, may_remove):
+    health = assess_cluster(with_volume(), 5, 6, chunks={"v": ((disks, 2),)}, voters=VOTERS)
+    [advice] = [fact.advice for fact in health.facts if fact.code == "machine-down"]
+    assert ("node remove" in advice, "--replace" in advice) == (may_remove, may_remove)
+
+
 @pytest.mark.parametrize(
     ("mutes", "is_muted"),
     [
