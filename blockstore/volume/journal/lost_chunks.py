@@ -1,15 +1,16 @@
-"""Detection of journal and checkpoint chunks that were given up with their disks.
+"""Detection of journal and checkpoint chunks that no disk can provide.
 
 A chunk is lost if too few of its disks are still members of the cluster, and a search of every disk does not
-find its fragments elsewhere. A disk that is only offline or missing may return, so it prevents that verdict.
-The verdict changes no data, and each takeover reaches it anew.
+find its fragments elsewhere. It is missing if its disks are members, but their files were deleted or replaced
+by older copies. A disk that is only offline or unmounted may return, so it prevents both verdicts. A verdict
+changes no data, and each takeover reaches it anew.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterable, Mapping
 
-from blockstore.codec.messages import Placement
+from blockstore.codec.messages import Extent, FragmentState, Placement
 from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId
 from blockstore.volume.chunks.node_services import OwnerServices
@@ -18,6 +19,10 @@ from blockstore.volume.journal.fragment_search import find_fragments
 LOST_DETAIL = (
     "it was on a disk that was given up, so the volume's data is lost; delete the volume with `--even-held` "
     "and restore it from a backup"
+)
+MISSING_DETAIL = (
+    "no disk has all of it, probably because files in a `fragments` directory were deleted or replaced; "
+    "restore the volume from a backup"
 )
 
 
@@ -36,11 +41,49 @@ async def check_not_lost(world: OwnerServices, placements: Mapping[ChunkId, Plac
     endangered = [chunk for chunk, placement in placements.items() if len(shards[chunk]) < placement.k]
     if not endangered:
         return
-    states, searched_disks = await find_fragments(world, endangered)
-    if any(disk.missing or disk.disk not in searched_disks for disk in world.control.views.disks()):
+    states = await _search_every_disk(world, endangered)
+    if states is None:
         return
     for state in states:
         shards[state.chunk].add(state.shard_index)
     for chunk in endangered:
         if len(shards[chunk]) < placements[chunk].k:
             raise Corrupt(f"Chunk {chunk}", LOST_DETAIL)
+
+
+async def check_not_missing(
+    world: OwnerServices, placements: Mapping[ChunkId, Placement], lengths: Mapping[ChunkId, int]
+) -> None:
+    """Raise `Corrupt` if one of the chunks is lost, or if too few of its fragments have the given length.
+
+    The lengths must be committed. An open chunk may never have been written.
+    """
+    await check_not_lost(world, placements)
+    states = await _search_every_disk(world, lengths)
+    if states is None:
+        return
+    shards = {chunk: set[int]() for chunk in lengths}
+    for state in states:
+        if state.length >= lengths[state.chunk]:
+            shards[state.chunk].add(state.shard_index)
+    for chunk, complete in shards.items():
+        if len(complete) < placements[chunk].k:
+            raise Corrupt(f"Chunk {chunk}", MISSING_DETAIL)
+
+
+def fragment_lengths(extents: Iterable[Extent]) -> dict[ChunkId, int]:
+    """Return the length that each chunk's fragments need to hold the extents."""
+    lengths: dict[ChunkId, int] = {}
+    for extent in extents:
+        lengths[extent.chunk] = max(lengths.get(extent.chunk, 0), extent.offset + extent.unit)
+    return lengths
+
+
+async def _search_every_disk(world: OwnerServices, chunks: Collection[ChunkId]) -> list[FragmentState] | None:
+    """Return the states of the chunks' fragments, or None if some disk could not be searched."""
+    if not all(world.control.is_live(disk.node) for disk in world.control.views.disks()):
+        return None
+    states, searched_disks = await find_fragments(world, chunks)
+    if any(disk.missing or disk.disk not in searched_disks for disk in world.control.views.disks()):
+        return None
+    return states

@@ -31,7 +31,7 @@ from blockstore.volume.journal.block_fetcher import fetch_blocks
 from blockstore.volume.journal.control_record import ControlRecordWriter
 from blockstore.volume.journal.fencing import TakeoverWait, fence_data_chunks, fence_journal
 from blockstore.volume.journal.fragment_search import locate_chunks
-from blockstore.volume.journal.lost_chunks import check_not_lost
+from blockstore.volume.journal.lost_chunks import check_not_missing, fragment_lengths
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.tail import JournalTails
 from blockstore.volume.journal.takeover import (
@@ -192,7 +192,7 @@ async def _read_or_relocate(
     except QuorumLost:
         placements = await locate_chunks(world, target.placements)
         if placements == target.placements:
-            await check_not_lost(world, placements)
+            await check_not_missing(world, placements, fragment_lengths(target.extents))
             raise
     target = msgspec.structs.replace(target, placements=placements)
     return target, await read(target)
@@ -236,7 +236,7 @@ async def _replay(world: OwnerServices, replay: JournalReplay) -> None:
                 (window.extent,), window.placements, window.start, window.end, deadline
             )
         except QuorumLost:
-            await check_not_lost(world, window.placements)
+            await check_not_missing(world, window.placements, {window.extent.chunk: window.end})
             raise
         for missing in replay.take(memoryview(data)):
             if missing is None:
@@ -247,6 +247,7 @@ async def _replay(world: OwnerServices, replay: JournalReplay) -> None:
                     replay.pinned_blocks |= await fetch_blocks(world.reader, missing.ranges, deadline)
                 except QuorumLost:
                     for run, first, last in missing.ranges:
-                        chunks = [extent.chunk for extent in run.extents_of(first, last)[0]]
-                        await check_not_lost(world, {chunk: run.info.placements[chunk] for chunk in chunks})
+                        lengths = fragment_lengths(run.extents_of(first, last)[0])
+                        placements = {chunk: run.info.placements[chunk] for chunk in lengths}
+                        await check_not_missing(world, placements, lengths)
                     raise

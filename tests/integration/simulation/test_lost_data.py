@@ -11,6 +11,7 @@ from blockstore.chunk.reader_driver import ChunkReader
 from blockstore.codec.messages import Status
 from blockstore.errors import ConnectionLost, Corrupt, Unavailable
 from blockstore.ids import DiskId
+from blockstore.node.disk.slots_driver import file_name
 from tests.support.simulation.disk_changes import DiskScenario, retry, run_disk_scenario
 from tests.support.simulation.scenario import run
 
@@ -52,6 +53,36 @@ def test_volume_without_its_journal_is_lost_and_can_be_deleted() -> None:
         assert not cluster.running[0].control.views.volumes()
 
     run_disk_scenario(scenario, policy=POLICY)
+
+
+@pytest.mark.parametrize("n_deleted", [2, 3])
+def test_volume_is_damaged_only_if_every_copy_of_its_journal_is_deleted(n_deleted: int) -> None:
+    async def scenario(client: DiskScenario) -> None:
+        cluster = client.cluster
+        for sim_node in cluster.nodes:
+            cluster.restart(sim_node)
+        await client.write(1)
+        sealed = cluster.running[0].control.views.volume_by_name("photos").journal[-2]
+        fragments = [
+            cluster.daemon_of(disk).disks[disk].inventory.by_chunk[sealed.chunk] for disk in sealed.disks
+        ]
+        for sim_node in cluster.nodes:
+            cluster.kill(sim_node, power=True)
+        for disk, fragment in list(zip(sealed.disks, fragments, strict=True))[:n_deleted]:
+            cluster.devices[disk].lose_file(file_name(fragment.slot))
+        for disk in sealed.disks[:2]:
+            cluster.start(cluster.node_of(disk))
+        with pytest.raises(Unavailable):  # The third node may have a copy.
+            await client.bucket.put("new", b"value")
+        cluster.start(cluster.node_of(sealed.disks[2]))
+        if n_deleted == 2:
+            await client.verify()
+        else:
+            assert codes_of(await client.wait_for_fact("volume-damaged"), "photos") == {"volume-damaged"}
+            with pytest.raises(Corrupt):
+                await client.bucket.get("key-0", timeout=5)
+
+    run_disk_scenario(scenario)
 
 
 def test_read_fails_quickly_only_after_its_disk_is_given_up() -> None:

@@ -8,15 +8,21 @@ from blockstore.codec.files.fragment_file import DATA_START
 from blockstore.ids import MiB
 
 
-def flip_stored_byte(directory: Path, content: bytes) -> None:
-    """Damage the only occurrence of `content` in the first 4 MiB of the fragments under `directory`."""
-    n_flipped = 0
+def find_stored(directory: Path, content: bytes) -> tuple[Path, int]:
+    """Return the only fragment file under `directory` with `content` in its first 4 MiB, and the offset."""
+    places = []
     for path in directory.rglob("fragments/" + "[0-9]" * 8):
-        with path.open("r+b") as file:
+        with path.open("rb") as file:
             file.seek(DATA_START)
-            offset = file.read(4 * MiB).find(content)
-            if offset >= 0:
-                file.seek(DATA_START + offset)
-                file.write(bytes([content[0] ^ 1]))
-                n_flipped += 1
-    assert n_flipped == 1
+            if (offset := file.read(4 * MiB).find(content)) >= 0:
+                places.append((path, DATA_START + offset))
+    [place] = places
+    return place
+
+
+def flip_stored_byte(directory: Path, content: bytes) -> None:
+    """Damage the only occurrence of `content` in the fragments under `directory`."""
+    path, offset = find_stored(directory, content)
+    with path.open("r+b") as file:
+        file.seek(offset)
+        file.write(bytes([content[0] ^ 1]))

@@ -10,12 +10,13 @@ import pytest
 import trio.testing
 
 from blockstore.codec.files.run_file import CheckpointManifest, CheckpointRoot, RunInfo, encode_manifest
-from blockstore.codec.messages import FindFragments, FragmentList, FragmentState, Placement
-from blockstore.errors import QuorumLost, Unavailable
+from blockstore.codec.messages import Extent, FindFragments, FragmentList, FragmentState, Placement
+from blockstore.errors import Corrupt, QuorumLost, Unavailable
 from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.journal import takeover_driver
 from blockstore.volume.journal.fragment_search import find_fragments, locate_chunks
+from blockstore.volume.journal.lost_chunks import check_not_missing, fragment_lengths, is_loss
 from tests.unit.volume.control_in_memory import FakeControlPlane, world_of
 
 A, B = (ChunkId(VolumeId(2), 1, number) for number in (1, 2))
@@ -24,8 +25,8 @@ A, B = (ChunkId(VolumeId(2), 1, number) for number in (1, 2))
 class Nodes:
     """Fake nodes: node n has disk n and the fragments listed in `has`."""
 
-    def __init__(self) -> None:
-        self.control = FakeControlPlane(5)
+    def __init__(self, n_nodes: int = 5) -> None:
+        self.control = FakeControlPlane(n_nodes)
         self.has: dict[int, list[tuple[ChunkId, int]]] = {}
         self.failing = set[int]()
         self.epochs = set[int]()
@@ -105,3 +106,58 @@ async def test_takeover_loads_a_checkpoint_whose_chunks_have_moved(
     loaded_root, [loaded_run] = await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
     assert loaded_root.placements == {A: make_placement(3)}
     assert loaded_run.placements == {B: make_placement(4)}
+
+
+CODED = Placement(2, 1, (DiskId(1), DiskId(2), DiskId(3)))
+
+
+@pytest.mark.parametrize(
+    ("placement", "has", "length"),
+    [
+        (make_placement(1, 2), {}, 10),
+        (make_placement(1, 2), {1: [(A, 0)], 2: [(A, 1)]}, 11),
+        (CODED, {1: [(A, 0)], 4: [(A, 0)]}, 10),
+    ],
+    ids=["absent", "short", "one shard twice"],
+)
+async def test_chunk_is_missing_only_after_a_search_of_every_disk(placement, has, length, autojump_clock):
+    nodes = Nodes(4)
+    nodes.has, nodes.failing = has, {4}
+    await check_not_missing(nodes.world, {A: placement}, {A: length})
+    nodes.failing = set()
+    nodes.control.live.discard(NodeId(4))
+    await check_not_missing(nodes.world, {A: placement}, {A: length})
+    nodes.control.live.add(NodeId(4))
+    with pytest.raises(Corrupt) as raised:
+        await check_not_missing(nodes.world, {A: placement}, {A: length})
+    assert not is_loss(raised.value)
+
+
+@pytest.mark.parametrize(
+    ("placement", "has"), [(make_placement(1, 2), {4: [(A, 1)]}), (CODED, {1: [(A, 0)], 3: [(A, 2)]})]
+)
+async def test_chunk_with_enough_fragments_is_not_missing(placement, has, autojump_clock):
+    nodes = Nodes(4)
+    nodes.has = has
+    await check_not_missing(nodes.world, {A: placement}, {A: 10})
+    assert nodes.epochs == {0}, "the search must not stop appends"
+
+
+async def test_takeover_reports_a_missing_checkpoint_as_damage(monkeypatch, autojump_clock):
+    async def read_manifest(*_):
+        raise QuorumLost(f"Chunk {A}", 0, 1)
+
+    nodes = Nodes(4)
+    root = CheckpointRoot(1, 1, 10, (Extent(A, 0, 10, 10, 0),), {A: make_placement(1)}, A, 0, A.volume)
+    monkeypatch.setattr(nodes.world, "reader", None, raising=False)
+    monkeypatch.setattr(takeover_driver, "_read_tail", read_manifest)
+    with pytest.raises(Corrupt):
+        await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+    nodes.has = {1: [(A, 0)]}
+    with pytest.raises(QuorumLost):
+        await takeover_driver._load_checkpoint(nodes.world, Mock(), root)
+
+
+def test_fragments_must_hold_the_last_extent_of_their_chunk():
+    extents = [Extent(A, 50, 10, 10, 0), Extent(A, 0, 20, 20, 0), Extent(B, 8, 100, 25, 0)]
+    assert fragment_lengths(extents) == {A: 60, B: 33}

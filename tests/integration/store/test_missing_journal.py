@@ -1,0 +1,63 @@
+"""A volume whose journal file was deleted or replaced is reported as damaged, and its requests fail."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+import blockstore
+from blockstore.errors import Corrupt
+from tests.support.processes.rot import find_stored
+from tests.support.sparse_copies import copy_store
+from tests.support.waiting import wait_until
+
+FIRST = b"the first write"
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> Path:
+    """A store in which a sealed journal chunk of the bucket holds FIRST. `older` has a shorter copy of it."""
+    path = tmp_path / "store"
+    with blockstore.open(path) as store:
+        store.create_bucket("other").put("key", b"value")
+        bucket = store.create_bucket("b")
+        bucket.put("first", FIRST)
+        copy_store(find_stored(path, FIRST)[0].parent, tmp_path / "older")
+        bucket.put("second", b"2")
+    with blockstore.open(path) as store:
+        store.bucket("b").put("third", b"3")
+    return path
+
+
+def check_damaged(store: blockstore.Store) -> None:
+    with pytest.raises(Corrupt, match="deleted or replaced"):
+        store.bucket("b").get("third")
+    assert store.bucket("other").get("key") == b"value"
+    facts = wait_until(lambda: [fact for fact in store.status().facts if fact.code == "volume-damaged"])
+    assert [(fact.subject, fact.severity) for fact in facts] == [("b", "danger")]
+
+
+@pytest.mark.parametrize("read_only", [False, True])
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_volume_is_damaged_until_its_file_is_back(
+    directory: Path, is_replaced: bool, read_only: bool
+) -> None:
+    path, _ = find_stored(directory, FIRST)
+    away = path.rename(directory.with_name("away"))
+    if is_replaced:
+        (directory.with_name("older") / path.name).rename(path)
+    with blockstore.open(directory, read_only=read_only) as store:
+        check_damaged(store)
+    away.rename(path)
+    with blockstore.open(directory) as store:
+        assert list(store.bucket("b").read_many(["first", "second", "third"])) == [FIRST, b"2", b"3"]
+
+
+def test_damaged_volume_can_be_deleted_and_created_again(directory: Path) -> None:
+    find_stored(directory, FIRST)[0].unlink()
+    with blockstore.open(directory) as store:
+        check_damaged(store)
+        store.delete_bucket("b", even_held=True)
+        store.create_bucket("b").put("new", b"1")
+        wait_until(lambda: not store.status().severity)
