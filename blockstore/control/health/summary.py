@@ -180,6 +180,8 @@ def build_summary(
     if lost := format_volume_names(views, find_lost_volumes(views, observed)):
         says_no_more = lost == (outlook.unknown or outlook.lost) and not outage.has_failures
         text = _paragraph(f"All data in {lost} is lost.", "" if says_no_more else text)
+    if outlook.lost and any(fact.code == "fragments-damaged" for fact in facts):
+        text = _paragraph(text, "If files were deleted, copy the data out before any restart.")
     for code in ("archive-damaged", "archive-missing", "writes-lost", "volume-waiting", "volume-damaged"):
         if first := next((fact for fact in facts if fact.code == code), None):
             text = _paragraph(first.what, text)

@@ -21,8 +21,9 @@ LOST_DETAIL = (
     "and restore it from a backup"
 )
 MISSING_DETAIL = (
-    "no disk has all of it, probably because files in a `fragments` directory were deleted or replaced; "
-    "restore the volume from a backup"
+    "no disk has all of it, probably because files in a `fragments` directory were deleted or replaced; if "
+    "you still have them, stop the node or store and put them back without overwriting newer files; "
+    "otherwise, restore the volume from a backup under another name"
 )
 
 

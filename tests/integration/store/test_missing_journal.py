@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 import blockstore
-from blockstore.errors import Corrupt
+from blockstore.errors import Corrupt, Unavailable
 from tests.support.processes.rot import find_stored
 from tests.support.sparse_copies import copy_store
 from tests.support.waiting import wait_until
@@ -23,7 +23,7 @@ def directory(tmp_path: Path) -> Path:
         store.create_bucket("other").put("key", b"value")
         bucket = store.create_bucket("b")
         bucket.put("first", FIRST)
-        copy_store(find_stored(path, FIRST)[0].parent, tmp_path / "older")
+        copy_store(find_stored(path, FIRST)[0].parent, tmp_path / "older", "*.new")
         bucket.put("second", b"2")
     with blockstore.open(path) as store:
         store.bucket("b").put("third", b"3")
@@ -52,6 +52,18 @@ def test_volume_is_damaged_until_its_file_is_back(
     away.rename(path)
     with blockstore.open(directory) as store:
         assert list(store.bucket("b").read_many(["first", "second", "third"])) == [FIRST, b"2", b"3"]
+
+
+def test_summary_warns_against_a_restart_while_a_deleted_file_is_open(tmp_path: Path) -> None:
+    with blockstore.open(tmp_path / "store") as store:
+        bucket = store.create_bucket("b")
+        bucket.put("first", FIRST)
+        find_stored(tmp_path / "store", FIRST)[0].unlink()
+        with pytest.raises(Unavailable):
+            bucket.put("second", b"2", timeout=0.5)
+        wait_until(lambda: "before any restart" in store.status().sentence)
+        assert "All data is readable" not in store.status().sentence
+        assert bucket.get("first") == FIRST
 
 
 def test_damaged_volume_can_be_deleted_and_created_again(directory: Path) -> None:

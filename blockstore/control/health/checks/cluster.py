@@ -610,10 +610,11 @@ def _check_damaged_volumes(views: Views, observed: ClusterObservation) -> Iterab
                     "danger",
                     f"{volume_name(views, volume.volume)} has a damaged journal or checkpoint.",
                     0.0,
-                    "Requests to the volume fail. Other volumes are not affected.",
+                    "Requests to the volume fail, and those to its clones may fail too.",
                     f"Node {node} keeps trying to read it, but has found no intact copy.",
-                    "If the error of a request names `blockstore node discard-damaged`, that command makes "
-                    "the rest of the volume available. Otherwise, restore the volume from a backup.",
+                    "The error of a request says whether `blockstore node discard-damaged` or putting files "
+                    "back can help. Otherwise, restore the volume from a backup under another name. Deleting "
+                    "the damaged volume needs `--even-held`.",
                     subject=volume.name,
                 )
 
