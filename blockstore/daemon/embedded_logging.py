@@ -7,7 +7,12 @@ receive every record.
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
+import threading
+
+from blockstore.runtime.disk.presence import GONE
 
 _NODE_LOGGERS = tuple(
     f"blockstore.{name}"
@@ -39,7 +44,20 @@ class _FallbackHandler(logging.Handler):
         return True
 
 
+def _is_cleanup_at_exit(record: logging.LogRecord) -> bool:
+    """Return True if the record reports a disk's directory that disappeared while the program was exiting.
+
+    An exit handler deletes a `TemporaryDirectory` before the store closes. Writes still fail with an error.
+    """
+    if any(not thread.daemon and thread.is_alive() for thread in threading.enumerate()):
+        return False
+    message, causes = record.getMessage(), (GONE, os.strerror(errno.ENOENT))
+    return message.startswith("disk_event code=disk-failed") and any(cause in message for cause in causes)
+
+
 def _is_important(record: logging.LogRecord) -> bool:
+    if _is_cleanup_at_exit(record):
+        return False
     return (
         record.levelno >= logging.ERROR
         or not record.name.startswith(_NODE_LOGGERS)

@@ -110,6 +110,27 @@ def test_store_in_a_temporary_directory_exits_silently(tmp_path):
     assert errors == ""
 
 
+@pytest.mark.parametrize(
+    ("call", "is_reported"),
+    [("delete()", True), ("threading.Timer(0.1, delete).start()", True), ("atexit.register(delete)", False)],
+)
+def test_deleted_directory_is_reported_unless_the_program_is_exiting(tmp_path, call, is_reported):
+    errors = run_program(tmp_path, f"""
+        import atexit, blockstore, os, threading
+        bucket = blockstore.open("data").create_bucket("b")
+        bucket.put("x", b"1")
+        def delete():
+            os.rename("data", "away")
+            try:
+                bucket.put("y", b"2", timeout=1)
+            except blockstore.BlockStoreError:
+                open("refused", "w").close()
+        {call}
+    """)  # fmt: skip
+    assert (tmp_path / "refused").exists()
+    assert ("disk-failed" in errors) == is_reported, errors
+
+
 def test_close_flushes_its_own_files_even_if_one_fails(tmp_path):
     with blockstore.open(tmp_path) as server:
         tree, doomed = server.create_file_tree("t"), server.create_file_tree("doomed")
