@@ -503,7 +503,8 @@ class RaftLog:
         names = [name for name in self._disk.names(FOLDER) if name.startswith(_SEGMENT_PREFIX)]
         for name in names:
             if not name.removeprefix(_SEGMENT_PREFIX).isdecimal():
-                self._disk.remove(f"{FOLDER}/{name}")  # its creation was interrupted
+                if name.endswith(".new"):  # its creation was interrupted
+                    self._disk.remove(f"{FOLDER}/{name}")
                 continue
             number = int(name.removeprefix(_SEGMENT_PREFIX))
             content = read_redundant_file(self._disk, segment_name(number)) or b""

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 VERSION = 1
 NAME = "fragments/synced"
-"""Every release removes the files in `fragments/` that are not slots when it recovers the disk."""
+"""Every release removes this file when it recovers the disk, those before 0.4.0 because it is no slot."""
 
 _HEADER = struct.pack("<8sI", b"BSTSYNC\n", VERSION)
 

@@ -34,7 +34,7 @@ from blockstore.daemon.setup.metadata_copies import read_copy
 from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.node.disk.fragment_store import FragmentStore
-from blockstore.node.disk.slots_driver import FOLDER
+from blockstore.node.disk.slots_driver import FOLDER, list_slots
 from blockstore.node.disk.survey import survey_journal_fragment
 from blockstore.runtime.interfaces import DiskIo
 
@@ -96,7 +96,7 @@ def _check_not_emptied(
     if len(stores) < len(views.disks()) or not any(volume.journal for volume in views.volumes()):
         return
     is_used = any(store.all_highest() for store in stores.values())
-    if is_used and not any(stores[disk].inventory.by_chunk or disks[disk].names(FOLDER) for disk in stores):
+    if is_used and not any(stores[disk].inventory.by_chunk or list_slots(disks[disk]) for disk in stores):
         error = Corrupt(f"The store on {disks[min(stores)].path}", f"all files in {FOLDER}/ are missing")
         error.next_step = "Put those files back, or restore the store from a backup."
         raise error

@@ -27,7 +27,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import DiskId
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.disk.recovery_driver import verify_open_fragment
-from blockstore.node.disk.slots_driver import FOLDER, file_name
+from blockstore.node.disk.slots_driver import file_name, list_slots
 from blockstore.runtime.interfaces import DiskIo, FileWrite
 
 log = logging.getLogger("blockstore.node")
@@ -72,7 +72,7 @@ async def close_cleanly(store: FragmentStore, disk: DiskIo) -> None:
 def read_lost_tails(disk: DiskIo, disk_id: DiskId) -> list[LostTail]:
     """Return the lost tails on a disk that is not in use. This call blocks and changes nothing."""
     tails = list[LostTail]()
-    for slot in sorted(int(name) for name in disk.names(FOLDER) if name.isdigit()):
+    for slot in list_slots(disk):
         with closing(disk.open(file_name(slot))) as file:
             blocks = bytearray(HEADER_BYTES)
             file.read(0, memoryview(blocks))

@@ -40,9 +40,9 @@ from blockstore.node.disk.inventory import FragmentInventory
 from blockstore.node.disk.latency_driver import DiskLatencyMonitor
 from blockstore.node.disk.rebuild import FragmentRebuilder, OnReady
 from blockstore.node.disk.recovery import is_better
-from blockstore.node.disk.recovery_driver import free_slot, recover_slot
+from blockstore.node.disk.recovery_driver import free_slot, recover_slot, remove_leftover
 from blockstore.node.disk.reserved_slots import RESERVED_ALLOCATION, RESERVED_SLOT_BYTES
-from blockstore.node.disk.slots_driver import FOLDER, SlotFiles, file_name
+from blockstore.node.disk.slots_driver import FOLDER, SlotFiles, file_name, slot_number
 from blockstore.node.disk.stats import AppendLoad, DiskStats
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 
@@ -131,10 +131,10 @@ class FragmentStore:
             self._on_error(error)
         fences_intact = self._fence_store.recover()
         for name in self._disk.names(FOLDER):
-            if name.isdigit():
-                self._recover_slot(int(name))
+            if (slot := slot_number(name)) is not None:
+                self._recover_slot(slot)
             else:
-                self._disk.remove(f"{FOLDER}/{name}")  # an incompletely created slot
+                remove_leftover(self._disk, name)
         for chunk in self._fragments:
             self._fences.raise_to(chunk.volume, chunk.epoch)
         if not fences_intact:

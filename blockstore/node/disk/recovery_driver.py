@@ -8,6 +8,7 @@ write they may hold bytes that never reach the disk.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 
 from blockstore.codec.files.fragment_file import (
@@ -22,14 +23,18 @@ from blockstore.codec.files.fragment_file import (
     encode_header,
     has_later_tenant,
 )
+from blockstore.codec.files.sync_marker import NAME as SYNC_MARKER_NAME
 from blockstore.config import FRAGMENT_LOG_BYTES, RESERVE_CHUNK_BYTES
 from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId, DiskId
 from blockstore.node.disk.allocation import FIRST_BYTES, unused_ranges_when_free
 from blockstore.node.disk.fragment import Fragment
+from blockstore.node.disk.latency_driver import NAME as PROBE_NAME
 from blockstore.node.disk.recovery import LogScan, RecoveredState, recover_state, scan_log
-from blockstore.node.disk.slots_driver import file_name
+from blockstore.node.disk.slots_driver import FOLDER, file_name, slot_number
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
+
+logger = logging.getLogger("blockstore.node")
 
 
 def recover_slot(
@@ -68,6 +73,18 @@ def recover_slot(
         return fragment
     finally:
         file.close()
+
+
+def remove_leftover(disk: DiskIo, name: str) -> None:
+    """Remove a file in `FOLDER` that is not a slot, if the node has created it. This call blocks.
+
+    Any other file stays, because it may be an operator's only copy of a fragment.
+    """
+    final_name = name.removesuffix(".new")
+    if slot_number(final_name) is not None or f"{FOLDER}/{final_name}" in (PROBE_NAME, SYNC_MARKER_NAME):
+        disk.remove(f"{FOLDER}/{name}")
+    else:
+        logger.warning("unknown_file_ignored path=%r", f"{disk.path}/{FOLDER}/{name}")
 
 
 def free_slot(disk: DiskIo, fragment: Fragment) -> FragmentHeader:

@@ -54,6 +54,16 @@ def file_name(slot: int) -> str:
     return f"{FOLDER}/{slot:08d}"
 
 
+def slot_number(name: str) -> int | None:
+    """Return the number of the slot whose file has this name within `FOLDER`, or None for any other name."""
+    return int(name) if name.isdecimal() and file_name(int(name)) == f"{FOLDER}/{name}" else None
+
+
+def list_slots(disk: DiskIo) -> list[int]:
+    """Return the numbers of the disk's slot files in ascending order. This call blocks."""
+    return sorted(slot for slot in map(slot_number, disk.names(FOLDER)) if slot is not None)
+
+
 class _SlotRequest(NamedTuple):
     on_slot: OnSlot
     vital: bool

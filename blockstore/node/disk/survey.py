@@ -26,7 +26,7 @@ from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, FileRefused,
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.node.disk.fence_driver import FenceStore
 from blockstore.node.disk.formatting import read_superblock
-from blockstore.node.disk.slots_driver import FOLDER, file_name
+from blockstore.node.disk.slots_driver import file_name, list_slots
 from blockstore.runtime.interfaces import DiskFile, DiskIo
 
 
@@ -69,12 +69,10 @@ def survey_disk(disk: DiskIo, cluster: str) -> DiskRecoveryReport:
 
 def _headers(disk: DiskIo, disk_id: DiskId, damaged: list[str]) -> Iterable[FragmentHeader]:
     """Yield the header of every slot file, and list the unreadable ones in `damaged`."""
-    for name in disk.names(FOLDER):
-        if not name.isdigit():
-            continue  # an incompletely created slot
+    for slot in list_slots(disk):
         blocks = bytearray(HEADER_BYTES)
         try:
-            file = disk.open(file_name(int(name)))
+            file = disk.open(file_name(slot))
             try:
                 file.read(0, memoryview(blocks))
             finally:
@@ -84,11 +82,11 @@ def _headers(disk: DiskIo, disk_id: DiskId, damaged: list[str]) -> Iterable[Frag
         except BlockStoreError as error:
             damaged.append(str(error))
             continue
-        header = decode_header(blocks, disk_id, int(name))
+        header = decode_header(blocks, disk_id, slot)
         if header is not None:
             yield header
         elif any(blocks):
-            damaged.append(f"slot {name}")
+            damaged.append(f"slot {slot:08d}")
 
 
 def _newest_note(disk: DiskIo, headers: Iterable[FragmentHeader]) -> RecoveredNote | None:

@@ -22,8 +22,8 @@ LOST_DETAIL = (
 )
 MISSING_DETAIL = (
     "no disk has all of it, probably because files in a `fragments` directory were deleted or replaced; if "
-    "you still have them, stop the node or store and put them back without overwriting newer files; "
-    "otherwise, restore the volume from a backup under another name"
+    "you still have them, stop the node or store and copy them back under their original names, without "
+    "overwriting newer files; otherwise, restore the volume from a backup under another name"
 )
 
 

@@ -54,6 +54,28 @@ def test_volume_is_damaged_until_its_file_is_back(
         assert list(store.bucket("b").read_many(["first", "second", "third"])) == [FIRST, b"2", b"3"]
 
 
+def test_open_keeps_files_that_the_store_did_not_create(directory: Path) -> None:
+    path, _ = find_stored(directory, FIRST)
+    [segment, *_] = directory.rglob("raft/segment-*")
+    names = (f"{path.name}.restored", "1", "\N{SUPERSCRIPT TWO}", "notes.new")
+    foreign = [*map(path.with_name, names), segment.with_suffix(".bak")]
+    leftovers = [path.with_name(name) for name in ("00009999.new", "pulse", "pulse.new", "synced.new")]
+    for created in (*foreign, *leftovers):
+        created.write_bytes(b"content")
+    with blockstore.open(directory) as store:
+        assert store.bucket("b").get("first") == FIRST
+        assert not store.status().severity
+    assert [kept.read_bytes() for kept in foreign] == [b"content"] * len(foreign)
+    assert not any(leftover.exists() for leftover in leftovers)
+
+
+def test_renamed_fragment_files_count_as_missing(directory: Path) -> None:
+    for path in list((directory / "disk-1" / "fragments").iterdir()):
+        path.rename(path.with_suffix(".bak"))
+    with pytest.raises(Corrupt, match="fragments/ are missing"):
+        blockstore.open(directory)
+
+
 def test_summary_warns_against_a_restart_while_a_deleted_file_is_open(tmp_path: Path) -> None:
     with blockstore.open(tmp_path / "store") as store:
         bucket = store.create_bucket("b")

@@ -794,8 +794,8 @@ def _check_lost_data(views: Views, observed: ClusterObservation, safety: DataSaf
             0.0,
             "The data in these chunks is lost. The rest of the volume can be read, but writes may fail.",
             "The cluster cannot repair these chunks.",
-            "If files were deleted, copy the data out before any restart. Otherwise, restore it from a "
-            "backup. `blockstore durability explain` lists the chunks.",
+            "If files were moved away, put them back. If they were deleted, copy the data out before any "
+            "restart. Otherwise, restore it from a backup. `blockstore durability explain` lists the chunks.",
             subject=_subject(views, volume),
         )
 
