@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import closing
 
 from blockstore.codec.files.fragment_file import (
     BLOCK_BYTES,
@@ -25,7 +26,7 @@ from blockstore.codec.files.fragment_file import (
 )
 from blockstore.codec.files.sync_marker import NAME as SYNC_MARKER_NAME
 from blockstore.config import FRAGMENT_LOG_BYTES, RESERVE_CHUNK_BYTES
-from blockstore.errors import Corrupt
+from blockstore.errors import BlockStoreError, Corrupt
 from blockstore.ids import ChunkId, DiskId
 from blockstore.node.disk.allocation import FIRST_BYTES, unused_ranges_when_free
 from blockstore.node.disk.fragment import Fragment
@@ -81,10 +82,24 @@ def remove_leftover(disk: DiskIo, name: str) -> None:
     Any other file stays, because it may be an operator's only copy of a fragment.
     """
     final_name = name.removesuffix(".new")
-    if slot_number(final_name) is not None or f"{FOLDER}/{final_name}" in (PROBE_NAME, SYNC_MARKER_NAME):
-        disk.remove(f"{FOLDER}/{name}")
+    path, is_scratch = f"{FOLDER}/{name}", f"{FOLDER}/{final_name}" in (PROBE_NAME, SYNC_MARKER_NAME)
+    if is_scratch or (slot_number(final_name) is not None and _lacks_header(disk, path)):
+        disk.remove(path)
     else:
-        logger.warning("unknown_file_ignored path=%r", f"{disk.path}/{FOLDER}/{name}")
+        logger.warning("unknown_file_ignored path=%r", f"{disk.path}/{path}")
+
+
+def _lacks_header(disk: DiskIo, path: str) -> bool:
+    """Return True if the file is known to have no header. A slot gets one only under its final name."""
+    blocks = bytearray(HEADER_BYTES)
+    try:
+        with closing(disk.open(path)) as file:
+            file.read(0, memoryview(blocks))
+    except Corrupt:  # The file is too short.
+        return True
+    except BlockStoreError:
+        return False
+    return not any(blocks)
 
 
 def free_slot(disk: DiskIo, fragment: Fragment) -> FragmentHeader:

@@ -59,7 +59,7 @@ def test_open_keeps_files_that_the_store_did_not_create(directory: Path) -> None
     [segment, *_] = directory.rglob("raft/segment-*")
     names = (f"{path.name}.restored", "1", "\N{SUPERSCRIPT TWO}", "notes.new")
     foreign = [*map(path.with_name, names), segment.with_suffix(".bak")]
-    leftovers = [path.with_name(name) for name in ("00009999.new", "pulse", "pulse.new", "synced.new")]
+    leftovers = [path.with_name(name) for name in ("pulse", "pulse.new", "synced.new")]
     for created in (*foreign, *leftovers):
         created.write_bytes(b"content")
     with blockstore.open(directory) as store:
@@ -67,6 +67,16 @@ def test_open_keeps_files_that_the_store_did_not_create(directory: Path) -> None
         assert not store.status().severity
     assert [kept.read_bytes() for kept in foreign] == [b"content"] * len(foreign)
     assert not any(leftover.exists() for leftover in leftovers)
+
+
+def test_open_removes_only_unwritten_temporary_slots(directory: Path) -> None:
+    path, _ = find_stored(directory, FIRST)
+    renamed = path.rename(path.with_suffix(".new"))
+    empty, allocated = path.with_name("00009998.new"), path.with_name("00009999.new")
+    empty.touch()
+    allocated.write_bytes(bytes(100_000))
+    blockstore.open(directory).close()
+    assert (renamed.exists(), empty.exists(), allocated.exists()) == (True, False, False)
 
 
 def test_renamed_fragment_files_count_as_missing(directory: Path) -> None:
