@@ -30,6 +30,7 @@ LEVELS: Final = {
         "raised default policies; checks of archives; handovers; mirrored sites, settings, holds "
         "and undo logs; accepting the loss of a journal's tail; sync markers; object versions and locks."
     ),
+    7: "Floors of open journal chunks; reports of unreadable fragment files.",
 }
 
 LEVEL: Final = max(LEVELS)
@@ -48,6 +49,7 @@ LEVEL_WITH_EVICTION: Final = 6
 LEVEL_WITH_EXACT_DIFFS: Final = 5
 LEVEL_WITH_EXPIRY_RECORDS: Final = 5
 LEVEL_WITH_HANDOVERS: Final = 6
+LEVEL_WITH_JOURNAL_FLOORS: Final = 7
 LEVEL_WITH_KEY_OPTIONS: Final = 5
 LEVEL_WITH_KNOWN_LENGTHS: Final = 6
 LEVEL_WITH_MACHINES: Final = 5

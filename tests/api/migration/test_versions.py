@@ -32,7 +32,7 @@ def test_finish_refuses_a_copy_without_the_history(source, target, monkeypatch) 
     bucket.set_versioning()
     bucket.put("key", b"old")
     bucket.delete("key")
-    monkeypatch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", 7)
+    monkeypatch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", LEVEL + 1)
     with pytest.raises(blockstore.Corrupt):
         source.migrate(target, finish=True)
     assert target.migrations() == {"data": "receiving"}

@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 import blockstore
+from blockstore.codec.feature_level import LEVEL
 from blockstore.daemon.local_cluster import LocalCluster
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
@@ -100,7 +101,7 @@ def test_released_mirror_receives_current_objects_and_the_history_after_its_upgr
         node.wrapper = CURRENT_SOURCE
         node.start(LIMIT_SECONDS)
         wait_until(
-            lambda: stores["old"].status().level == 6 and not stores["new"].mirrors()[0].omits_versions
+            lambda: stores["old"].status().level == LEVEL and not stores["new"].mirrors()[0].omits_versions
         )
         wait_until(lambda: len(list(mirror.versions())) == 2)
         assert (mirror.get("key", version=first), mirror.versioning()) == (b"first", source.versioning())

@@ -11,6 +11,7 @@ import trio
 from blockstore.client import version_changes, volume_roles
 from blockstore.client.versions import stamp_of
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.feature_level import LEVEL
 from blockstore.codec.messages import GUARD_LOCKED, KeyMutation, VersionStep
 from blockstore.codec.versions import COMPLIANCE, GOVERNANCE, encode_stamp, version_key
 from blockstore.errors import InvalidRequest, NotFound, ObjectLocked, PreconditionFailed
@@ -203,7 +204,7 @@ def test_history_follows_once_the_mirror_can_store_it(monkeypatch) -> None:
         await source.put("key", b"old")
         await source.put("key", bytes(5_000))
         with monkeypatch.context() as patch:
-            patch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", 7)
+            patch.setattr(versions_driver, "LEVEL_WITH_VERSIONS", LEVEL + 1)
             await sync(source, mirror)
         assert [entry.stamp for entry in await list_entries(mirror)] == [b""]
         assert (await sync(source, mirror)).cycle.fetched_bytes == 3
