@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 import blockstore
+from blockstore.codec.feature_level import LEVEL
 from blockstore.mirroring import versions_driver
 
 
