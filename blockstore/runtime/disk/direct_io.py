@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from blockstore.ids import KiB, MiB
 from blockstore.runtime.disk import statx
 from blockstore.runtime.disk.buffer_address import address_of
+from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.interfaces import Buffer
 
 # --- Alignment requirements of O_DIRECT for offsets, lengths and memory.
@@ -99,7 +100,7 @@ class DirectIo:
         alignment = query_alignment(fd)
         if alignment is None or alignment.memory > mmap.PAGESIZE or alignment.offset > COPY_BYTES:
             self._is_supported = False
-            os.close(fd)
+            close_quietly(fd)
             return None
         self._alignment = alignment
         return fd

@@ -19,6 +19,7 @@ from types import TracebackType
 from typing import Self
 
 from blockstore.errors import BlockStoreError, NotFound, StoreLocked, of_store_file
+from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.file_creation import open_or_create
 from blockstore.runtime.machine.fork_safety import cancel_close_on_fork, close_on_fork, no_forks
 
@@ -89,7 +90,7 @@ class DirectoryLock:
         cancel_close_on_fork(self)
         fd, self._fd = self._fd, -1
         if fd >= 0:
-            os.close(fd)
+            close_quietly(fd)
 
     def __enter__(self) -> Self:
         return self

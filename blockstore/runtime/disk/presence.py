@@ -69,8 +69,8 @@ class FilePresence:
         with suppress(OSError):
             if identify(self._path) == self._identity:
                 return False
-        self._identity = identify(self._fd)
         try:
+            self._identity = identify(self._fd)
             self._directory.check()
             try:
                 return identify(self._path) != self._identity
@@ -78,4 +78,6 @@ class FilePresence:
                 self._directory.check()
                 return True
         except (DiskFailed, OSError):  # The lookup proves nothing. The whole directory may come back.
-            return not os.fstat(self._fd).st_nlink
+            with suppress(OSError):
+                return not os.fstat(self._fd).st_nlink
+            return False

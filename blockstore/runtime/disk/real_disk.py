@@ -41,6 +41,7 @@ from blockstore.errors import (
     of_store_file,
 )
 from blockstore.runtime.disk.cached_reads import read_cached
+from blockstore.runtime.disk.descriptors import close_quietly
 from blockstore.runtime.disk.direct_io import IOV_MAX, DirectIo, slice_buffers
 from blockstore.runtime.disk.directory_lock import DirectoryLock
 from blockstore.runtime.disk.fallocate import allocate, trim
@@ -537,10 +538,10 @@ class RealFile:
         with self._lock:
             if self._direct_fd is None:
                 fd = self._disk.direct.open(f"{self._disk.path}/{self._name}")
-                if fd is None or os.path.sameopenfile(fd, self._fd):
+                if fd is None or _is_same_file(fd, self._fd):
                     self._direct_fd = fd
-                else:  # The path now leads to another store's file.
-                    os.close(fd)
+                else:  # The path may now lead to another store's file.
+                    close_quietly(fd)
             return self._direct_fd
 
     def write(self, writes: Sequence[FileWrite]) -> None:
@@ -606,9 +607,10 @@ class RealFile:
             trim(self._fd, start, end)
 
     def allocated_bytes(self) -> int:
-        """Return the disk space that the file occupies, or the last value once closed."""
+        """Return the disk space that the file occupies, or the last value if it cannot be queried."""
         if self._fd >= 0:
-            self._taken_bytes = os.fstat(self._fd).st_blocks * 512
+            with suppress(OSError):
+                self._taken_bytes = os.fstat(self._fd).st_blocks * 512
         return self._taken_bytes
 
     def submit_allocate(self, ranges: Sequence[Range], on_done: OnDone) -> None:
@@ -643,7 +645,8 @@ class RealFile:
             raise self._disk.error_of(error, self._name) from error
         if n_read < len(into):  # no direct I/O, or the file is too short, which `read` reports
             offset, into = offset + n_read, into[n_read:]
-            os.posix_fadvise(self._fd, offset, len(into), os.POSIX_FADV_DONTNEED)
+            with suppress(OSError):  # only a hint
+                os.posix_fadvise(self._fd, offset, len(into), os.POSIX_FADV_DONTNEED)
             self.read(offset, into)
 
     def submit_read(self, offset: int, into: memoryview, on_done: OnDone) -> None:
@@ -696,9 +699,17 @@ class RealFile:
             fd, self._fd = self._fd, -1
             direct_fd, self._direct_fd = self._direct_fd, None
             self._error = self._error or DiskFailed(f"{self._disk.path} ({self._name})", "closed")
-        os.close(fd)
+        close_quietly(fd)
         if direct_fd is not None:
-            os.close(direct_fd)
+            close_quietly(direct_fd)
+
+
+def _is_same_file(fd: int, other_fd: int) -> bool:
+    """Return True if both descriptors are known to refer to one file."""
+    try:
+        return os.path.sameopenfile(fd, other_fd)
+    except OSError:
+        return False
 
 
 def _coalesce_writes(batch: list[tuple[Sequence[FileWrite], OnDone]]) -> list[tuple[int, list[Buffer]]]:
