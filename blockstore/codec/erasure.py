@@ -20,7 +20,7 @@ import ctypes
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
 import reedsolo
 
@@ -40,6 +40,20 @@ This covers every erasure pattern of ec(4,2) and the common ones of wide codes.
 Matrix = tuple[bytes, ...]
 """Rows, one byte for each coefficient."""
 
+_REEDSOLO_CODE = cast(Any, reedsolo.__spec__).loader.get_code(reedsolo.__name__)
+"""Read at import, so that computing a matrix opens no file."""
+
+
+def _create_isolated_codec(k: int, m: int) -> Any:
+    """Return reedsolo's codec for ec(k, m), in an instance of that module that nothing else uses.
+
+    reedsolo keeps the field's tables in module globals, which every codec replaces. A lock would not exclude
+    a host program that also uses reedsolo, and would not preserve that program's tables.
+    """
+    namespace: dict[str, Any] = {"__name__": reedsolo.__name__}
+    exec(_REEDSOLO_CODE, namespace)
+    return namespace["RSCodec"](m, nsize=k + m, prim=gf256.PRIMITIVE_POLYNOMIAL, fcr=0)
+
 
 @lru_cache(maxsize=64)
 def parity_matrix(k: int, m: int) -> Matrix:
@@ -47,7 +61,7 @@ def parity_matrix(k: int, m: int) -> Matrix:
     assert k >= 1
     assert m >= 1
     assert k + m <= 255, "a codeword of GF(256) has no more symbols"
-    codec: Any = reedsolo.RSCodec(m, nsize=k + m, prim=gf256.PRIMITIVE_POLYNOMIAL, fcr=0)
+    codec = _create_isolated_codec(k, m)
     columns: list[bytes] = []
     for position in range(k):
         unit = bytearray(k)
