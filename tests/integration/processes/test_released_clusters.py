@@ -7,15 +7,26 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 import blockstore
 from blockstore.daemon.local_cluster import LocalCluster, find_free_ports
 from tests.regression.released.contents import check
-from tests.regression.released.test_released import read_manifest, unpack, with_each, write_more
+from tests.regression.released.test_released import read_manifest, unpack, write_more
+from tests.support.paths import ROOT
 from tests.support.waiting import LIMIT_SECONDS, wait_until
 
+RELEASES_DIRECTORY = ROOT / "tests" / "regression" / "released"
+GATE_RELEASES = ("7dafc12", "198fc47d")
+"""The first and the latest release. `tests/extended/processes/test_older_clusters.py` runs the others."""
 
-@with_each("cluster")
-def test_a_cluster_of_a_release_is_started_read_and_written(release: Path, tmp_path: Path) -> None:
+
+@pytest.mark.parametrize("commit", GATE_RELEASES)
+def test_a_cluster_of_a_release_is_started_read_and_written(commit: str, tmp_path: Path) -> None:
+    check_cluster(RELEASES_DIRECTORY / commit, tmp_path)
+
+
+def check_cluster(release: Path, tmp_path: Path) -> None:
     cluster = LocalCluster.open(unpack(release / "cluster.tar.xz", tmp_path / "lab"))
     with its_ports(cluster), cluster:
         for times in range(2):

@@ -94,6 +94,19 @@ def create_lifecycle_results(store: Any, directory: Path) -> dict[str, Any]:
     }
 
 
+def create_version_results(store: Any) -> dict[str, Any]:
+    bucket = store.create_bucket("versioned")
+    bucket.set_versioning()
+    bucket.put("a", b"cat")
+    bucket.delete("a")
+    return {
+        "versioning": bucket.versioning(),
+        "version_infos": list(bucket.versions("")),
+        "undeleted": bucket.undelete("a"),
+        "mirror_check": store.check_mirrors(),
+    }
+
+
 def create_datasets(store: Any, directory: Path) -> dict[str, Any]:
     """Return datasets that together use every option."""
     bucket = store.create_bucket("images")
@@ -135,6 +148,8 @@ def main(directory: Path, location: str | None = None, credentials: str | None =
         if hasattr(blockstore, "mix"):
             results |= create_lifecycle_results(store, directory)
             handles |= {} if location else create_datasets(store, directory)
+        if hasattr(blockstore, "VersionInfo"):
+            results |= create_version_results(store)
         if hasattr(blockstore, "AccessKey"):
             handles |= create_fsspec_objects(location or embedded, credentials)
         for name, value in (handles | results).items():
