@@ -27,8 +27,8 @@ from tests.system.machines.report import FAILED, PASSED, passed
 from tests.system.machines.supplies import gather
 
 WORK = ROOT / "build" / "machines"
-SECONDS_MAX = 1_500
-"""Five times the duration on two idle cores."""
+SECONDS_MAX = 1_700
+"""About four times the duration on two idle cores."""
 
 
 def main() -> None:

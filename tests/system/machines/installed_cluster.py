@@ -23,8 +23,8 @@ WATCHDOG_SECONDS = 5
 ALL_NODES = "'blockstore-node*'"
 
 
-def install_guide_creates_a_cluster(cluster: MachineCluster) -> str:
-    cluster.distribute_package("new")
+def install_guide_creates_a_cluster(cluster: MachineCluster, package: str = "new") -> str:
+    cluster.distribute_package(package)
     cluster.n_nodes = len(NUMBERS) * len(UNITS)
     n_typed = Counter[int]()
     for numbers, commands in install_guide.blocks("Three machines"):

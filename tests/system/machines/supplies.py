@@ -6,24 +6,28 @@ import shutil
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from tests.support.bare_debian import bootstrap, install, run
 from tests.support.paths import ROOT
 
-PREVIOUS_COMMIT = "5685fc84"
+PREVIOUS_COMMIT = "198fc47d"
+FLAT_COMMIT = "5685fc84"
+"""The last release with the flat layout (see `packaging/functions.sh`) and one node on each machine."""
 BOOTABLE = "systemd,systemd-sysv,dbus,python3"
 """Packages that any installed Debian adds to the minimal set. Our package must need no others."""
 
 
 def gather(supplies: Path) -> None:
-    """Create the directories `root`, `new`, `old` and `prometheus` in `supplies` if they are missing."""
+    """Create those directories in `supplies` that are missing."""
     install(mmdebstrap="mmdebstrap", systemd_container="systemd-nspawn", iproute2="ip", e2fsprogs="mkfs.ext4")
     makers = {
         "root": make_root,
         "new": build_package,
-        "old": build_previous_package,
+        "previous": partial(build_released_package, PREVIOUS_COMMIT),
+        "flat": partial(build_released_package, FLAT_COMMIT),
         "prometheus": unpack_prometheus,
     }
     with ThreadPoolExecutor(len(makers)) as pool:
@@ -52,10 +56,10 @@ def build_package(folder: Path, source: Path = ROOT) -> None:
     run("env", *settings, source / "packaging" / "build-deb", folder)
 
 
-def build_previous_package(folder: Path) -> None:
+def build_released_package(commit: str, folder: Path) -> None:
     """Build the released package with its own build script, units and maintainer scripts."""
     with TemporaryDirectory() as source:
-        run("git", "-C", ROOT, "archive", f"--output={source}/source.tar", PREVIOUS_COMMIT)
+        run("git", "-C", ROOT, "archive", f"--output={source}/source.tar", commit)
         run("tar", "--extract", f"--file={source}/source.tar", f"--directory={source}")
         build_package(folder, Path(source))
 

@@ -1,6 +1,8 @@
-"""Checks of a cluster that starts with the released package, with one node on each machine."""
+"""Checks of a cluster that starts with the flat package of release 0.2.0, with one node on each machine."""
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import blockstore
 from tests.system.machines import gateways, install_guide
@@ -19,9 +21,9 @@ UNIT = "blockstore-node"
 INSTALL = f"apt install ./{PACKAGE}_*.deb"
 
 
-def previous_package_creates_a_cluster(cluster: MachineCluster) -> str:
+def flat_package_creates_a_cluster(cluster: MachineCluster) -> str:
     """Type the commands of that release's install page."""
-    cluster.distribute_package("old")
+    cluster.distribute_package("flat")
     # An edited conffile must not make dpkg ask, and this address must not reach a node that is added later.
     settings = f"echo OPTIONS=--metrics 0.0.0.0:7442 >/etc/default/{UNIT}"
     cluster.on_all(lambda machine: machine.type(f"{INSTALL}; {settings}"))
@@ -51,7 +53,7 @@ def a_machine_can_be_downgraded(cluster: MachineCluster) -> str:
     with cluster.program.running():
         change_package(cluster, machine, "new", "Upgrading")
         cluster.program.go_on()
-        change_package(cluster, machine, "old", "Downgrading")
+        change_package(cluster, machine, "flat", "Downgrading")
         cluster.wait_until_healthy()
     assert installed_version(machine) == previous
     return f"{cluster.program.check_no_errors()}; {cluster.program.compare()}"
@@ -115,17 +117,25 @@ def install_guide_adds_a_disk_beside_the_old_node(cluster: MachineCluster) -> st
     return "node-1 has two nodes"
 
 
-def change_package(cluster: MachineCluster, machine: NspawnMachine, package: str, heading: str) -> None:
-    """Follow a section of the guide, and check that only its `systemctl` command restarts the node."""
+def change_package(
+    cluster: MachineCluster,
+    machine: NspawnMachine,
+    package: str,
+    heading: str,
+    units: Sequence[str] = (UNIT,),
+) -> None:
+    """Follow a section of the guide, and check that only its `systemctl` command restarts the nodes."""
     cluster.distribute_package(package)
     ((_, (installing, *restarting)),) = install_guide.blocks(heading)
-    daemon = unit_property(machine, UNIT, "MainPID")
+    daemons = {unit: unit_property(machine, unit, "MainPID") for unit in units}
     machine.type(installing)
     cluster.program.go_on()
-    assert unit_property(machine, UNIT, "MainPID") == daemon, "Installing restarted the node."
+    for unit, daemon in daemons.items():
+        assert unit_property(machine, unit, "MainPID") == daemon, "Installing restarted the node."
     cluster.type(machine, restarting)
-    assert unit_property(machine, UNIT, "MainPID") != daemon
-    wait_until_serving(machine, UNIT)
+    for unit, daemon in daemons.items():
+        assert unit_property(machine, unit, "MainPID") != daemon
+        wait_until_serving(machine, unit)
 
 
 def installed_version(machine: NspawnMachine) -> str:
