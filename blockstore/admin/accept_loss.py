@@ -7,10 +7,16 @@ from collections.abc import Awaitable, Callable
 from blockstore.client.cluster import ClusterSession
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
-from blockstore.codec.messages import AcceptLoss, Status
+from blockstore.codec.messages import AcceptLoss, Fact, Status, VolumeInfo
 from blockstore.errors import NotFound, PreconditionFailed, Unavailable
 
 POLL_SECONDS = 0.2
+
+
+def find_problems(status: Status, name: str, *, discard: bool) -> list[Fact]:
+    """Return the volume's health findings that accepting the loss may end."""
+    codes = ("writes-lost",) if discard else ("volume-waiting", "volume-damaged")
+    return [fact for fact in status.facts if fact.code in codes and fact.subject == name]
 
 
 async def accept_loss(
@@ -33,8 +39,11 @@ async def accept_loss(
     except PreconditionFailed as error:
         error.next_step = "Nothing was changed. Run `blockstore cluster status` to see the volume's state."
         raise
-    problem = ("writes-lost" if discard else "volume-waiting", name)
-    while any((fact.code, fact.subject) == problem for fact in (await fetch_status()).facts):
+    if not discard:  # This fails if the takeover finds further damage.
+        await session.request(VolumeInfo(), timeout)
+    while problems := find_problems(await fetch_status(), name, discard=discard):
         if caller.now() >= deadline:
-            raise Unavailable(f"The status still reports `{problem[0]}` for volume {name!r}. Try again.")
+            raise Unavailable(
+                f"The status still reports `{problems[0].code}` for volume {name!r}. Try again."
+            )
         await caller.sleep(POLL_SECONDS)

@@ -122,6 +122,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """Nodes that keep failing the sender's probes, and the causes; () below level 6."""
     discoveries: tuple[tuple[DiskId, int], ...] = ()
     """How often each disk in `damaged` has found new damage since it was opened. Older releases omit it."""
+    set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()
+    """Disks that keep unreadable files, with their number and the first names. Older releases omit it."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

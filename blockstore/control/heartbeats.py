@@ -181,6 +181,7 @@ class HeartbeatExchange:
             waiting_volumes=beat.waiting_volumes,
             impaired=beat.impaired,
             discoveries=beat.discoveries,
+            set_aside=beat.set_aside,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -312,6 +313,7 @@ class HeartbeatExchange:
             waiting_volumes=facts.waiting_volumes,  # older releases ignore it
             impaired=facts.impaired,
             discoveries=facts.discoveries,
+            set_aside=facts.set_aside,
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

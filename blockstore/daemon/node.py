@@ -73,6 +73,7 @@ from blockstore.runtime.roles import authorize_call
 from blockstore.runtime.task_failures import TaskGuard
 from blockstore.runtime.trio_caller import TrioCaller
 from blockstore.version import RELEASE
+from blockstore.volume.chunks.floors_driver import FloorRecorder
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
@@ -83,6 +84,12 @@ log = logging.getLogger("blockstore.daemon")
 
 HAND_OVER_SECONDS_MAX = 2.0
 """The handover timeout. A commit and an election take a tenth of it, and after it failover happens anyway."""
+
+CLOSE_JOURNALS_SECONDS_MAX = 1.0
+"""The time for closing journals before a handover. If all nodes stop together, there may be no quorum."""
+
+FLOORS_SECONDS_MAX = 5.0
+"""The time for recording the floors when an embedded store closes, which takes one sync for 200 volumes."""
 
 SHORTEN_SECONDS_MAX = 2.0
 """The checkpoint timeout at close. A small checkpoint takes about 20 ms, and one of 100,000 keys a second."""
@@ -299,6 +306,7 @@ class StorageNode:
             LocalFragments(self.disks),
             blocks,
             self.memory,
+            FloorRecorder(self.control, backend.clock),
             is_embedded=node_file.security == "embedded",
             is_read_only=backend.is_read_only,
         )
@@ -360,11 +368,13 @@ class StorageNode:
         await self.control_disk.offload(work)
 
     async def hand_over(self) -> None:
-        """Transfer volumes and control plane leadership to other nodes, within `HAND_OVER_SECONDS_MAX`.
+        """Close idle journals, and transfer volumes and control plane leadership to other nodes.
 
         Fragments are served until the node exits. A writer with an open chunk here moves to another chunk at
         its next append.
         """
+        with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX):
+            await self.host.close_journals()
         with trio.move_on_after(HAND_OVER_SECONDS_MAX):
             try:
                 await self.host.hand_over()
@@ -373,14 +383,16 @@ class StorageNode:
                 log.warning("handover_failed why=%s", error)
 
     async def shorten_journals(self, *, is_alone: bool) -> None:
-        """Checkpoint long journals before an embedded store closes.
+        """Checkpoint long journals and record all floors before an embedded store closes.
 
-        This keeps short-lived processes from piling up journal chunks, and there is rarely anything to do.
+        A checkpoint keeps short-lived processes from piling up journal chunks, and is rarely needed.
         After `SHORTEN_SECONDS_MAX` the work is left to the next open. `is_alone` is True if no other process
         is using the store.
         """
         with trio.move_on_after(SHORTEN_SECONDS_MAX):
             await self.host.shorten_journals(is_alone=is_alone)
+        with trio.move_on_after(FLOORS_SECONDS_MAX):
+            await self._owner_services.floors.flush()
 
     def report_foreign_disk(self, path: Path) -> None:
         """Report a disk in this node's directory that belongs to another node.

@@ -72,6 +72,9 @@ def build_node_report(
             disk for disk, fragment_store in disks.items() if fragment_store.inventory.is_copy
         ),
         discoveries=tuple((disk, disks[disk].reads.n_discoveries) for disk in damaged),
+        set_aside=tuple(
+            (disk, *store.set_aside.summarize()) for disk, store in disks.items() if store.set_aside.names
+        ),
         unreachable=probes.unreachable,
         impaired=probes.impaired if views.common_level() >= LEVEL_WITH_EVICTION else (),
     )

@@ -75,6 +75,7 @@ class MissingFileDetector:
                 if self._store.reads.quarantine_missing(await self._confirmed_missing(batch)):
                     n_left = len(fragments)
             await self._release_space()
+            await self._store.set_aside.forget_deleted()
         except BlockStoreError as error:
             log.info("file_check_failed disk=%d why=%s", self._store.disk_id, error)
         self._checked_at = self._clock.now()

@@ -99,9 +99,12 @@ class AdministrationMethods(StoreBase):
     async def accept_loss(
         self, volume: str, *, discard: bool = False, timeout: TimeLimit = OPERATION_SECONDS
     ) -> None:
-        """Let a volume that status reports as `volume-waiting` continue from one copy of its journal.
+        """Let a volume continue from the available copies of its journal.
 
-        The latest writes are lost if the disk with that copy is damaged. This needs the role `admin`.
+        If status reports `volume-waiting`, the latest writes are lost if the disk with the one copy is
+        damaged. If it reports `volume-damaged` because the newest journal file is missing, short or
+        unreadable, the writes that it lacks are given up, and their data is deleted. This needs the role
+        `admin`.
 
         Args:
             volume: The name of a bucket, block device or file tree.
@@ -110,6 +113,7 @@ class AdministrationMethods(StoreBase):
         Raises:
             NotFound: The volume does not exist.
             PreconditionFailed: The volume does not have that problem. Nothing was changed.
+            Corrupt: The volume has other damage, which this method cannot repair.
         """
         from blockstore.admin.accept_loss import accept_loss  # Short commands do not need it.
 

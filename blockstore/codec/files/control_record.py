@@ -132,6 +132,13 @@ class VolumeRecord(_Record, frozen=True, tag=5):
     policy_origin: int = POLICY_UNKNOWN  # Older releases drop it when they rewrite the record.
 
 
+class JournalFloorRecord(_Record, frozen=True, tag=63):
+    """Key `floor/<volume id>`: a length that all members of a journal chunk had. Written from level 7 on."""
+
+    chunk: ChunkId  # The record has no effect unless the volume lists this chunk as open.
+    length: int
+
+
 class NameRecord(_Record, frozen=True, tag=6):
     """Key `name/<volume name>`."""
 
@@ -456,6 +463,7 @@ ControlRecord = (
     | NodeKeyRecord
     | AuditRecord
     | AuditMarkRecord
+    | JournalFloorRecord
     | DeleteLoggingRecord
     | GuardRecord
     | BucketSettingRecord

@@ -41,6 +41,9 @@ FILE_BYTES = 1 * MiB
 LAST_EPOCH = 2**63 - 1
 """Fences all epochs of a deleted volume."""
 
+SLOT_NUMBERS = (VolumeId(0), 0)
+"""The volume and epoch of the FLOOR record that holds the disk's highest slot number. No chunk has them."""
+
 _MAGIC = b"BSTFENCE"
 _HEADER = struct.Struct("<8sIIQQ")
 _BODY = struct.Struct("<IIQQQII20x")

@@ -58,6 +58,8 @@ RECORDS_MAX = FRAGMENT_LOG_BYTES // RECORD_BYTES
 
 FLAG_DOUBTFUL = 1
 """Header flag: the tail was truncated at a bad checksum."""
+FLAG_TAIL_DISCARDED = 2
+"""Header flag: the operator has given up a damaged last write."""
 
 LAST = 1
 """Record flag: the last piece of an append."""
@@ -73,6 +75,8 @@ _RECORD_BODY = struct.Struct("<7I")
 _U32 = struct.Struct("<I")
 _FRAGMENT_IDENTITY = struct.Struct("<QQQI")
 _LOG_IDENTITY = struct.Struct("<QQQII")
+_SLOT_AT = 32
+SLOT_MAX = 2**32 - 1
 _CRC_AT = 124
 TENANT = slice(24, 72)
 """The header bytes that identify the slot and its chunk. Sealing does not change them."""
@@ -105,6 +109,7 @@ class FragmentHeader:
     capacity: int = 0
     length: int = 0
     n_records: int = 0
+    is_tail_discarded: bool = False
 
 
 class PieceRecord(NamedTuple):
@@ -163,7 +168,7 @@ def encode_header(header: FragmentHeader) -> bytes:
         header.shard_index,
         header.k,
         header.m,
-        FLAG_DOUBTFUL if header.doubtful else 0,
+        FLAG_DOUBTFUL * header.doubtful | FLAG_TAIL_DISCARDED * header.is_tail_discarded,
         header.capacity,
         header.length,
         header.n_records,
@@ -178,6 +183,12 @@ def decode_header(blocks: Buffer, disk: DiskId, slot: int) -> FragmentHeader | N
     copies = [_decode_copy(view[at : at + _CRC_AT + 4], disk, slot) for at in (0, BLOCK_BYTES)]
     valid = [header for header in copies if header is not None]
     return max(valid, key=lambda header: header.generation, default=None)
+
+
+def find_stored_slot(blocks: Buffer, disk: DiskId) -> int | None:
+    """Return the slot that a valid header of this disk names, or None. Raises UnknownFormat."""
+    slots: list[int] = [_U32.unpack_from(blocks, at + _SLOT_AT)[0] for at in (0, BLOCK_BYTES)]
+    return next((slot for slot in slots if decode_header(blocks, disk, slot) is not None), None)
 
 
 def _decode_copy(view: memoryview, disk: DiskId, slot: int) -> FragmentHeader | None:
@@ -209,6 +220,7 @@ def _decode_copy(view: memoryview, disk: DiskId, slot: int) -> FragmentHeader | 
         capacity=capacity,
         length=length,
         n_records=n_records,
+        is_tail_discarded=bool(flags & FLAG_TAIL_DISCARDED),
     )
 
 

@@ -83,6 +83,10 @@ class FragmentState(WireStruct, frozen=True):
     """Whether the node has run since the writer created the fragment. None from releases before 0.4.0."""
     acknowledged: int = 0
     """For an open journal fragment, the length that its later appends prove to be acknowledged."""
+    is_unidentified: bool = (
+        False  # No fragment was found, but one of the disk's unreadable files may hold it.
+    )
+    is_tail_discarded: bool = False  # The operator has given up the damaged last write.
 
 
 class Fenced(WireStruct, frozen=True, tag=16):

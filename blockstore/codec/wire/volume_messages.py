@@ -113,7 +113,7 @@ class ExplainChunks(VolumeRequest[ChunkReports], frozen=True, tag=57):
 
 
 class AcceptLoss(VolumeRequest[Ok], frozen=True, tag=250):
-    """An operator's request that a waiting takeover continue with one copy of the journal.
+    """An operator's request that a takeover continue with the available copies of the journal.
 
     With `discard`, it instead releases the fragments that hold writes which a takeover has lost.
     """

@@ -57,6 +57,7 @@ CODES: Mapping[str, str] = {
     "kept-once": "policy",
     "policy-below-default": "volume",
     "zones-unused": "volume",
+    "files-unreadable": "disk",
     "volume-on-one-machine": "volume",
     "voters-on-one-machine": "machine",
     "machine-unnamed": "node",

@@ -74,6 +74,7 @@ class NodeReport:
     # Peers that fail its probes: see `control/health/impairments.py`.
     impaired: tuple[tuple[NodeId, str], ...] = ()
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
+    set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()  # see `checks/unreadable_files.py`
 
     @property
     def serving(self) -> frozenset[VolumeId]:

@@ -13,6 +13,7 @@ KINDS: Final = {
     "snapshot-deleted": (CHANGES, "Snapshot {subject!r} of {volume!r} was deleted"),
     "hold-released": (CHANGES, "The hold on snapshot {subject!r} of {volume!r} was released"),
     "volume-deleted": (CHANGES, "Volume {volume!r} was deleted"),
+    "loss-accepted": (CHANGES, "The loss of {detail} of {volume!r} was accepted"),
     "policy-changed": (CHANGES, "The storage policy of {volume!r} was changed to {detail}"),
     "archive": (CHANGES, "The archive of {volume!r} in {subject!r} was {detail}"),
     "archive-watch": (CHANGES, "The key for checking the archives in {subject!r} was {detail}"),

@@ -35,6 +35,7 @@ from blockstore.codec.files.control_record import (
     EvictionRecord,
     ExpiryRecord,
     GuardRecord,
+    JournalFloorRecord,
     MirrorRecord,
     MuteRecord,
     NameRecord,
@@ -141,6 +142,11 @@ def replacement_grant_key(name: str) -> str:
 def next_key_key(node: NodeId) -> str:
     """Return the key of the certificate and bus key that a node is about to switch to."""
     return f"next-key/{node:08d}"
+
+
+def floor_key(volume: VolumeId) -> str:
+    """Return the key of the recorded floor of a volume's open journal chunk."""
+    return f"floor/{volume:08d}"
 
 
 def audit_mark_key(volume: VolumeId) -> str:
@@ -387,6 +393,10 @@ class Views:
 
     def replacement_grant(self, name: str) -> ReplacementGrantRecord | None:
         return self._find(replacement_grant_key(name), ReplacementGrantRecord)
+
+    def floor(self, volume: VolumeId) -> JournalFloorRecord | None:
+        """Return the last floor that was recorded for a volume's journal, or None."""
+        return self._find(floor_key(volume), JournalFloorRecord)
 
     def audit_mark(self, volume: VolumeId) -> AuditMarkRecord | None:
         """Return the position up to which a volume's journal is in the audit trail, or None."""

@@ -30,6 +30,7 @@ from blockstore.control.state.views import (
     delete_logging_key,
     deleted_key,
     expiry_key,
+    floor_key,
     mirror_key,
     name_key,
     schedule_key,
@@ -90,6 +91,7 @@ def drop_volume(
     remove_guard(draft, views, volume, overrides)
     draft.delete(name_key(volume.name))
     draft.delete(volume_key(volume.volume))
+    draft.delete(floor_key(volume.volume))  # Also one that this replica has not seen yet.
     if views.clone(volume.volume) is not None:
         draft.delete(clone_key(volume.volume))
     _delete_schedule_records(draft, views, volume.volume)

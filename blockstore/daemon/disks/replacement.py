@@ -35,7 +35,8 @@ from blockstore.daemon.setup.start_checks import ACCEPT_EMPTY, empty_disk_error
 from blockstore.errors import BlockStoreError, NotAStore, NotFound, TransactionConflict
 from blockstore.ids import DiskId, MiB
 from blockstore.node.disk.formatting import check_disk, format_disk, is_emptied
-from blockstore.node.disk.slots_driver import FOLDER
+from blockstore.node.disk.recovery_driver import remove_leftover
+from blockstore.node.disk.slots_driver import FOLDER, slot_number
 from blockstore.node.scrub_driver import NAME as SCRUB_NAME
 from blockstore.runtime.interfaces import DiskIo
 
@@ -114,7 +115,10 @@ def erase_disk(disk: DiskIo, disk_id: DiskId, cluster: str) -> None:
     """Remove the free slots and the store files of a drained disk, so that it can be reused. This blocks."""
     check_disk(disk, disk_id, cluster)
     for name in disk.names(FOLDER):
-        disk.remove(f"{FOLDER}/{name}")
+        if slot_number(name) is not None:
+            disk.remove(f"{FOLDER}/{name}")
+        else:
+            remove_leftover(disk, name)
     _remove_store_files(disk)
 
 

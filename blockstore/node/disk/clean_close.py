@@ -9,7 +9,7 @@ the length remains a lower bound after further appends.
 from __future__ import annotations
 
 import logging
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -23,7 +23,7 @@ from blockstore.codec.files.fragment_file import (
     decode_header,
     encode_header,
 )
-from blockstore.errors import BlockStoreError
+from blockstore.errors import BlockStoreError, Corrupt
 from blockstore.ids import DiskId
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.disk.recovery_driver import verify_open_fragment
@@ -52,6 +52,7 @@ class LostTail:
 
 async def close_cleanly(store: FragmentStore, disk: DiskIo) -> None:
     """Close the store, and record the length of each open fragment that has grown, with one sync each."""
+    store.record_last_slot()
     store.close()  # No other write can start or be in flight from here on.
     headers = [fragment.closing_header() for fragment in store.inventory.open.values()]
     with trio.move_on_after(CLOSE_SECONDS_MAX) as scope:
@@ -73,7 +74,10 @@ def read_lost_tails(disk: DiskIo, disk_id: DiskId) -> list[LostTail]:
     """Return the lost tails on a disk that is not in use. This call blocks and changes nothing."""
     tails = list[LostTail]()
     for slot in list_slots(disk):
-        with closing(disk.open(file_name(slot))) as file:
+        with (
+            suppress(Corrupt),
+            closing(disk.open(file_name(slot))) as file,
+        ):  # A short file has no known tail.
             blocks = bytearray(HEADER_BYTES)
             file.read(0, memoryview(blocks))
             header = decode_header(blocks, disk_id, slot)
@@ -86,7 +90,7 @@ def read_lost_tails(disk: DiskIo, disk_id: DiskId) -> list[LostTail]:
 
 def discard_lost_tail(disk: DiskIo, tail: LostTail) -> None:
     """Withdraw the recorded length, so that the next recovery truncates the tail. This call blocks."""
-    _write_header(disk, replace(tail.header, length=0, doubtful=True))
+    _write_header(disk, replace(tail.header, length=0, doubtful=True, is_tail_discarded=True))
 
 
 def _write_header(disk: DiskIo, header: FragmentHeader) -> None:

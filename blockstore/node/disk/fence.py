@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from blockstore.codec.files.fence_file import FenceKind, FenceRecord
+from blockstore.codec.files.fence_file import SLOT_NUMBERS, FenceKind, FenceRecord
 from blockstore.errors import StaleEpoch
 from blockstore.ids import ChunkId, VolumeId
 
@@ -96,6 +96,16 @@ class FenceTable:
             self._tombstones[key] = retained
         else:
             self._tombstones.pop(key, None)
+
+    @property
+    def last_slot(self) -> int:
+        """The highest slot number at the last clean close, or 0."""
+        return self._floors.get(SLOT_NUMBERS, 0)
+
+    def raise_last_slot(self, slot: int) -> FenceRecord:
+        """Raise `last_slot`, and return the record that stores it."""
+        self._set_floor(SLOT_NUMBERS, slot)
+        return FenceRecord(FenceKind.FLOOR, *SLOT_NUMBERS, slot)
 
     def is_deleted(self, chunk: ChunkId) -> bool:
         """Return True if a fence, tombstone or floor forbids creating the absent `chunk`."""

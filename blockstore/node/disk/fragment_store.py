@@ -40,8 +40,14 @@ from blockstore.node.disk.inventory import FragmentInventory
 from blockstore.node.disk.latency_driver import DiskLatencyMonitor
 from blockstore.node.disk.rebuild import FragmentRebuilder, OnReady
 from blockstore.node.disk.recovery import is_better
-from blockstore.node.disk.recovery_driver import free_slot, recover_slot, remove_leftover
+from blockstore.node.disk.recovery_driver import (
+    free_slot,
+    identify_foreign_file,
+    recover_slot,
+    remove_leftover,
+)
 from blockstore.node.disk.reserved_slots import RESERVED_ALLOCATION, RESERVED_SLOT_BYTES
+from blockstore.node.disk.set_aside import SetAsideFiles
 from blockstore.node.disk.slots_driver import FOLDER, SlotFiles, file_name, slot_number
 from blockstore.node.disk.stats import AppendLoad, DiskStats
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
@@ -112,6 +118,7 @@ class FragmentStore:
             self._fail,
             self.allocator,
         )
+        self.set_aside = SetAsideFiles(disk)
         self.load = AppendLoad()
         self.latency = DiskLatencyMonitor(disk)
 
@@ -133,8 +140,11 @@ class FragmentStore:
         for name in self._disk.names(FOLDER):
             if (slot := slot_number(name)) is not None:
                 self._recover_slot(slot)
-            else:
-                remove_leftover(self._disk, name)
+            elif not self.set_aside.recover(name) and not remove_leftover(self._disk, name):
+                self._slots.slots.mark_used(
+                    identify_foreign_file(self._disk, self.disk_id, name, self.report_event)
+                )
+        self._slots.slots.mark_used(self._fences.last_slot)
         for chunk in self._fragments:
             self._fences.raise_to(chunk.volume, chunk.epoch)
         if not fences_intact:
@@ -150,7 +160,7 @@ class FragmentStore:
         reserve = self.stats().capacity_bytes // config.DISK_RESERVE_SHARE
         self._slots.reserve_bytes = max(config.DISK_RESERVE_BYTES_MIN, reserve)
 
-    def _recover_slot(self, slot: int) -> None:
+    def _recover_slot(self, slot: int, *, is_retry: bool = False) -> None:
         """Recover a slot file as a fragment or a free slot, or record it as unreadable."""
         self._slots.slots.mark_used(slot)
         try:
@@ -170,8 +180,11 @@ class FragmentStore:
         except FileRefused:
             raise  # the disk is intact, and the operator can fix this
         except (Corrupt, DiskFailed) as error:
+            if isinstance(error, DiskFailed) and not is_retry:
+                self._on_error(error)
+                self._recover_slot(slot, is_retry=True)
+                return
             self.inventory.unreadable.append(slot)
-            self.suspect = self.suspect or isinstance(error, DiskFailed)
             self.report_event("slot-unreadable", str(error))
 
     def _keep_better(self, candidate: Fragment) -> Fragment | FragmentHeader:
@@ -228,6 +241,11 @@ class FragmentStore:
         self.latency.close()
         self._slots.close()
         self._fence_store.close()
+
+    def record_last_slot(self) -> None:
+        """Start storing the highest slot number, so that no new file takes the name of a missing one."""
+        if (slot := self._slots.slots.last_number) > self._fences.last_slot:
+            self._fence_store.remember((self._fences.raise_last_slot(slot),), lambda _: None)
 
     def record_first_use(self) -> None:
         """Store the first fences of a closed disk, which later reveal that all its slots were deleted.
@@ -564,7 +582,7 @@ class FragmentStore:
     def confirm(self, volume: VolumeId, epoch: int, needed: Collection[VolumeId]) -> None:
         """Record that a volume's owner found all its expected fragments intact on this disk.
 
-        Unreadable slots are removed once all `needed` volumes have confirmed; see
+        Unreadable slots are set aside once all `needed` volumes have confirmed; see
         `FragmentInventory.take_unneeded`. Raises `StaleEpoch`.
         """
         self._fences.check(volume, epoch)
@@ -574,10 +592,11 @@ class FragmentStore:
             self.on_complete()
         for slot in unneeded:
             self._slots.drop(slot)
-            self._disk.submit_remove(file_name(slot), self._on_removed)
+            self.set_aside.add(slot)
         if unneeded:
             self.report_event(
-                "slots-removed", f"removed {len(unneeded)} unreadable files that are no longer needed"
+                "slots-removed",
+                f"renamed {len(unneeded)} unreadable files that no volume needs to *.unreadable",
             )
 
     def complete_if_unneeded(self, needed: Callable[[], Collection[VolumeId]]) -> None:
@@ -588,9 +607,6 @@ class FragmentStore:
         if self.inventory.is_copy and not needed():
             self.inventory.is_copy = False
             self.on_complete()
-
-    def _on_removed(self, error: BlockStoreError | None) -> None:
-        """Ignore a failed removal, because the next start finds the file again."""
 
     # --- fences
 

@@ -1,8 +1,8 @@
 """The inventory of the fragments on one disk.
 
 A slot with two damaged header copies holds an unknown chunk. While such slots exist, no listing is complete,
-and a missing chunk may be present with any length. It is reported as doubtful with length 0, because omitting
-it would mean that it never had any data.
+and a missing chunk may be present with any length. It is reported as unidentified with length 0, because
+omitting it would mean that it never had any data.
 
 The same applies to a disk that was restored from an older copy. Its open fragments may also have been longer,
 but its sealed fragments are unaffected.
@@ -78,7 +78,17 @@ class FragmentInventory:
             if fragment is not None:
                 states.append(self._state(fragment))
             elif (self.unreadable or self.is_copy) and not self._is_tombstoned(chunk):
-                states.append(FragmentState(self._disk_id, chunk, 0, False, True, forgotten=self.is_copy))
+                states.append(
+                    FragmentState(
+                        self._disk_id,
+                        chunk,
+                        0,
+                        False,
+                        True,
+                        forgotten=self.is_copy,
+                        is_unidentified=bool(self.unreadable),
+                    )
+                )
         return tuple(states)
 
     def chunks_of(self, volume: VolumeId) -> list[ChunkId]:
@@ -122,7 +132,7 @@ class FragmentInventory:
             fragment.doubtful = fragment.damaged = True
 
     def take_unneeded(self, volume: VolumeId, needed: Collection[VolumeId]) -> list[int]:
-        """Record that a volume's owner found its fragments intact, and return the slots to remove.
+        """Record that a volume's owner found its fragments intact, and return the slots to set aside.
 
         Once all `needed` volumes have confirmed, nothing depends on the unreadable slots, and the disk no
         longer counts as an older copy.
@@ -147,6 +157,7 @@ class FragmentInventory:
             fragment.has_lost_tail,
             fragment.is_known,
             fragment.find_acknowledged_length(),
+            is_tail_discarded=fragment.header.is_tail_discarded,
         )
 
 

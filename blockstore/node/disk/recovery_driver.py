@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 
 from blockstore.codec.files.fragment_file import (
     BLOCK_BYTES,
@@ -22,7 +22,9 @@ from blockstore.codec.files.fragment_file import (
     SlotState,
     decode_header,
     encode_header,
+    find_stored_slot,
     has_later_tenant,
+    written_bytes,
 )
 from blockstore.codec.files.sync_marker import NAME as SYNC_MARKER_NAME
 from blockstore.config import FRAGMENT_LOG_BYTES, RESERVE_CHUNK_BYTES
@@ -55,6 +57,8 @@ def recover_slot(
         file.read(0, memoryview(blocks))
         header = decode_header(blocks, disk_id, slot)
         if header is None:
+            if (stored_slot := find_stored_slot(blocks, disk_id)) is not None:
+                raise Corrupt(f"Slot {slot}", _describe_wrong_name(file_name(slot), stored_slot))
             if any(blocks) or not _is_unused(file):
                 raise Corrupt(f"Slot {slot}", "both copies of its header are invalid")
             disk.remove(file_name(slot))  # power failed during its creation
@@ -76,17 +80,38 @@ def recover_slot(
         file.close()
 
 
-def remove_leftover(disk: DiskIo, name: str) -> None:
-    """Remove a file in `FOLDER` that is not a slot, if the node has created it. This call blocks.
+def _describe_wrong_name(path: str, stored_slot: int) -> str:
+    return (
+        f"{path} was written as {file_name(stored_slot)}; if that file is missing, stop the node or close "
+        "the store, and give the file that name"
+    )
 
-    Any other file stays, because it may be an operator's only copy of a fragment.
+
+def remove_leftover(disk: DiskIo, name: str) -> bool:
+    """Remove a file in `FOLDER` that is not a slot, and return True, if the node has created it.
+
+    Any other file stays, because it may be an operator's only copy of a fragment. This call blocks.
     """
     final_name = name.removesuffix(".new")
     path, is_scratch = f"{FOLDER}/{name}", f"{FOLDER}/{final_name}" in (PROBE_NAME, SYNC_MARKER_NAME)
     if is_scratch or (slot_number(final_name) is not None and _lacks_header(disk, path)):
         disk.remove(path)
-    else:
-        logger.warning("unknown_file_ignored path=%r", f"{disk.path}/{path}")
+        return True
+    logger.warning("unknown_file_ignored path=%r", f"{disk.path}/{path}")
+    return False
+
+
+def identify_foreign_file(
+    disk: DiskIo, disk_id: DiskId, name: str, report: Callable[[str, str], None]
+) -> int:
+    """Return the highest slot number that a kept file's name or header claims, or 0. This call blocks."""
+    path, blocks, stored_slot = f"{FOLDER}/{name}", bytearray(HEADER_BYTES), None
+    with suppress(BlockStoreError), closing(disk.open(path)) as file:
+        file.read(0, memoryview(blocks))
+        stored_slot = find_stored_slot(blocks, disk_id)
+    if stored_slot is not None:
+        report("slot-misnamed", _describe_wrong_name(path, stored_slot))
+    return max(stored_slot or 0, slot_number(name.removesuffix(".new")) or 0)
 
 
 def _lacks_header(disk: DiskIo, path: str) -> bool:
@@ -120,10 +145,10 @@ def _write_free(file: DiskFile, fragment: Fragment) -> FragmentHeader:
 
 
 def _is_unused(file: DiskFile) -> bool:
-    """Return True if the start of the slot's log is all zeros."""
-    log = bytearray(HEADER_BYTES)
-    file.read(LOG_START, memoryview(log))
-    return not any(log)
+    """Return True if the slot's log and the start of its data are all zeros."""
+    content = memoryview(bytearray(FRAGMENT_LOG_BYTES + BLOCK_BYTES))
+    file.read(LOG_START, content)
+    return not written_bytes(content)
 
 
 def verify_open_fragment(header: FragmentHeader, file: DiskFile) -> tuple[LogScan, RecoveredState]:

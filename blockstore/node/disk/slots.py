@@ -34,6 +34,11 @@ class SlotPool:
         """Record that the slot number is in use on the disk."""
         self._next = max(self._next, slot + 1)
 
+    @property
+    def last_number(self) -> int:
+        """The highest slot number that has been used."""
+        return self._next - 1
+
     def number(self) -> int:
         """Return a new, unique slot number."""
         self._next += 1

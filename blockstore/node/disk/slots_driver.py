@@ -15,7 +15,13 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from blockstore.codec.files.fragment_file import FragmentHeader, SlotState, encode_header, file_bytes
+from blockstore.codec.files.fragment_file import (
+    SLOT_MAX,
+    FragmentHeader,
+    SlotState,
+    encode_header,
+    file_bytes,
+)
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES
 from blockstore.errors import BlockStoreError, Busy, DiskFailed, NoSpace, NotFound
@@ -56,7 +62,8 @@ def file_name(slot: int) -> str:
 
 def slot_number(name: str) -> int | None:
     """Return the number of the slot whose file has this name within `FOLDER`, or None for any other name."""
-    return int(name) if name.isdecimal() and file_name(int(name)) == f"{FOLDER}/{name}" else None
+    is_slot = name.isdecimal() and int(name) <= SLOT_MAX and file_name(int(name)) == f"{FOLDER}/{name}"
+    return int(name) if is_slot else None
 
 
 def list_slots(disk: DiskIo) -> list[int]:

@@ -15,6 +15,7 @@ from blockstore.errors import BlockStoreError
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.runtime.interfaces import Caller, Clock, Network
 from blockstore.volume.chunks.flatten_admission import DiskHeadroom, FlattenQueue
+from blockstore.volume.chunks.floors_driver import FloorRecorder
 from blockstore.volume.lsm.block_cache import BlockCache
 from blockstore.volume.memory.budget_driver import NodeMemory
 
@@ -61,6 +62,7 @@ class OwnerServices:
     """The block cache whose capacity all volumes of the node share."""
     memory: NodeMemory
     """The memory budget that all volumes of the node share."""
+    floors: FloorRecorder
     flatten_queue: FlattenQueue = field(default_factory=FlattenQueue)
     """The queue of this node's clones that wait to be flattened."""
     is_embedded: bool = False

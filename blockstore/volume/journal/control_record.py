@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 import trio
 
-from blockstore.codec.files.control_record import JournalChunk, UnconfirmedSeal, VolumeRecord, encode_record
+from blockstore.codec.files.control_record import (
+    AuditRecord,
+    JournalChunk,
+    Transaction,
+    UnconfirmedSeal,
+    VolumeRecord,
+    encode_record,
+)
 from blockstore.codec.files.journal_record import ControlCopyRecord
 from blockstore.codec.messages import Compare
 from blockstore.config import CHECKPOINT_JOURNAL_CHUNKS, OPERATION_SECONDS, VOLUME_RECORD_BYTES_MAX
 from blockstore.control.service import ControlPlane
+from blockstore.control.state.audit_trail import with_events
 from blockstore.control.state.views import volume_key
 from blockstore.errors import TransactionConflict
 from blockstore.ids import ChunkId, DiskId, RequestId, SessionId
@@ -118,8 +126,9 @@ class ControlRecordWriter:
         journal: Callable[[JournalList], JournalList] | None = None,
         root: bytes | None = None,
         unconfirmed: SealList = (),
+        events: Sequence[AuditRecord] = (),
     ) -> None:
-        """Commit a change of the journal list or root, and add the `unconfirmed` seals.
+        """Commit a change of the journal list or root, and add the `unconfirmed` seals and audit `events`.
 
         Raises:
             Deposed: The ownership has changed.
@@ -142,7 +151,7 @@ class ControlRecordWriter:
             if self._held_journal is not None and root is None:
                 self._held_journal = self._held_journal if journal is None else journal(self._held_journal)
                 return
-            await self._commit(update, deadline)
+            await self._commit(update, deadline, events)
             self._held_journal = None
 
     async def change_unconfirmed(self, change: Callable[[SealList], SealList]) -> None:
@@ -154,19 +163,29 @@ class ControlRecordWriter:
                 deadline,
             )
 
-    async def _commit(self, update: Callable[[VolumeRecord], VolumeRecord], deadline: float) -> None:
+    async def _commit(
+        self,
+        update: Callable[[VolumeRecord], VolumeRecord],
+        deadline: float,
+        events: Sequence[AuditRecord] = (),
+    ) -> None:
         """Replace the record with the result of `update`, retrying after conflicts."""
         key = volume_key(self._record.volume)
         while True:
             revision = self._services.control.revision
             updated = update(self.current())
             self._n_requests += 1
+            change = Transaction(
+                RequestId(self._session, self._n_requests),
+                (Compare(key, self._services.control.views.modified(key)),),
+                ((key, encode_record(updated)),),
+                (),
+            )
+            if events:
+                change = with_events(self._services.control.views, change, events)
             try:
                 await self._services.control.transact(
-                    (Compare(key, self._services.control.views.modified(key)),),
-                    ((key, encode_record(updated)),),
-                    request=RequestId(self._session, self._n_requests),
-                    deadline=deadline,
+                    change.compares, change.puts, change.deletes, request=change.request, deadline=deadline
                 )
             except TransactionConflict:
                 await wait_for_catch_up(self._services.control, revision)

@@ -34,6 +34,7 @@ from blockstore.runtime.interfaces import Address, RpcResponse
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
 from blockstore.volume.journal.lost_chunks import check_not_lost
+from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.journal.tail import CopyTail, JournalTails, VerifyTail
 from blockstore.volume.journal.takeover import FenceProgress, FenceResponses, UnsealedChunk
 
@@ -47,6 +48,14 @@ COPY_BYTES_PER_SECOND_MIN = 4 * MiB
 """A disk that copies a tail more slowly than this is skipped."""
 
 
+@dataclass(frozen=True, slots=True)
+class AcceptedLoss:
+    """An operator's decision to give up the writes that a failed takeover has found missing."""
+
+    shortfall: Shortfall
+    credential: str
+
+
 @dataclass(slots=True)
 class TakeoverWait:
     """A takeover's wait for journal members, which the operator can end."""
@@ -56,7 +65,21 @@ class TakeoverWait:
     """The nodes that are awaited, or () if the takeover does not wait."""
     has_usable_copies: bool = True
     """False if accepting the loss would not end the wait."""
+    lacks_writes: bool = False
+    """True if ending the wait would certainly lose writes."""
+    has_begun: bool = False
+    """True once a round of responses has not sufficed, even if no member has responded."""
     is_loss_accepted: bool = False
+    credential: str = ""
+    """The credential that accepted the loss."""
+    accepted: Shortfall | None = None
+    """The loss that was accepted after an earlier takeover had failed."""
+    shortfall: Shortfall | None = None
+    """The reason why this takeover has failed, if the operator can accept it."""
+
+    def accepts(self, shortfall: Shortfall) -> bool:
+        """Return True if the operator's decision covers the loss."""
+        return self.is_loss_accepted or (self.accepted is not None and self.accepted.covers(shortfall))
 
 
 async def fence_data_chunks(
@@ -79,7 +102,7 @@ async def fence_journal(
     """Fence the members of the open journal chunks, and return once their lengths may be committed.
 
     Raises:
-        Corrupt: A last write or an entire chunk is lost.
+        Corrupt: The end of a chunk or an entire chunk is lost.
         BlockStoreError: The only member with a tail has stopped responding. A new takeover chooses again.
     """
     views = world.control.views
@@ -93,7 +116,10 @@ async def fence_journal(
     n_retries = 0
     while unsealed:
         await _fence_round(world, record, tails)
-        tails.check_tails()
+        try:
+            tails.check_tails(wait.accepts)
+        finally:
+            wait.shortfall = tails.find_shortfall()
         while tails.is_settled:
             wait.nodes = ()
             step = tails.next_step(partial(_find_spare_disks, world, record))
@@ -105,6 +131,7 @@ async def fence_journal(
             else:
                 tails.on_copied(step, is_complete=await _copy(world, record, step))
         wait.has_usable_copies = tails.has_usable_copies
+        wait.lacks_writes, wait.has_begun = tails.lacks_writes, True
         _report_wait(record, wait, tuple(sorted(set(map(views.node_of_disk, tails.blocking_disks())))))
         await check_not_lost(world, placements)
         control_record.current()

@@ -10,20 +10,23 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 
+from blockstore.codec.files.control_record import JournalChunk
 from blockstore.codec.messages import Extent, FragmentState, Placement
 from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.fragment_search import find_fragments
+from blockstore.volume.journal.shortfall import Shortfall, find_sealed_shortfall
 
 LOST_DETAIL = (
     "it was on a disk that was given up, so the volume's data is lost; delete the volume with `--even-held` "
     "and restore it from a backup"
 )
 MISSING_DETAIL = (
-    "no disk has all of it, probably because files in a `fragments` directory were deleted or replaced; if "
-    "you still have them, stop the node or store and copy them back under their original names, without "
-    "overwriting newer files; otherwise, restore the volume from a backup under another name"
+    "no disk has all of it, probably because files in a `fragments` directory are unreadable, or were "
+    "deleted or replaced; if you still have them, stop the node or store and copy them back under their "
+    "original names, without overwriting newer files; otherwise, restore the volume from a backup under "
+    "another name"
 )
 
 
@@ -70,6 +73,13 @@ async def check_not_missing(
     for chunk, complete in shards.items():
         if len(complete) < placements[chunk].k:
             raise Corrupt(f"Chunk {chunk}", MISSING_DETAIL)
+
+
+async def search_shortfall(world: OwnerServices, entry: JournalChunk) -> Shortfall | None:
+    """Return what the disks have of a sealed journal chunk, if certainly none has all of it."""
+    states = await _search_every_disk(world, [entry.chunk])
+    members = [disk for disk in entry.disks if world.control.views.disk(disk) is not None]
+    return None if states is None else find_sealed_shortfall(entry, members, states)
 
 
 def fragment_lengths(extents: Iterable[Extent]) -> dict[ChunkId, int]:

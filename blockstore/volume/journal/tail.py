@@ -15,6 +15,9 @@ trace. Of any two members, however, at least one is intact, so the longer of two
 4. Copy it to a second disk, because the volume could never be replayed if its only holder died. If no disk
    takes the copy, the tail is *thin*, and the new owner starts with a checkpoint.
 
+A response below the chunk's recorded floor is ignored, and so are responses that all come from unreadable
+files. If no other member is awaited, that is a *shortfall*, and no length is chosen (invariant 20).
+
 The caller then commits the length. A crash before that is harmless: a copy is either sealed or empty.
 """
 
@@ -25,9 +28,9 @@ from dataclasses import dataclass, field
 
 from blockstore.codec.files.control_record import JournalChunk, UnconfirmedSeal
 from blockstore.codec.messages import FragmentState
-from blockstore.errors import Corrupt
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.volume.chunks.disk_selection import NO_DISK
+from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.journal.takeover import FenceResponses, UnsealedChunk, has_lost_data
 
 COPY_FAILURES_MAX = 3
@@ -80,6 +83,7 @@ class JournalTails(FenceResponses):
         super().__init__(unsealed, node_of_disk, is_given_up)
         self._has_old_nodes = has_old_nodes
         self._checks = {chunk: _TailChecks() for chunk in unsealed}
+        self._accepted: dict[ChunkId, Shortfall] = {}
 
     # --- choosing lengths
 
@@ -102,10 +106,21 @@ class JournalTails(FenceResponses):
                 candidates, is_safe = candidates or self._credible(chunk), True
             if candidates and is_safe:
                 ends[chunk] = _choose_length(candidates)
+            elif is_safe and chunk in self._accepted:  # The checkpoint is ahead of every copy.
+                ends[chunk] = self._unsealed[chunk].floor
         return ends
 
     def _credible(self, chunk: ChunkId) -> list[FragmentState]:
         """Return the responses that include everything that is proven to be acknowledged."""
+        usable = self._usable(chunk)
+        if chunk in self._accepted:
+            return usable
+        if all(state.is_unidentified for state in usable):
+            return []
+        return [state for state in usable if state.length >= self._unsealed[chunk].recorded_floor]
+
+    def _usable(self, chunk: ChunkId) -> list[FragmentState]:
+        """Return the responses that include what the checkpoint and the other responses prove."""
         states = self._reported[chunk].values()
         floor = max((self._unsealed[chunk].floor, *(state.acknowledged for state in states)))
         return [state for state in states if state.length >= floor]
@@ -131,21 +146,40 @@ class JournalTails(FenceResponses):
         """Return 2, or 1 if the chunk only ever had one member."""
         return min(2, sum(1 for disk in self._unsealed[chunk].disks if disk))
 
-    def check_tails(self) -> None:
-        """Raise `Corrupt` if a chunk's last write was complete at a clean close and no member has it intact.
+    def find_shortfall(self) -> Shortfall | None:
+        """Return a chunk that has no complete copy and no awaited member, unless its loss was accepted.
 
-        Sealing the chunk would silently undo that write, so the operator must decide.
+        Sealing the chunk would silently undo writes, so the operator must decide.
         """
         for chunk, by_disk in self._reported.items():
-            damaged = [disk for disk, state in by_disk.items() if state.lost_tail]
-            has_other_source = any(state.sealed or not state.doubtful for state in by_disk.values())
-            if damaged and not has_other_source and not self.awaited_disks(chunk):
-                raise Corrupt(
-                    f"Journal chunk {chunk}",
-                    f"its last write is unreadable on disk {damaged[0]}; to give up that write and use the "
-                    "rest, stop the node or close the store, and run `blockstore node discard-damaged "
-                    "DIRECTORY`",
-                )
+            if not by_disk or self.awaited_disks(chunk) or chunk in self._accepted:
+                continue
+            states, unsealed = tuple(by_disk[disk] for disk in sorted(by_disk)), self._unsealed[chunk]
+            has_other_source = any(state.sealed or not state.doubtful for state in states)
+            has_lost_tail = any(state.lost_tail for state in states) and not has_other_source
+            if has_lost_tail or not self._credible(chunk):
+                return Shortfall(chunk, max(unsealed.floor, unsealed.recorded_floor), states)
+        return None
+
+    def check_tails(self, is_accepted: Callable[[Shortfall], bool] = lambda _: False) -> None:
+        """Raise `Corrupt` for a shortfall, unless the operator has accepted or discarded the loss."""
+        while (shortfall := self.find_shortfall()) is not None:
+            if not shortfall.is_discarded and not is_accepted(shortfall):
+                raise shortfall.build_error()
+            self._accepted[shortfall.chunk] = shortfall
+
+    @property
+    def accepted_losses(self) -> list[Shortfall]:
+        """The shortfalls that the chosen lengths make final."""
+        return list(self._accepted.values())
+
+    @property
+    def lacks_writes(self) -> bool:
+        """Whether continuing without the silent members would certainly lose acknowledged writes."""
+        return any(
+            by_disk and all(state.length < self._unsealed[chunk].recorded_floor for state in by_disk.values())
+            for chunk, by_disk in self._reported.items()
+        )
 
     def blocking_disks(self) -> list[DiskId]:
         """Return the members that the takeover waits for, because the responses so far do not suffice."""
@@ -159,7 +193,7 @@ class JournalTails(FenceResponses):
 
         It cannot if all responses lack data that the checkpoint refers to.
         """
-        return all(map(self._credible, self._unsealed))
+        return all(map(self._usable, self._unsealed))
 
     # --- securing tails
 

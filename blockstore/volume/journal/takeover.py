@@ -33,7 +33,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import dataclass
 
 from blockstore.chunk.sealing import seal_length
-from blockstore.codec.files.control_record import JournalChunk
+from blockstore.codec.files.control_record import JournalChunk, JournalFloorRecord
 from blockstore.codec.files.journal_record import (
     HEADER_BYTES,
     decode_header,
@@ -72,18 +72,25 @@ class UnsealedChunk:
     disks: tuple[DiskId, ...]
     floor: int
     needed: int = 1
+    recorded_floor: int = 0
+    """A journal chunk's floor in the control plane. Unlike `floor`, it includes bytes that are replayed."""
 
 
 def find_open_journal_chunks(
-    journal: JournalList, root: CheckpointRoot | None
+    journal: JournalList, root: CheckpointRoot | None, recorded: JournalFloorRecord | None = None
 ) -> dict[ChunkId, UnsealedChunk]:
     """Return the unsealed journal chunks. The part that the checkpoint covers counts as acknowledged."""
 
     def floor(chunk: ChunkId) -> int:
         return root.journal_offset if root is not None and root.journal_chunk == chunk else 0
 
+    def recorded_floor(chunk: ChunkId) -> int:
+        return recorded.length if recorded is not None and recorded.chunk == chunk else 0
+
     return {
-        entry.chunk: UnsealedChunk(entry.disks, floor(entry.chunk))
+        entry.chunk: UnsealedChunk(
+            entry.disks, floor(entry.chunk), recorded_floor=recorded_floor(entry.chunk)
+        )
         for entry in journal
         if entry.length == OPEN
     }

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import mmap
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
@@ -16,22 +16,24 @@ import trio
 
 from blockstore.chunk.reader_driver import ChunkReader
 from blockstore.codec.feature_level import LEVEL_WITH_KNOWN_LENGTHS
-from blockstore.codec.files.control_record import JournalChunk, VolumeRecord
+from blockstore.codec.files.control_record import AuditRecord, JournalChunk, VolumeRecord
 from blockstore.codec.files.manifest_slices import decode_manifest_sliced
 from blockstore.codec.files.run_file import CheckpointRoot, IndexReader, RunInfo, decode_root
 from blockstore.codec.messages import SealFragment
 from blockstore.config import ATTEMPT_SECONDS, OPERATION_SECONDS
+from blockstore.control.state import audit_trail
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, QuorumLost
+from blockstore.errors import BlockStoreError, Corrupt, QuorumLost
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.runtime.interfaces import RpcResponse
 from blockstore.runtime.loop.slices import run_sliced
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.block_fetcher import fetch_blocks
-from blockstore.volume.journal.control_record import ControlRecordWriter
+from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed, SealList
 from blockstore.volume.journal.fencing import TakeoverWait, fence_data_chunks, fence_journal
 from blockstore.volume.journal.fragment_search import locate_chunks
-from blockstore.volume.journal.lost_chunks import check_not_missing, fragment_lengths
+from blockstore.volume.journal.lost_chunks import check_not_missing, fragment_lengths, search_shortfall
+from blockstore.volume.journal.shortfall import Shortfall, find_last_written, truncate_journal
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.tail import JournalTails
 from blockstore.volume.journal.takeover import (
@@ -74,12 +76,12 @@ async def take_over(
     """Fence the previous owner and recover the volume's state from its checkpoint and journal."""
     started = world.clock.now()
     root = None if record.root is None else decode_root(record.root)
-    tail = find_open_journal_chunks(record.journal, root)
+    tail = find_open_journal_chunks(record.journal, root, world.control.views.floor(record.volume))
     tails = await fence_journal(world, record, control_record, tail, wait)
     sealed = tails.sealed_chunks()
     journal = seal_journal(record.journal, sealed)
     if tail:
-        await _commit_tails(world, control_record, journal, tails)
+        await _commit_tails(world, control_record, journal, tails, wait.credential)
     for entry in sealed.values():
         _seal_journal_chunk(world, record, control_record, entry)
     state = VolumeState(record.volume, VersionedMap(cache=BlockCache(share_with=world.blocks)))
@@ -87,7 +89,13 @@ async def take_over(
     if root is not None:
         root, runs = await _load_checkpoint(world, state, root)
     replay = JournalReplay(state, journal, root)
-    await _replay(world, replay)
+    try:
+        await _replay(world, replay)
+    except Corrupt:
+        window, last = replay.next_window(), find_last_written(journal)
+        if window is not None and last is not None and window.extent.chunk == last.chunk:
+            await _check_sealed_tail(world, control_record, root, last, wait)
+        raise
     if is_deleted_parent(record):  # `VolumeState.forget` would do this in one step.
         await run_sliced(state.chunks.free_all_sliced())
     to_seal = journal_ends(state, journal)
@@ -120,13 +128,60 @@ async def take_over(
 
 
 async def _commit_tails(
-    world: OwnerServices, control_record: ControlRecordWriter, journal: JournalList, tails: JournalTails
+    world: OwnerServices,
+    control_record: ControlRecordWriter,
+    journal: JournalList,
+    tails: JournalTails,
+    credential: str,
 ) -> None:
-    """Commit the sealed journal list, together with the members that may contradict it."""
+    """Commit the sealed journal list, the members that may contradict it, and any accepted loss."""
     views = world.control.views
     has_level = views.common_level() >= LEVEL_WITH_KNOWN_LENGTHS
     added = tuple(seal for seal in tails.unconfirmed_seals() if has_level and views.disk(seal.disk))
-    await control_record.change(journal=lambda _: journal, unconfirmed=added)
+    await _commit_journal(world, control_record, journal, tails.accepted_losses, credential, added)
+
+
+async def _check_sealed_tail(
+    world: OwnerServices,
+    control_record: ControlRecordWriter,
+    root: CheckpointRoot | None,
+    last: JournalChunk,
+    wait: TakeoverWait,
+) -> None:
+    """Return only if a disk may have all of the last chunk, which the replay could not read.
+
+    Raises:
+        Corrupt: Its end is missing, and the operator can accept that.
+        Deposed: The accepted loss is committed. The next takeover replays the shorter journal.
+    """
+    loss = await search_shortfall(world, last)
+    if loss is None:
+        return
+    if not loss.is_discarded and not (wait.accepted is not None and wait.accepted.covers(loss)):
+        wait.shortfall = loss
+        raise loss.build_error()
+    journal = truncate_journal(control_record.current().journal, root, loss)
+    await _commit_journal(world, control_record, journal, [loss], wait.credential)
+    raise Deposed
+
+
+async def _commit_journal(
+    world: OwnerServices,
+    control_record: ControlRecordWriter,
+    journal: JournalList,
+    losses: Sequence[Shortfall],
+    credential: str,
+    unconfirmed: SealList = (),
+) -> None:
+    """Commit the journal list atomically with an audit event for each loss that it makes final."""
+    name, wall = control_record.current().name, world.clock.wall()
+    events = [
+        AuditRecord(wall, world.me, "loss-accepted", credential, volume=name, detail=loss.describe_loss())
+        for loss in losses
+    ]
+    await control_record.change(journal=lambda _: journal, unconfirmed=unconfirmed, events=events)
+    for event in events:
+        world.control.event("loss-accepted", audit_trail.describe(event))
 
 
 def _seal_journal_chunk(

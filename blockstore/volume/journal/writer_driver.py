@@ -73,6 +73,7 @@ FIRST_CHUNK_SECONDS = 1.0
 
 A short-lived read-only program leaves no chunk behind.
 """
+STOP_POLL_SECONDS = 0.01
 SLOW_CHECK_SECONDS = 1.0
 DEGRADED_SECONDS_MAX = 60.0
 """How long new data may lack a replica that only a slow disk could store.
@@ -156,6 +157,19 @@ class JournalDriver:
         writer = self.core.end_if_idle()
         if writer is not None:
             self._seal(writer)
+
+    async def close_before_stop(self) -> None:
+        """Close an idle journal, so that the next owner needs only one member. A new record ends the wait.
+
+        A chunk with one member stays open. No takeover waits for a second copy of it, and its floor leaves
+        the operator the choice of giving up a damaged last write.
+        """
+        writer = self.core.writer
+        if writer is None or len(writer.members) < 2:
+            return
+        self.close()
+        while self._may_be_open and self.core.writer is writer and not self._needs_chunk():  # noqa: ASYNC110
+            await trio.sleep(STOP_POLL_SECONDS)
 
     @property
     def is_closed(self) -> bool:
@@ -258,6 +272,7 @@ class JournalDriver:
             for committed in self.core.on_ack(writer, shard_index, outcome.message.length):
                 self._n_open_attempts = 0
                 self.has_begun.set()
+                self._services.floors.on_acknowledged(writer)
                 self._is_shared = len(committed.tokens) > 1
                 self._has_changes = self._has_changes or self._has_client_records(committed)
                 self._context.core.apply(committed)

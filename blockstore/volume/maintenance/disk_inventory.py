@@ -97,6 +97,12 @@ class UnconfirmedSeals:
         seals = self._control_record.current().unconfirmed
         return frozenset(seal.chunk for seal in seals if seal.disk == disk and not seal.lost_bytes)
 
+    def epochs_on(self, disk: DiskId) -> frozenset[int]:
+        """Return the epochs whose journal on the disk may refer to chunks that the volume does not know."""
+        return frozenset(
+            seal.chunk.epoch for seal in self._control_record.current().unconfirmed if seal.disk == disk
+        )
+
     async def check(
         self, disk: DiskId, chunks: Iterable[ChunkId], listed: Mapping[ChunkId, FragmentState]
     ) -> None:
@@ -393,9 +399,12 @@ class DiskExaminer:
     def _drop_strays(self, disk: DiskId, retained: ChunkMap[None], chunks: list[ChunkId]) -> None:
         """Queue the deletable strays among `chunks`, and forget those that belong on the disk again."""
         is_deletable = self._deletable_predicate(disk)
+        disputed_epochs = self.unconfirmed_seals.epochs_on(disk)
         for chunk in chunks:
             entry = self._table.find(chunk)
-            if is_deletable(chunk):
+            if entry is None and chunk.epoch in disputed_epochs:
+                pass  # It may hold lost writes. The disk is listed again when they are discarded.
+            elif is_deletable(chunk):
                 self._garbage.add(chunk, (disk,))
             elif entry is None or disk not in entry.placement.disks:
                 continue

@@ -18,10 +18,11 @@ import trio
 
 from blockstore import config
 from blockstore.codec.files.control_record import VolumeRecord, encode_record
-from blockstore.codec.messages import Compare, RepairFacts, VolumeCall
+from blockstore.codec.messages import AcceptLoss, Compare, Ok, RepairFacts, VolumeCall
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.assignment import OwnerChange, move_transaction, plan_handover
 from blockstore.control.health.impairments import evicted_nodes
+from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.state.views import volume_key
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import (
@@ -38,12 +39,16 @@ from blockstore.metrics import Metric, gauge, with_labels
 from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.handler_errors import fail_call
 from blockstore.runtime.interfaces import IncomingCall
+from blockstore.runtime.roles import authorize_call
 from blockstore.volume.chunks.fault_tolerance import ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import Deposed
+from blockstore.volume.journal.fencing import AcceptedLoss
 from blockstore.volume.journal.lost_chunks import is_loss
+from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.serving.activity import Phase
+from blockstore.volume.serving.authorization import OPERATORS
 from blockstore.volume.serving.hibernation_driver import HibernationManager
 from blockstore.volume.serving.hosting import HostedVolumes
 from blockstore.volume.serving.owner_lifecycle import VolumeOwner
@@ -81,6 +86,9 @@ class _OwnedVolume:
     refusal: UnknownFormat | None = None  # The last owner's error, if a restart would also fail.
     n_damaged: int = 0  # Consecutive takeovers that failed because of damage.
     damage: Corrupt | None = None  # The error for calls that arrive between such takeovers.
+    shortfall: Shortfall | None = None  # Why the last takeover failed, if the operator can accept that.
+    accepted: AcceptedLoss | None = None  # Valid until a takeover succeeds or finds a greater loss.
+    pause: trio.CancelScope | None = None  # The wait for the next takeover.
     is_requested: bool = False  # A call has arrived since the last attempt to take over began.
     held_calls: list[IncomingCall] | None = field(default_factory=list[IncomingCall])
     """The calls that wait for the first claim, or None after it."""
@@ -214,6 +222,9 @@ class VolumeHost:
             owned.is_requested = True
             owned.owner.handle(call, message)
             return True
+        if owned is not None and owned.shortfall is not None and message.op == AcceptLoss():
+            self._accept_loss(call, owned, owned.shortfall)
+            return True
         if owned is not None and owned.damage is not None:
             call.payload.release()
             call.fail(owned.damage)
@@ -229,6 +240,16 @@ class VolumeHost:
         else:
             call.fail(NotOwner(message.volume, record.owner, record.epoch))
         return True
+
+    def _accept_loss(self, call: IncomingCall, owned: _OwnedVolume, shortfall: Shortfall) -> None:
+        """Start a takeover that gives up the writes which the last one found missing."""
+        if authorize_call(call, OPERATORS):
+            call.payload.release()
+            owned.accepted = AcceptedLoss(shortfall, credential_of(self._services.control.views, call.peer))
+            owned.damage, owned.is_requested = None, True
+            if owned.pause is not None:
+                owned.pause.cancel()
+            call.respond(Ok())
 
     def _request_takeover(self, volume: VolumeId, owned: _OwnedVolume) -> None:
         """Let the volume's next takeover start out of turn."""
@@ -252,6 +273,7 @@ class VolumeHost:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._evict_blocks)
             nursery.start_soon(self._hibernation.run)
+            nursery.start_soon(self._services.floors.run)
             nursery.start_soon(self._start_takeovers, nursery)
             while True:
                 revision = control.revision
@@ -316,6 +338,18 @@ class VolumeHost:
         """
         self._leaving = True
         await self._hand_over_all()
+        await self._services.floors.flush()  # Busy journals have grown since `close_journals`.
+
+    async def close_journals(self) -> None:
+        """Close the idle journals and record the floors of the others, before this node shuts down."""
+        services = list(
+            filter(None, map(self.find_service, self._owned))
+        )  # Their parts refer to them weakly.
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._services.floors.flush)
+            for service in services:
+                if not service.journal.is_closed:
+                    nursery.start_soon(service.journal.close_before_stop)
 
     async def shorten_journals(self, *, is_alone: bool = False) -> None:
         """Shorten all journals before shutdown, which matters for stores that are opened often and briefly.
@@ -494,7 +528,8 @@ class VolumeHost:
             if owned.refusal is not None:
                 return  # Until reassignment or an upgrade of this node.
             if not is_reassigned:
-                await self._pause_before_restart(volume, owned)
+                with trio.CancelScope() as owned.pause:
+                    await self._pause_before_restart(volume, owned)
         if self._owned.get(volume) is not owned:
             return
         if is_reassigned:
@@ -519,7 +554,9 @@ class VolumeHost:
 
     async def _serve(self, record: VolumeRecord, owned: _OwnedVolume) -> None:
         """Take over a claimed volume and serve it until its owner stops."""
-        owner = owned.owner = VolumeOwner(self._services, record, partial(self._on_phase, owned))
+        owner = owned.owner = VolumeOwner(
+            self._services, record, partial(self._on_phase, owned), owned.accepted
+        )
         self._starting[record.volume] = owner
         self._release_calls(owned)
         n_damaged, owned.n_damaged, owned.damage = owned.n_damaged, 0, None
@@ -535,7 +572,9 @@ class VolumeHost:
                     self._damaged[record.volume] = owned.damage
             raise
         finally:
-            owned.owner = None
+            owned.owner, owned.shortfall = None, owner.wait.shortfall
+            if owner.has_served or owned.shortfall is not None:
+                owned.accepted = None
             if self._starting.get(record.volume) is owner:
                 del self._starting[record.volume]
             if self._owned.get(record.volume) is owned:

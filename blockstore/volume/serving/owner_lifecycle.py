@@ -15,6 +15,7 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import AcceptLoss, ExplainChunks, Ok, VolumeCall, VolumeInfo
 from blockstore.config import OWNER_QUEUE_BYTES_MAX
 from blockstore.control.health.checks.journals import describe_awaited
+from blockstore.control.state.audit_trail import credential_of
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import BlockStoreError, Busy, NotFound, PreconditionFailed
 from blockstore.ids import NodeId, SessionId
@@ -25,7 +26,7 @@ from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.roles import check_role
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import ControlRecordWriter, Deposed
-from blockstore.volume.journal.fencing import TakeoverWait
+from blockstore.volume.journal.fencing import AcceptedLoss, TakeoverWait
 from blockstore.volume.journal.takeover_driver import take_over
 from blockstore.volume.serving.activity import Phase
 from blockstore.volume.serving.authorization import OPERATORS
@@ -48,6 +49,7 @@ class VolumeOwner:
         world: OwnerServices,
         record: VolumeRecord,
         on_phase: Callable[[VolumeService, Phase], None] = lambda *_: None,
+        accepted: AcceptedLoss | None = None,
     ) -> None:
         """Create the owner. `on_phase` is called after the takeover and with every change of phase."""
         self._on_phase = on_phase
@@ -59,6 +61,8 @@ class VolumeOwner:
         self.better_owner: NodeId | None = None
         """The node to which this owner hands over the volume."""
         self.wait = TakeoverWait(weak_callback(self._serve_waiting))
+        if accepted is not None:
+            self.wait.accepted, self.wait.credential = accepted.shortfall, accepted.credential
         self._services = world
         self._session = SessionId(world.rng.getrandbits(63))
         self._control_record = ControlRecordWriter(world, record, self._session)
@@ -133,7 +137,8 @@ class VolumeOwner:
                 call.fail(error)
         elif self.wait.nodes and not self.wait.is_loss_accepted:
             awaited = describe_awaited(self.wait.nodes)
-            call.fail(Busy(f"the volume waits for {awaited} to confirm its latest writes"))
+            missing = ", which the available disks have lost" if self.wait.lacks_writes else ""
+            call.fail(Busy(f"the volume waits for {awaited} to confirm its latest writes{missing}"))
         elif serving is not None and not serving.must_wait(message):
             try:
                 serving.respond(call, message)
@@ -148,11 +153,14 @@ class VolumeOwner:
     def _accept_loss(self, call: IncomingCall) -> None:
         """Let the waiting takeover continue without the silent members. This does not bind later owners."""
         check_role(call.peer, "AcceptLoss", OPERATORS)
-        if not self.wait.is_loss_accepted:
+        is_repeated = self.wait.is_loss_accepted or (self.wait.accepted is not None and not self.wait.nodes)
+        if not is_repeated:
+            if not self.has_served and not self.wait.has_begun:
+                raise Busy("the node that serves the volume is still examining its journal")
             if not self.wait.nodes:
                 raise PreconditionFailed(
-                    f"Volume {self.record.name!r} is not waiting for a second copy of its latest writes, so "
-                    "there is no loss to accept."
+                    f"Volume {self.record.name!r} neither lacks its latest writes nor waits for a second "
+                    "copy of them, so there is no loss to accept."
                 )
             if not self.wait.has_usable_copies:
                 raise PreconditionFailed(
@@ -166,6 +174,7 @@ class VolumeOwner:
             )
             self._services.control.event("loss-accepted", text)
             self.wait.is_loss_accepted = True
+            self.wait.credential = credential_of(self._services.control.views, call.peer)
         call.respond(Ok())
 
     def _serve_waiting(self) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from blockstore.admin.accept_loss import find_problems
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -21,20 +22,24 @@ from blockstore_cli.settings import StoreCommand, example, settings
 )
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 def accept_loss(volume: str, discard: bool, yes: bool) -> None:
-    """Let a volume continue from the only available copy of its latest writes.
+    """Let a volume continue from the available copies of its latest writes.
 
     Use this if status reports `volume-waiting` and you cannot start any of the nodes that it names. Writes
-    are lost only if the disk with the available copy is damaged.
+    are then lost only if the disk with the available copy is damaged.
+
+    Use it for `volume-damaged` if the newest journal file is missing, short or unreadable, and you cannot put
+    it back. The writes that it lacks are then given up, and their data is deleted.
     """
-    code = "writes-lost" if discard else "volume-waiting"
     with settings().open() as store:
-        for fact in store.status().facts:
-            if (fact.code, fact.subject) == (code, volume):
-                print_notice(fact.what)
+        problems = find_problems(store.status(), volume, discard=discard)
+        for fact in problems:
+            print_notice(fact.what)
         if discard:
             confirm(f"Permanently delete the records of the writes that {volume!r} has lost", yes)
-        else:
+        elif any(fact.code == "volume-waiting" for fact in problems):
             confirm(f"Continue without waiting, and risk losing the latest writes to {volume!r}", yes)
+        else:
+            confirm(f"Permanently give up the writes that the journal of {volume!r} lacks", yes)
         store.accept_loss(volume, discard=discard)
     text = (
         f"Discarded the lost writes of {volume!r}."

@@ -55,7 +55,11 @@ def discard_damaged(directory: Path, yes: bool) -> None:
         {"volume": tail.header.chunk.volume, "disk": tail.header.disk, "bytes": tail.lost_bytes}
         for tail in tails
     ]
-    text = f"Discarded {_describe(tails)}." if tails else "No last write is damaged."
+    text = (
+        f"Discarded {_describe(tails)}."
+        if tails
+        else "No last write is damaged. For a missing journal file, see `blockstore cluster accept-loss`."
+    )
     print_result({"discarded": discarded}, text)
 
 

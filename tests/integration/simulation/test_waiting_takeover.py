@@ -183,3 +183,33 @@ def test_idle_owner_ends_its_journal_chunk_when_a_member_restarts() -> None:
         assert record.journal[-1] not in later.journal
 
     simulate(3, script)
+
+
+def test_data_of_lost_writes_is_retained_with_their_journal() -> None:
+    async def script(scenario: SimScenario) -> None:
+        def stored_chunks() -> set:
+            stores = (store for other in replica.other_members for store in other.node.disks.values())
+            return {(store.disk_id, chunk) for store in stores for chunk in store.inventory.by_chunk}
+
+        replica = JournalReplica(scenario, 0)
+        backup, before = replica.disk.backup(), stored_chunks()
+        await scenario.bucket.put("large", bytes(4_000_000))
+        await put_small_values(scenario)
+        written = stored_chunks() - before
+        assert written
+        replica.disk.restore_file(replica.crash_cluster().name, backup)
+        for sim_node in scenario.cluster.nodes:
+            if sim_node not in replica.other_members:
+                scenario.cluster.start(sim_node)
+        await wait_for_fact(scenario, "volume-waiting")
+        await scenario.store.accept_loss("x")
+        for other in replica.other_members:
+            scenario.cluster.start(other)
+        await wait_for_fact(scenario, "writes-lost")
+        await trio.sleep(30)
+        assert written <= stored_chunks()
+        await scenario.store.accept_loss("x", discard=True)
+        await trio.sleep(30)
+        assert not written & stored_chunks()
+
+    run("replicated(3)", 5, script, SETTINGS)

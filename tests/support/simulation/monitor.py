@@ -9,6 +9,7 @@ import zlib
 from collections import Counter
 from collections.abc import Generator
 from contextlib import contextmanager
+from unittest import mock
 
 from blockstore import config
 from blockstore.codec.files.fragment_file import DATA_START
@@ -24,6 +25,7 @@ from blockstore.volume.chunks.table import ChunkEntry
 from blockstore.volume.journal.checkpoint import WrittenExtents
 from blockstore.volume.journal.checkpoint_driver import ExtentWriter
 from blockstore.volume.journal.control_record import ControlRecordWriter
+from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.journal.state import VolumeState
 from blockstore.volume.journal.writer_driver import is_full
 from blockstore.volume.serving.owner_lifecycle import VolumeOwner
@@ -108,8 +110,25 @@ class ClusterMonitor:
 
     @contextmanager
     def listening_to_owners(self) -> Generator[None]:
-        """Patch the product to observe applied journal records, written runs and repairs."""
-        with self._listening_to_journals(), self._listening_to_runs(), self._listening_to_repairs():
+        """Patch the product to observe applied journal records, written runs, repairs and shortfalls."""
+        with (
+            self._listening_to_journals(),
+            self._listening_to_runs(),
+            self._listening_to_repairs(),
+            self._listening_to_shortfalls(),
+        ):
+            yield
+
+    @contextmanager
+    def _listening_to_shortfalls(self) -> Generator[None]:
+        """Report every verdict that a journal is incomplete, even if a later takeover succeeds."""
+        build_error = Shortfall.build_error
+
+        def note(shortfall: Shortfall) -> Exception:
+            self.violations.append(f"a takeover found no complete copy of its journal: {shortfall}")
+            return build_error(shortfall)
+
+        with mock.patch.object(Shortfall, "build_error", note):
             yield
 
     @contextmanager

@@ -116,11 +116,11 @@ PURE_MODULES = {
     "sync": "file_comparison synchronizer",
     "volume/chunks": """
         allocator chunk_map class_rules deletion_queue disk_selection entry fault_tolerance flatten_admission
-        indexes inventory open_groups rebalance repair space table table_snapshot
+        floors indexes inventory open_groups rebalance repair space table table_snapshot
     """,
     "volume/journal": """
         audit_outbox checkpoint join marks numeric_fields owner quota roles segments sessions snapshot_notes
-        state tail takeover value_cache writer
+        shortfall state tail takeover value_cache writer
     """,
     "volume/lsm": "*",
     "volume/versions": "*",

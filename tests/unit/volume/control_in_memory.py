@@ -14,6 +14,7 @@ from blockstore.control.health.slow_disks import eligible_owners
 from blockstore.control.state.views import Views
 from blockstore.errors import BlockStoreError, TransactionConflict
 from blockstore.ids import DiskId, NodeId, RequestId
+from blockstore.volume.chunks.floors_driver import FloorRecorder
 from blockstore.volume.chunks.node_services import OwnerServices
 from tests.unit.control.cluster_state import ControlStateHarness
 
@@ -102,5 +103,6 @@ def world_of(control: FakeControlPlane, **parts: Any) -> OwnerServices:
     clock = SimpleNamespace(now=trio.current_time, wall=lambda: 0.0)
     rng = SimpleNamespace(getrandbits=lambda _: 5)
     blocks = SimpleNamespace(evict_obsolete=lambda: False)
+    parts.setdefault("floors", FloorRecorder(control, clock))
     world = {"me": ME, "control": control, "clock": clock, "rng": rng, "blocks": blocks, **parts}
     return cast("OwnerServices", SimpleNamespace(**world))

@@ -19,6 +19,7 @@ from blockstore.errors import BlockStoreError, Corrupt, NotFound, NotOwner, Unav
 from blockstore.ids import NodeId, RequestId, SessionId, VolumeId
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.volume.chunks.node_services import OwnerServices
+from blockstore.volume.journal.fencing import TakeoverWait
 from blockstore.volume.serving import hosting_driver
 from blockstore.volume.serving.hosting_driver import VolumeHost
 from tests.unit.volume.control_in_memory import ME, FakeControlPlane, world_of
@@ -32,7 +33,8 @@ class Owner:
 
     all: list[Owner]
 
-    def __init__(self, world: OwnerServices, record: VolumeRecord, on_phase: object) -> None:
+    def __init__(self, world: OwnerServices, record: VolumeRecord, on_phase: object, accepted) -> None:
+        self.wait = TakeoverWait()
         self.record, self.better_owner = record, None
         self.is_running = self.has_served = False
         self.falls = trio.Event()

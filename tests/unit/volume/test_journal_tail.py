@@ -15,8 +15,8 @@ CHUNK = ChunkId(VolumeId(7), 1, 1)
 DISKS = (DiskId(1), DiskId(2), DiskId(3))
 
 
-def start(disks=DISKS, *, floor=0, given_up=(), has_old_nodes=False) -> JournalTails:
-    unsealed = {CHUNK: UnsealedChunk(disks, floor)}
+def start(disks=DISKS, *, floor=0, recorded=0, given_up=(), has_old_nodes=False) -> JournalTails:
+    unsealed = {CHUNK: UnsealedChunk(disks, floor, recorded_floor=recorded)}
     return JournalTails(unsealed, NodeId, given_up.__contains__, has_old_nodes=has_old_nodes)
 
 
@@ -196,3 +196,44 @@ def test_returning_member_disputes_a_seal_only_with_acknowledged_data(fields, ex
     seal = UnconfirmedSeal(CHUNK, DISKS[1], 20)
     assert count_lost_bytes(seal, FragmentState(DISKS[1], CHUNK, 50, **fields)) == expected
     assert count_lost_bytes(seal, None) == 0
+
+
+def test_responses_below_the_recorded_floor_wait_for_the_last_member() -> None:
+    tails = start(recorded=50)
+    respond(tails, 1, None)
+    respond(tails, 2, 49)
+    tails.check_tails()
+    assert (tails.ends(), tails.blocking_disks(), tails.lacks_writes) == ({}, [3], True)
+    respond(tails, 3, 50)
+    assert tails.next_step(lambda _: DISKS) == VerifyTail(CHUNK, 3, 0, 50)
+
+
+@pytest.mark.parametrize(("checkpoint", "end"), [(0, 30), (40, 40)])
+def test_only_the_operator_lowers_the_floor(checkpoint: int, end: int) -> None:
+    tails = start(floor=checkpoint, recorded=50, given_up=(3,))
+    respond(tails, 1, 30)
+    respond(tails, 2, 20)
+    with pytest.raises(Corrupt):
+        tails.check_tails()
+    assert not tails.ends()
+    loss = tails.find_shortfall()
+    tails.check_tails(loss.covers)
+    assert (tails.ends(), tails.accepted_losses) == ({CHUNK: end}, [loss])
+
+
+def test_accepted_loss_does_not_cover_a_greater_one() -> None:
+    earlier, later = start(DISKS[:1], recorded=50), start(DISKS[:1], recorded=50)
+    respond(earlier, 1, 30)
+    respond(later, 1, 29)
+    with pytest.raises(Corrupt):
+        later.check_tails(earlier.find_shortfall().covers)
+
+
+def test_unreadable_files_do_not_prove_an_empty_chunk() -> None:
+    tails = start()
+    for disk in DISKS:
+        tails.check_tails()
+        respond(tails, disk, 0, doubtful=True, is_unidentified=True)
+        assert not tails.ends()
+    with pytest.raises(Corrupt):
+        tails.check_tails()

@@ -44,6 +44,7 @@ from blockstore.control.health.checks.shared_machines import (
     find_dead_machines,
 )
 from blockstore.control.health.checks.sites import check_sites
+from blockstore.control.health.checks.unreadable_files import check_unreadable_files
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.class_space import assess_classes, check_class_space
 from blockstore.control.health.data_ports import check_data_ports, find_blocked_ports
@@ -205,6 +206,8 @@ def run_checks(
     for disk in sorted(suspect_disks(observed) - missing_disks(views)):
         yield _disk_suspect(views, disk, margin)
     yield from check_restored_disks(restored)
+    set_aside = (entry for node in sorted(observed.live) for entry in report_of(observed, node).set_aside)
+    yield from check_unreadable_files(views, set_aside)
     for disk in sorted(disk for disk, n in damaged.items() if n):
         yield _disk_damaged(disk, damaged[disk], margin)
     yield from limit_findings(_under_protected(views, observed, safety))
@@ -612,9 +615,10 @@ def _check_damaged_volumes(views: Views, observed: ClusterObservation) -> Iterab
                     0.0,
                     "Requests to the volume fail, and those to its clones may fail too.",
                     f"Node {node} keeps trying to read it, but has found no intact copy.",
-                    "The error of a request says whether `blockstore node discard-damaged` or putting files "
-                    "back can help. Otherwise, restore the volume from a backup under another name. Deleting "
-                    "the damaged volume needs `--even-held`.",
+                    "The error of a request says whether putting files back, `blockstore cluster "
+                    "accept-loss` or `blockstore node discard-damaged` can help. Otherwise, restore the "
+                    "volume from a backup under another name. Deleting the damaged volume needs "
+                    "`--even-held`.",
                     subject=volume.name,
                 )
 
