@@ -11,8 +11,10 @@ from pathlib import Path
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import Superblock, decode_superblock
 from blockstore.control.state.views import Views
+from blockstore.daemon.setup.node_directory import NodeFile
 from blockstore.daemon.setup.shared_file_systems import read_machine_disks
-from blockstore.errors import BlockStoreError, of_store_file
+from blockstore.errors import BlockStoreError, NotAStore, of_store_file
+from blockstore.ids import DiskId
 
 CHECK_BEFORE_WIPING = (
     "Use an empty directory. Do not delete these files unless you are sure that the disk's cluster no longer "
@@ -31,6 +33,21 @@ def read_valid_superblock(disk: Path) -> Superblock | None:
         raise of_store_file(error, str(disk)) from error
     except (OSError, BlockStoreError):
         return None
+
+
+def check_not_swapped(path: Path, expected: DiskId, node_file: NodeFile) -> None:
+    """Raise `NotAStore` if `path` holds another of the node's disks."""
+    block = read_valid_superblock(path)
+    others = {location.disk for location in node_file.disks} - {expected}
+    if block is not None and block.cluster == node_file.cluster and block.disk in others:
+        error = NotAStore(
+            str(path), f"it is disk {block.disk} of this cluster, but disk {expected} was expected"
+        )
+        error.next_step = (
+            "The mount points may be swapped. Mount each disk at its original path, and try again. Do not "
+            "erase or replace either disk."
+        )
+        raise error
 
 
 def identify_disk(path: Path, node_directory: Path) -> str:

@@ -14,8 +14,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from blockstore.daemon.setup.disk_identity import read_valid_superblock
+from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
+from blockstore.consensus.raft_log import FOLDER as RAFT_FOLDER
+from blockstore.daemon.setup.disk_identity import check_not_swapped, read_valid_superblock
 from blockstore.daemon.setup.node_directory import (
+    CONTROL,
     DISK_SUBDIRECTORY,
     DiskLocation,
     NodeDirectory,
@@ -49,11 +52,14 @@ def find_directories(
         return paths
     disk = next((path for path in paths if NodeDirectory(path).has_disk_subdirectory()), None)
     if disk is not None and not first.is_begun():
+        for path in paths:
+            _check_not_incomplete(path)
         _check_lost(paths[0], disk, accept_empty_disks and not read_only)
         return paths
     if first.exists():
         return paths  # Another process has just created the store.
     if read_only or not create:
+        _check_not_incomplete(first.path)
         raise NotAStore(str(first.path), _explain_missing_store(first.path))
     if path_exists(first.part):
         return paths  # Creation was interrupted and will be resumed.
@@ -61,6 +67,7 @@ def find_directories(
         if path_exists(path) and (names := list_names(path)):
             if first.is_begun():
                 return paths  # Another process has just started creating the store.
+            _check_not_incomplete(path)
             raise NotAStore(
                 str(path), f"it contains other files, such as {min(names)}. Use an empty directory"
             )
@@ -82,7 +89,20 @@ def find_disks(
     The directories may have been moved, or may be a copy whose node file still points to the original.
     Directories that the caller passes, or that are siblings of the first, therefore take precedence. With
     `accept_empty_disks`, an empty directory in `paths` replaces a lost disk.
+
+    Raises:
+        NotAStore: Directories are swapped, or they are an incomplete copy of a store that still exists.
     """
+    node_file = _relocate_disks(first, node_file, paths, accept_empty_disks)
+    for location in node_file.disks:
+        if Path(location.directory).is_absolute():
+            check_not_swapped(Path(location.directory), location.disk, node_file)
+    return node_file
+
+
+def _relocate_disks(
+    first: NodeDirectory, node_file: NodeFile, paths: Sequence[Path], accept_empty_disks: bool
+) -> NodeFile:
     external = [
         Path(location.directory).parent
         for location in node_file.disks
@@ -90,7 +110,8 @@ def find_disks(
     ]
     if not external:
         return node_file
-    if len(paths) == 1:
+    are_all_given = len(paths) > 1
+    if not are_all_given:
         accept_empty_disks = False
         paths = [*paths, *(first.path.resolve().parent / path.name for path in external)]
     named = [str((path / DISK_SUBDIRECTORY).resolve()) for path in paths]
@@ -107,6 +128,7 @@ def find_disks(
             elif superblock.cluster == node_file.cluster:
                 discovered[superblock.disk] = directory
     locations: list[DiskLocation] = []
+    unnamed: list[str] = []
     for location, directory in recorded.items():
         if directory not in named and location.disk in discovered:
             location = DiskLocation(location.disk, discovered[location.disk])
@@ -117,8 +139,39 @@ def find_disks(
             and read_valid_superblock(Path(directory)) is None
         ):
             location = DiskLocation(location.disk, empty.pop(0))
+        elif directory not in named and Path(location.directory).is_absolute():
+            unnamed.append(directory)
         locations.append(location)
+    empty = [disk for disk in empty if disk != named[0]]  # The first directory's disk may be `disk-1`.
+    _check_not_original(unnamed, [disk for disk in empty if are_all_given or path_exists(Path(disk))])
     return replace(node_file, disks=tuple(locations))
+
+
+def _check_not_original(unnamed: Sequence[str], empty: Sequence[str]) -> None:
+    """Refuse to use a disk at its recorded path if the caller has an empty directory in its place.
+
+    An incomplete copy would otherwise write to the disks of its original.
+    """
+    for directory in unnamed:
+        if empty and path_exists(Path(directory) / SUPERBLOCK_NAME):
+            error = NotAStore(
+                os.path.dirname(empty[0]),
+                f"it holds no disk, and the store's directory {os.path.dirname(directory)} was not given",
+            )
+            error.next_step = (
+                "If this is a copy of the store, complete the copy. To add a disk, pass all of the store's "
+                "directories and the new one."
+            )
+            raise error
+
+
+def _check_not_incomplete(path: Path) -> None:
+    """Refuse a first directory that has lost its node.json."""
+    has_files = path_exists(path / CONTROL / RAFT_FOLDER) or path_exists(path / "disk-1" / SUPERBLOCK_NAME)
+    if has_files and not NodeDirectory(path).is_begun():
+        error = NotAStore(str(path), "it contains files of a store, but no node.json")
+        error.next_step = "Do not delete these files. Put node.json back or, if this is a copy, complete it."
+        raise error
 
 
 def find_new_disks(first: NodeDirectory, node_file: NodeFile, paths: Sequence[Path]) -> list[str]:

@@ -143,6 +143,7 @@ class PendingNode:
 
     def finish(self, node_file: NodeFile) -> None:
         """Complete the node by writing node.json."""
+        self.keep()  # After a failure, node.json may exist and refer to the directories.
         self.node.write(node_file)
         self.node.part.unlink()
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.codec.files.superblock import Superblock
-from blockstore.daemon.setup.disk_identity import read_valid_superblock
+from blockstore.daemon.setup.disk_identity import check_not_swapped, read_valid_superblock
 from blockstore.daemon.setup.node_directory import DiskLocation, NodeFile, list_names, path_exists
 from blockstore.errors import FileRefused, NotAStore, Unavailable
 from blockstore.node.disk.slots_driver import FOLDER
@@ -48,7 +48,7 @@ def check_address(host: str, port: int, option: str) -> None:
 
 
 def check_mounted(node_file: NodeFile) -> None:
-    """Raise `NotAStore` if a disk outside the node's directory is missing.
+    """Raise `NotAStore` if a disk outside the node's directory is missing, or another one is in its place.
 
     The check does not lock the disk. A lock file would be hidden by a later mount, and a mount point owned by
     root would reject it.
@@ -60,6 +60,7 @@ def check_mounted(node_file: NodeFile) -> None:
         try:
             if not path_exists(path / SUPERBLOCK_NAME) and not _has_fragments(path):
                 raise not_mounted_error(location, ACCEPT_EMPTY)
+            check_not_swapped(path, location.disk, node_file)
         except FileRefused as error:
             if _is_bare_mount_point(path):
                 error.next_step = (
