@@ -17,6 +17,10 @@ class CommittedEntriesLost(ProtocolViolation):
     """The leader's log lacks entries that a member knows to be committed."""
 
 
+class LeaderLacksCommits(CommittedEntriesLost):
+    """The same loss, as found by the member that still has the entries."""
+
+
 class LogView:
     __slots__ = ("_entries", "base_index", "base_term", "persisted")
 

@@ -60,7 +60,7 @@ from blockstore.config import (
 )
 from blockstore.consensus.election import RaftElection, RaftRole
 from blockstore.consensus.leader import RaftLeader
-from blockstore.consensus.log_view import CommittedEntriesLost, LogView
+from blockstore.consensus.log_view import LeaderLacksCommits, LogView
 from blockstore.consensus.membership import RaftMembership, quorum_size
 from blockstore.errors import Busy, NotLeader, ProtocolViolation
 from blockstore.ids import NodeId
@@ -107,6 +107,7 @@ class Raft:
         )
         self.leading: RaftLeader | None = None  # set exactly while the role is LEADER
         self.lost_quorum: tuple[int, int] | None = None  # (heard, needed) when the quorum was lost
+        self._remembered_commit = 0  # an index that was committed before this start
         self._durable = hard_state
         self._released = commit  # last index given to the driver to apply
         self._term = hard_state.term  # the term that `_matched` and `_owed_round` refer to
@@ -138,6 +139,15 @@ class Raft:
         return self.voting.doubt
 
     # --- events
+
+    def remember_commit(self, index: int, term: int) -> None:
+        """Reject every leader that lacks this entry, which was committed before the restart.
+
+        If the log does not have the entry, nothing is known about the earlier ones. A member in doubt must
+        accept the leader that heals it.
+        """
+        if not self.doubt and self.log.term_at(index) == term:
+            self._remembered_commit = index
 
     def start(self, now: float) -> Ready:
         """Start the member, and elect it immediately if it is the only voter."""
@@ -442,13 +452,14 @@ class Raft:
             self._acknowledge(append.round)
 
     def _check_committed_entries(self, leader: NodeId, append: AppendEntries) -> None:
-        """Raise `CommittedEntriesLost` if the leader's log differs from a committed entry."""
-        if append.prev_index > self.commit_index:
+        """Raise `LeaderLacksCommits` if the leader's log differs from a committed entry."""
+        last_committed = max(self.commit_index, self._remembered_commit)
+        if append.prev_index > last_committed:
             return
-        committed = append.entries[: self.commit_index - append.prev_index]
+        committed = append.entries[: last_committed - append.prev_index]
         for index, term in ((append.prev_index, append.prev_term), *((e.index, e.term) for e in committed)):
             if self.log.contradicts(index, term):
-                raise CommittedEntriesLost(f"Leader {leader} lacks the committed Raft entry {index}.")
+                raise LeaderLacksCommits(f"Leader {leader} lacks the committed Raft entry {index}.")
 
     def _new_entries(self, entries: tuple[LogEntry, ...]) -> tuple[LogEntry, ...]:
         """Return `entries` from the first one that is missing from the log or has a different term."""

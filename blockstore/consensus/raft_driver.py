@@ -44,7 +44,7 @@ from blockstore.config import (
 )
 from blockstore.consensus import raft_log
 from blockstore.consensus.election import RaftRole
-from blockstore.consensus.log_view import CommittedEntriesLost, LogView
+from blockstore.consensus.log_view import CommittedEntriesLost, LeaderLacksCommits, LogView
 from blockstore.consensus.membership import RaftMembership, quorum_size
 from blockstore.consensus.pending_requests import PendingRaftRequests, RaftRequest
 from blockstore.consensus.raft import Raft, Ready
@@ -52,7 +52,7 @@ from blockstore.consensus.raft_log import RaftLog
 from blockstore.errors import (
     BlockStoreError,
     Busy,
-    Corrupt,
+    ControlLost,
     DeadlineExceeded,
     InvalidRequest,
     NoSpace,
@@ -86,6 +86,14 @@ Marking after every write would cost an extra sync.
 
 SPACE_RETRY_SECONDS = 0.5
 """The interval between checks for free space on a full disk."""
+
+LOST_COMMITS_ADVICE = (
+    "A damaged disk has undone control plane changes, and node {node} still has them. To keep them and give "
+    "up what was written since, stop all nodes, move `control/` away on the others, and rebuild from node "
+    "{node} alone, starting with `blockstore cluster recover DIRECTORY --dry-run`. To give up those changes "
+    "and their writes instead, run `blockstore node rejoin DIRECTORY` on node {node}. If it still rejects "
+    "the leader after that, replace it."
+)
 
 
 def bootstrap(disk: DiskIo, me: NodeId, initial_snapshot: bytes, rng: random.Random) -> None:
@@ -157,6 +165,10 @@ class RaftNode:
 
         A sole voter ignores this flag.
         """
+        self.remembered_commit: tuple[int, int] | None = None
+        """If set before `run`, the index and term of an entry that every leader must have."""
+        self.final_snapshot: bytes | None = None
+        """The state that this member had applied when it stopped because its leader lacks commits."""
         self._clock, self._rng, self._send_bytes = clock, rng, send
         self._fetch_snapshot, self._apply = fetch_snapshot, apply
         self._take_snapshot, self._install_snapshot = take_snapshot, install_snapshot
@@ -390,7 +402,8 @@ class RaftNode:
         committed.
 
         At startup this raises `NotAStore`, `UnknownFormat`, or `Corrupt` if damaged state cannot be fetched
-        from other voters. Afterwards it raises `DiskFailed` and any error from `apply`.
+        from other voters. Afterwards it raises `DiskFailed`, any error from `apply`, and `ControlLost` if the
+        leader lacks an entry that this member knows to be committed.
         """
         with self._opened():
             async with trio.open_nursery() as nursery:
@@ -415,13 +428,11 @@ class RaftNode:
 
     def _load(self) -> None:
         """Restore the stored snapshot and log, and start the Raft core."""
-        loaded = self._log.load()
+        loaded = self._log.load(self.me)
         snapshot, hard_state = loaded.snapshot, loaded.hard_state
         view = LogView(loaded.base_index, loaded.base_term, loaded.entries)
         membership = RaftMembership(snapshot.index, snapshot.members, loaded.entries)
         if hard_state.doubt:
-            if membership.is_alone(self.me):
-                raise Corrupt("The control plane log", loaded.damage or "detected at an earlier start")
             log.warning("raft_log_untrusted node=%d damage=%r", self.me, loaded.damage)
         now = self._clock.now()
         self._wrote_at = now
@@ -431,6 +442,8 @@ class RaftNode:
         self._core = Raft(
             self.me, hard_state, view, membership, snapshot.index, self._rng, now, is_recovered=True
         )
+        if self.remembered_commit is not None:
+            self._core.remember_commit(*self.remembered_commit)
         self._process_ready(self._core.start(now))
         self._wake.set()
 
@@ -483,22 +496,28 @@ class RaftNode:
         """Decode a message and pass it to the core; log and drop it if it is invalid."""
         try:
             ready = core.receive(sender, decode_message(body), self._clock.now())
+        except LeaderLacksCommits as loss:
+            # The node must stop, because owners would delete the files that the leader has forgotten.
+            self._report_loss(loss, self.me)
+            self.final_snapshot = self.current_snapshot()[2]
+            error = ControlLost("the cluster", f"its leader, node {sender}, lacks committed log entries")
+            error.next_step = LOST_COMMITS_ADVICE.format(node=self.me)
+            raise error from loss
         except CommittedEntriesLost as loss:
-            self._report_loss(loss)
+            self._report_loss(loss, sender)
             return
         except ProtocolViolation as violation:
             log.warning("raft_message_rejected sender=%d why=%s", sender, violation)
             return
         self._process_ready(ready)
 
-    def _report_loss(self, loss: CommittedEntriesLost) -> None:
-        """Log the loss once, although every heartbeat reveals it again."""
+    def _report_loss(self, loss: CommittedEntriesLost, intact: NodeId) -> None:
+        """Log the loss once, although every heartbeat reveals it again. `intact` still has the entries."""
         if not self._has_reported_loss:
             self._has_reported_loss = True
             log.error(
                 "raft_committed_entries_lost node=%d why=%r next_step=%r", self.me, str(loss),
-                "A damaged disk has undone control plane changes. Restart the node that still has them, so "
-                "that it follows the leader. If it logs this again, remove it from the cluster.",
+                LOST_COMMITS_ADVICE.format(node=intact),
             )  # fmt: skip
 
     def _submit_requests(self, core: Raft) -> None:

@@ -11,6 +11,8 @@ This module maintains these rules:
     - A torn batch is overwritten. A corrupt batch and its successors never are: the log restarts from the
       snapshot in a new segment, and `load` reports that the node is in doubt (see `consensus/raft.py`). The
       doubt is durable before the new segment exists.
+    - No peer can heal a sole voter, so its damaged files are left exactly as they are. The damage may be a
+      read error or an incomplete copy, and the log loads again once that is fixed.
     - A reserve file (`kept`) holds the space of one segment in case other programs fill the disk, because
       deleting data requires the control plane to record new journal chunks. The file becomes the next
       segment: its new header is durable before it is renamed, and its old content does not verify under any
@@ -31,9 +33,10 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from blockstore.codec.files.raft_file import (
+    BLOCK_BYTES,
     FIRST_BATCH_OFFSET,
     VOTE_FILE_BYTES,
     HardState,
@@ -49,10 +52,12 @@ from blockstore.codec.files.raft_file import (
     encode_vote_slot,
     scan_segment,
 )
-from blockstore.codec.files.raft_messages import LogEntry
+from blockstore.codec.files.raft_messages import NO_NODE, LogEntry
 from blockstore.config import RAFT_SEGMENT_BYTES
+from blockstore.consensus.membership import RaftMembership
 from blockstore.consensus.raft_replay import RaftLogReplay, split_into_batches
-from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, NoSpace, NotAStore
+from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, DiskFailed, NoSpace, NotAStore
+from blockstore.ids import NodeId
 from blockstore.runtime.disk.bad_sectors import read_redundant_file
 from blockstore.runtime.interfaces import DiskFile, DiskIo, FileWrite
 
@@ -61,6 +66,7 @@ VOTE_NAME = f"{FOLDER}/vote"
 SNAPSHOT_NAMES = (f"{FOLDER}/snapshot-0", f"{FOLDER}/snapshot-1")
 RESERVE_NAME = f"{FOLDER}/kept"
 _SEGMENT_PREFIX = "segment-"
+_TEMPORARY_SUFFIX = ".new"
 
 OnDone = Callable[[BlockStoreError | None], None]
 
@@ -102,13 +108,12 @@ def create(disk: DiskIo, snapshot: RaftSnapshot, term: int, rng: random.Random) 
 
 
 def create_doubtful(disk: DiskIo, snapshot: RaftSnapshot) -> None:
-    """Replace a lost log with an older snapshot only.
+    """Continue a lost or outdated log from a snapshot that was stored elsewhere.
 
-    `load` then finds the rest missing and puts the node in doubt, so all other files are removed first. This
-    call blocks and is idempotent.
+    The vote is removed first, so `load` puts the node in doubt. The segments stay, because they may have been
+    unreadable only for a moment. This call blocks and is idempotent.
     """
-    for name in disk.names(FOLDER):
-        disk.remove(f"{FOLDER}/{name}")
+    disk.remove(VOTE_NAME)
     for name in SNAPSHOT_NAMES:
         disk.replace_file(name, encode_snapshot(snapshot))
 
@@ -136,7 +141,9 @@ class StoredLog:
 
     snapshot: RaftSnapshot
     entries: tuple[LogEntry, ...]
-    is_damaged: bool
+    damage: str  # describes what is wrong with the segments or the vote, or ""
+    is_truncated: bool  # a segment file ends before its batches do
+    is_doubtful: bool
 
 
 def read_log(disk: DiskIo) -> StoredLog | None:
@@ -148,27 +155,87 @@ def read_log(disk: DiskIo) -> StoredLog | None:
     if snapshot is None:
         return None
     replay = RaftLogReplay(snapshot.index)
-    for name in disk.names(FOLDER):
-        digits = name.removeprefix(_SEGMENT_PREFIX)
-        if name.startswith(_SEGMENT_PREFIX) and digits.isdecimal():
-            content = read_redundant_file(disk, f"{FOLDER}/{name}") or b""
-            scanned = scan_segment(content, int(digits))
-            for batch in scanned.batches:
-                replay.on_batch(batch, int(digits))
-            if scanned.damaged or not content:
-                replay.on_damage(name)
+    scan = _scan_segments(disk, replay)
     entries = tuple(entry for entry in replay.above(snapshot)[2] if entry.index > snapshot.index)
-    return StoredLog(snapshot, entries, bool(replay.damage) or not replay.sequence)
+    _, hard_state = decode_vote_slots(read_redundant_file(disk, VOTE_NAME) or b"")
+    is_alone = len(RaftMembership(snapshot.index, snapshot.members, entries).voters) == 1
+    last_term = (entries[-1] if entries else snapshot).term
+    damage = replay.damage or _describe_vote_damage(hard_state, last_term, is_alone=is_alone)
+    is_doubtful = hard_state is None or bool(damage or hard_state.doubt)
+    return StoredLog(snapshot, entries, damage, scan.is_truncated, is_doubtful)
 
 
 def may_vote(disk: DiskIo) -> bool:
-    """Return True if the disk has a log and its member is not in doubt.
+    """Return True if the disk has a log and its member would not start in doubt.
 
     This call blocks and modifies nothing.
     """
-    _, hard_state = decode_vote_slots(read_redundant_file(disk, VOTE_NAME) or b"")
-    has_segment = any(name.startswith(_SEGMENT_PREFIX) for name in disk.names(FOLDER))
-    return is_created(disk) and has_segment and hard_state is not None and not hard_state.doubt
+    stored = read_log(disk)
+    return stored is not None and not stored.is_doubtful
+
+
+def _describe_vote_damage(hard_state: HardState | None, last_term: int, *, is_alone: bool) -> str:
+    """Return what is wrong with the vote, or "". A sole voter cannot have promised anything to others."""
+    if hard_state is None:
+        return "vote record"
+    return "vote record older than the log" if hard_state.term < last_term and not is_alone else ""
+
+
+@dataclass(slots=True)
+class _SegmentScan:
+    """The segment files of a log."""
+
+    tail: _Tail | None = None
+    used: list[tuple[int, int]] = field(default_factory=list[tuple[int, int]])  # (number, first index)
+    unused: list[str] = field(default_factory=list[str])  # files that are known to hold no batch
+    last_temporary: int = 0  # the highest number of a temporary file that may hold batches
+    is_truncated: bool = False
+
+
+def _scan_segments(disk: DiskIo, replay: RaftLogReplay) -> _SegmentScan:
+    """Replay all segments and classify their files. This modifies nothing."""
+    scan, names = _SegmentScan(), disk.names(FOLDER)
+    for name in names:
+        digits = name.removeprefix(_SEGMENT_PREFIX).removesuffix(_TEMPORARY_SUFFIX)
+        if not name.startswith(_SEGMENT_PREFIX) or not digits.isdecimal():
+            continue
+        number, path = int(digits), f"{FOLDER}/{name}"
+        if not name.endswith(_TEMPORARY_SUFFIX):
+            _replay_segment(read_redundant_file(disk, path) or b"", number, replay, scan)
+            continue
+        with suppress(DiskFailed):
+            scanned = scan_segment(disk.read_file(path) or b"", number)
+            if not scanned.batches and not scanned.damaged:
+                scan.unused.append(path)  # its creation was interrupted
+                continue
+            if name.removesuffix(_TEMPORARY_SUFFIX) not in names:
+                replay.on_damage(f"{name} holds entries, so its name must not end in {_TEMPORARY_SUFFIX}")
+        scan.last_temporary = number
+    if not replay.sequence:
+        replay.on_damage("the log is missing")
+    return scan
+
+
+def _replay_segment(content: bytes, number: int, replay: RaftLogReplay, scan: _SegmentScan) -> None:
+    """Replay one segment and add it to `scan`."""
+    scanned = scan_segment(content, number)
+    for batch in scanned.batches:
+        replay.on_batch(batch, number)
+    # Segments are preallocated, so a short one is complete only if an unwritten block follows its batches.
+    is_short = len(content) < RAFT_SEGMENT_BYTES
+    if scanned.damaged or not content:
+        replay.on_damage(f"segment {number}" + (f" at offset {scanned.end}" if scanned.batches else ""))
+    elif is_short and not content.startswith(bytes(BLOCK_BYTES), scanned.end):
+        replay.on_damage(f"segment {number} is truncated to {len(content)} bytes")
+        scan.is_truncated = True
+    elif not scanned.batches:
+        scan.unused.append(segment_name(number))
+        return
+    scan.used.append((number, scanned.batches[0].next_index if scanned.batches else 0))
+    if scanned.header is not None and scanned.batches:
+        offset = RAFT_SEGMENT_BYTES if is_short else scanned.end  # The unwritten block must stay.
+        last = content[scanned.last_offset : scanned.end]
+        scan.tail = _Tail(scanned.header, offset, scanned.last_offset, last, not scanned.batches[-1].entries)
 
 
 @dataclass(slots=True)
@@ -194,6 +261,7 @@ class RaftLog:
         self._segments: list[tuple[int, int]] = []  # (number, first index) of each segment in use
         # Numbers of segments that are retained only because they are damaged.
         self._superseded: list[int] = []
+        self._last_temporary = 0
         self._current: _Segment | None = None
         self._spare: _Segment | None = None
         self._creating_spare = False
@@ -288,13 +356,17 @@ class RaftLog:
                 self._create_spare()
         self._write_next()
 
+    def _number_after(self, number: int) -> int:
+        """Return the next segment number whose creation overwrites no retained temporary file."""
+        return max(number, self._last_temporary) + 1
+
     def _create_spare(self) -> None:
         """Create the next segment in advance, because that takes the file system milliseconds."""
         if self._creating_spare:
             return
         self._creating_spare = True
         assert self._current is not None
-        header = SegmentHeader(self._current.header.number + 1, self._rng.getrandbits(64))
+        header = SegmentHeader(self._number_after(self._current.header.number), self._rng.getrandbits(64))
 
         def on_open(file: DiskFile | BlockStoreError) -> None:
             if isinstance(file, BlockStoreError):
@@ -349,7 +421,9 @@ class RaftLog:
         except BlockStoreError:  # removed externally
             on_created(NoSpace(self._disk.path))
             return
-        file.submit([FileWrite(0, [encode_segment_header(header)])], on_header)
+        # A reserve file that was truncated regains its size, or the segment would look damaged.
+        last_block = FileWrite(RAFT_SEGMENT_BYTES - BLOCK_BYTES, [bytes(BLOCK_BYTES)])
+        file.submit([FileWrite(0, [encode_segment_header(header)]), last_block], on_header)
 
     def replenish_reserve(self) -> None:
         """Create the reserve file if it does not exist."""
@@ -426,52 +500,58 @@ class RaftLog:
 
     # --- startup (blocking)
 
-    def load(self) -> LoadedRaftState:
-        """Read and repair the stored state, and prepare for writing.
+    def load(self, me: NodeId = NO_NODE) -> LoadedRaftState:
+        """Read and repair the stored state of the member `me`, and prepare for writing.
 
         Unreadable data is treated as damaged.
 
         Raises:
             NotAStore: No log was ever created here.
-            Corrupt: No intact snapshot remains.
+            Corrupt: No intact snapshot remains, or `me` is a sole voter in doubt. Nothing was changed.
             UnknownFormat: A file has an unsupported version.
             DiskFailed: An I/O error occurred.
         """
-        snapshot = self._load_snapshot()
+        snapshot, snapshots_agree = self._load_snapshot()
         self._has_reserve = RESERVE_NAME.removeprefix(f"{FOLDER}/") in self._disk.names(FOLDER)
         hard_state, vote_slots_agree = self._load_vote()
         replay = RaftLogReplay(snapshot.index)
-        scanned = self._scan_segments(replay)
+        scan = _scan_segments(self._disk, replay)
+        self._segments, self._last_temporary = scan.used, scan.last_temporary
         base_index, base_term, entries = replay.above(snapshot)
-        damage = replay.damage
-        if hard_state is None:
-            damage = damage or "vote record"
-            hard_state = HardState(max((entry.term for entry in entries), default=snapshot.term))
         last_term = entries[-1].term if entries else base_term
-        if hard_state.term < last_term:
-            damage = damage or "vote record older than the log"
+        is_alone = RaftMembership(snapshot.index, snapshot.members, entries).is_alone(me)
+        damage = replay.damage or _describe_vote_damage(hard_state, last_term, is_alone=is_alone)
+        hard_state = hard_state or HardState()
+        hard_state = replace(hard_state, term=max(hard_state.term, last_term))
+        if is_alone and (damage or hard_state.doubt):
+            raise Corrupt("The control plane log", damage or "detected at an earlier start")
+        for name in scan.unused:
+            self._disk.remove(name)
+        if not snapshots_agree:
+            with suppress(NoSpace):  # one copy is intact, and the next snapshot writes both
+                self.save_snapshot(snapshot)
         if damage:
             # Each damage gets a new doubt, because a leader's knowledge about the previous one no longer
             # holds.
             doubt = self._rng.getrandbits(63) | 1
-            hard_state = HardState(max(hard_state.term, last_term), hard_state.vote, doubt)
+            hard_state = replace(hard_state, doubt=doubt)
         if damage or not vote_slots_agree:
             self.save_vote_now(hard_state)
         self._sequence = replay.sequence
-        if scanned is None or replay.damage or not replay.contains_snapshot:
+        if scan.tail is None or replay.damage or not replay.contains_snapshot:
             self._superseded = [number for number, _ in self._segments]
             if replay.damage:  # the rewritten log starts at the snapshot
                 entries = tuple(entry for entry in entries if entry.index > snapshot.index)
                 base_index, base_term = snapshot.index, snapshot.term
             self._rewrite(snapshot.index + 1, entries)
         else:
-            self._reopen(scanned, entries[-1].index + 1 if entries else base_index + 1)
+            self._reopen(scan.tail, entries[-1].index + 1 if entries else base_index + 1)
         if self._vote is None:
             self._vote = self._disk.open(VOTE_NAME, VOTE_FILE_BYTES)
         return LoadedRaftState(hard_state, snapshot, base_index, base_term, entries, damage)
 
-    def _load_snapshot(self) -> RaftSnapshot:
-        """Return the newest intact snapshot copy, and repair the other copy if it differs."""
+    def _load_snapshot(self) -> tuple[RaftSnapshot, bool]:
+        """Return the newest intact snapshot and whether both copies hold it."""
         copies: list[RaftSnapshot | None] = []
         contents = [read_redundant_file(self._disk, name) for name in SNAPSHOT_NAMES]
         for content in contents:
@@ -485,10 +565,7 @@ class RaftLog:
                 raise Corrupt("The control plane snapshot", f"both copies in {self._disk.path}/{FOLDER}")
             raise NotAStore(self._disk.path, "it has no control plane log")
         newest = max(intact, key=lambda snapshot: snapshot.index)
-        if any(snapshot != newest for snapshot in copies):
-            with suppress(NoSpace):  # one copy is intact, and the next snapshot writes both
-                self.save_snapshot(newest)
-        return newest
+        return newest, all(snapshot == newest for snapshot in copies)
 
     def _load_vote(self) -> tuple[HardState | None, bool]:
         """Return the newest hard state and whether both slots hold it."""
@@ -496,38 +573,6 @@ class RaftLog:
         generations, hard_state = decode_vote_slots(content or b"")
         self._generation = max(0, *generations)
         return hard_state, generations[0] == generations[1]
-
-    def _scan_segments(self, replay: RaftLogReplay) -> _Tail | None:
-        """Replay all segments, and return the position at which to resume writing, or None."""
-        tail: _Tail | None = None
-        names = [name for name in self._disk.names(FOLDER) if name.startswith(_SEGMENT_PREFIX)]
-        for name in names:
-            if not name.removeprefix(_SEGMENT_PREFIX).isdecimal():
-                if name.endswith(".new"):  # its creation was interrupted
-                    self._disk.remove(f"{FOLDER}/{name}")
-                continue
-            number = int(name.removeprefix(_SEGMENT_PREFIX))
-            content = read_redundant_file(self._disk, segment_name(number)) or b""
-            scanned = scan_segment(content, number)
-            if scanned.header is None or not scanned.batches:
-                if scanned.damaged or not content:
-                    replay.on_damage(f"segment {number}")
-                    self._segments.append((number, 0))
-                else:
-                    self._disk.remove(segment_name(number))  # preallocated and never used
-                continue
-            for batch in scanned.batches:
-                replay.on_batch(batch, number)
-            if scanned.damaged:
-                replay.on_damage(f"segment {number} at offset {scanned.end}")
-            self._segments.append((number, scanned.batches[0].next_index))
-            last = content[scanned.last_offset : scanned.end]
-            tail = _Tail(
-                scanned.header, scanned.end, scanned.last_offset, last, not scanned.batches[-1].entries
-            )
-        if not replay.sequence:
-            replay.on_damage("the log is missing")
-        return tail
 
     def _reopen(self, tail: _Tail, next_index: int) -> None:
         """Reopen the last segment, rewrite its last batch, and add an end mark if it fits."""
@@ -541,7 +586,7 @@ class RaftLog:
 
     def _rewrite(self, next_index: int, entries: tuple[LogEntry, ...]) -> None:
         """Write the entries to a new segment that supersedes the existing log."""
-        number = max(self._superseded, default=0) + 1
+        number = self._number_after(max(self._superseded, default=0))
         self._segments = []
         self.begin_segment_now(number, LogBatch(self._sequence + 1, next_index, discard_existing=True))
         for run in split_into_batches(entries):
@@ -565,7 +610,7 @@ class RaftLog:
         length = batch_bytes(batch.entries)
         if current.offset + length > RAFT_SEGMENT_BYTES:
             current.file.close()
-            self.begin_segment_now(current.header.number + 1, batch)
+            self.begin_segment_now(self._number_after(current.header.number), batch)
             return
         current.file.write([FileWrite(current.offset, [encode_batch(current.header, current.offset, batch)])])
         current.offset += length

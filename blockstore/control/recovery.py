@@ -54,6 +54,7 @@ from blockstore.control.state.views import (
     deleted_key,
     disk_key,
     expiry_key,
+    floor_key,
     guard_key,
     mirror_key,
     name_key,
@@ -386,7 +387,7 @@ class _StateBuilder:
     def _delete(self, volume: VolumeId, record: VolumeRecord | None, why: str) -> None:
         """Mark a volume as deleted in the rebuilt state and report the reason."""
         name = "" if record is None else record.name
-        for key in (volume_key(volume), clone_key(volume)):
+        for key in (volume_key(volume), clone_key(volume), floor_key(volume)):
             self._items.pop(key, None)
         if self._named(name) == volume:
             del self._items[name_key(name)]

@@ -105,6 +105,7 @@ class ControlPlane:
         fingerprint: str = "",
         parts: GenerationStorage | None = None,
         is_disk_synced: bool = False,
+        copied_commit: tuple[int, int] | None = None,
     ) -> None:
         """Create the service without starting it.
 
@@ -113,6 +114,8 @@ class ControlPlane:
         new addresses while the cluster was stopped. `fingerprint` identifies this node's certificate and must
         be the registered one for the node to announce itself. `parts` stores the generation; without it, a
         restore goes undetected. `is_disk_synced` is True if all files on `disk` are known to be durable.
+        `copied_commit` is the index and term of the newest stored `copy`. The node rejects a leader without
+        that entry, unless the operator has marked the node as restored.
         """
         self.me = me
         self._is_disk_synced = is_disk_synced
@@ -128,6 +131,8 @@ class ControlPlane:
             on_changed=self._on_changed, on_leadership=self._on_leadership,
             moved=moved,
         )  # fmt: skip
+        if parts is None or not parts.is_copy:
+            self._replica.raft.remembered_commit = copied_commit
         self._live = RelayedLiveSet(me, clock.now(), clock.wall())
         self._events = EventLog(me, clock.wall())
         self._supervisor = Supervisor(self._replica, clock, self._live, self.event, self)
@@ -183,6 +188,11 @@ class ControlPlane:
     def copy(self) -> bytes:
         """Return a Raft snapshot of this node's replica, to be stored elsewhere."""
         return self._replica.raft.current_snapshot()[2]
+
+    @property
+    def final_copy(self) -> bytes | None:
+        """The last result of `copy`, if this node has stopped because its leader lacks commits."""
+        return self._replica.raft.final_snapshot
 
     async def changed(self, after_revision: int, prefix: str | tuple[str, ...] = "") -> int:
         """Wait until a key under `prefix` may have changed after `after_revision`. Return the revision."""

@@ -57,7 +57,7 @@ from blockstore.daemon.port_probe import answer_probe, probe_data_ports
 from blockstore.daemon.reclaim import reclaim
 from blockstore.daemon.reports import build_node_report, build_vitals, find_dependents
 from blockstore.daemon.setup.log_check import check_log
-from blockstore.daemon.setup.metadata_copies import maintain_metadata_copies, restore_metadata_if_lost
+from blockstore.daemon.setup.metadata_copies import MetadataCopier, restore_metadata_if_lost
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
 from blockstore.error_codes import unsupported_request
 from blockstore.errors import BlockStoreError, Busy, InvalidRequest, PermissionDenied
@@ -233,7 +233,7 @@ class StorageNode:
         me, cluster = self.node_file.node, self.node_file.cluster
         restore_metadata_if_lost(control_disk, self.node_file, self._data_disks)
         present = {disk: io for disk, io in unopened.items() if not why_not_disk(io, disk, cluster)}
-        check_log(control_disk, me, self._data_disks | present, self.disks)
+        self._copied_commit = check_log(control_disk, me, self._data_disks | present, self.disks)
 
     async def _read_generations(
         self, control_disk: DiskIo, start_flags: StartFlags, *, serves: bool
@@ -269,7 +269,9 @@ class StorageNode:
             fingerprint=backend.fingerprint,
             parts=self._generations,
             is_disk_synced=node_file.security == "embedded",  # See `sync_node_files`.
+            copied_commit=self._copied_commit,
         )
+        self._copier = MetadataCopier(self.control, self._data_disks, backend.clock)
         self.guard = TaskGuard(backend.clock, self.control.event, node_file.node)
         self.admission_monitor = AdmissionMonitor(self.control, network, backend.clock, backend.fingerprint)
 
@@ -354,11 +356,7 @@ class StorageNode:
             nursery.start_soon(self._scrubber.run)
             evict = partial(evict_cold_fragments, self.disks, data_disks, self.host.owns)
             nursery.start_soon(guard.wrap("page cache", evict, backend.is_memory_short))
-            nursery.start_soon(
-                guard.wrap(
-                    "metadata copies", maintain_metadata_copies, self.control, data_disks, backend.clock
-                )
-            )
+            nursery.start_soon(guard.wrap("metadata copies", self._copier.run))
         if self._generations is not None:
             nursery.start_soon(self._generations.clear_restore_marks)
         nursery.start_soon(self.memory.run)
@@ -393,6 +391,7 @@ class StorageNode:
             await self.host.shorten_journals(is_alone=is_alone)
         with trio.move_on_after(FLOORS_SECONDS_MAX):
             await self._owner_services.floors.flush()
+        await self._copier.flush()
 
     def report_foreign_disk(self, path: Path) -> None:
         """Report a disk in this node's directory that belongs to another node.

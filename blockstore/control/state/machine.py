@@ -87,6 +87,10 @@ class ControlState:
         """
         return self._folders.get(folder, self._restored)
 
+    def modified_outside(self, *folders: str) -> int:
+        """Return a revision that changes whenever a key in any other folder changes."""
+        return max((at for name, at in self._folders.items() if name not in folders), default=self._restored)
+
     def changed_keys(self, folder: str, after: int) -> list[str] | None:
         """Return the keys under `folder` that were written or deleted after a revision, oldest first.
 

@@ -8,14 +8,13 @@ from __future__ import annotations
 
 import logging
 import os
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import takewhile
 
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.raft_file import RaftSnapshot
-from blockstore.consensus.raft_log import read_log
+from blockstore.consensus.raft_log import StoredLog, read_log
 from blockstore.control.bootstrap import bootstrap_from_copy
 from blockstore.control.lost_commits import (
     CommitEvidence,
@@ -30,8 +29,8 @@ from blockstore.control.lost_commits import (
 from blockstore.control.recovery import INDICES_SKIPPED
 from blockstore.control.replica import read_members
 from blockstore.control.state.views import Views
-from blockstore.daemon.setup.metadata_copies import read_copy
-from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore
+from blockstore.daemon.setup.metadata_copies import advise_sole_voter, read_copy
+from blockstore.errors import BlockStoreError, ControlLost, Corrupt, FileRefused, NotAStore, UnknownFormat
 from blockstore.ids import ChunkId, DiskId, NodeId
 from blockstore.node.disk.fragment_store import FragmentStore
 from blockstore.node.disk.slots_driver import FOLDER, list_slots
@@ -48,20 +47,23 @@ _SUPERSEDED = (
 
 def check_log(
     control_disk: DiskIo, me: NodeId, disks: Mapping[DiskId, DiskIo], stores: Mapping[DiskId, FragmentStore]
-) -> None:
+) -> tuple[int, int] | None:
     """Treat a sole voter's log like a missing one if it has provably lost commits.
 
     A disk that is not in `stores` contributes only its copy of the metadata.
 
+    Returns:
+        If there are other voters, the index and term of the newest copy, which their leader must have.
+
     Raises:
         ControlLost: The log has lost commits, and no other voter has them. Nothing was changed.
-        Corrupt: All fragment files of the store are missing.
+        Corrupt: The log is damaged, or all fragment files of the store are missing. Nothing was changed.
         NotAStore: The metadata was rebuilt from the other disks while this `control/` was missing.
     """
     stored = read_log(control_disk)
     logged = None if stored is None else replay_if_alone(me, stored.snapshot, stored.entries)
     if stored is None or logged is None:
-        return
+        return _read_copied_commit(disks)
     directory, copy = os.path.dirname(control_disk.path), _read_newest_copy(disks)
     if copy is not None and len(disks) > 1 and copy.index > logged.index + INDICES_SKIPPED // 2:
         raise NotAStore(directory, _SUPERSEDED)
@@ -70,9 +72,8 @@ def check_log(
         log.warning(
             "control_lost node=%d: The log is outdated. Fetching the state from the other voters.", me
         )
-        return
-    if stored.is_damaged:
-        return  # Loading the log reports the damage.
+        return None
+    _check_not_damaged(control_disk, stored)
     _check_not_emptied(logged.views, disks, stores)
     evidence = CommitEvidence(
         0 if copy is None else copy.index,
@@ -82,10 +83,20 @@ def check_log(
     )
     if why := find_lost_commit(logged, evidence):
         error = ControlLost(control_disk.path, why)
-        error.next_step = (
-            f"Rebuild it from the disks. Start with `blockstore cluster recover {shlex.quote(directory)} "
-            "--dry-run`."
+        error.next_step = advise_sole_voter(control_disk)
+        raise error
+    return None
+
+
+def _check_not_damaged(control_disk: DiskIo, stored: StoredLog) -> None:
+    """Refuse a damaged log here, because a second read might succeed and would go unchecked."""
+    if stored.damage:
+        error = (
+            ControlLost(control_disk.path, stored.damage)
+            if stored.is_truncated
+            else Corrupt("The control plane log", stored.damage)
         )
+        error.next_step = advise_sole_voter(control_disk)
         raise error
 
 
@@ -115,6 +126,14 @@ def read_members_revision(control_disk: DiskIo) -> int:
     except Corrupt:
         return 0
     return 0 if members is None else members.revision
+
+
+def _read_copied_commit(disks: Mapping[DiskId, DiskIo]) -> tuple[int, int] | None:
+    try:
+        copy = _read_newest_copy(disks)
+    except UnknownFormat:  # A damaged version field must not stop a node whose log is intact.
+        return None
+    return None if copy is None else (copy.index, copy.term)
 
 
 def _read_newest_copy(disks: Mapping[DiskId, DiskIo]) -> RaftSnapshot | None:

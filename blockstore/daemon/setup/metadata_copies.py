@@ -5,14 +5,20 @@ them.
 
 `control-copy` is a Raft snapshot and is replaced atomically. It is written only after this incarnation of the
 node has been committed, so it is never older than the copy it replaces. Changes to the roots, journals and
-owners of volumes are not urgent, because the journals record them too.
+owners of volumes are not urgent, because the journals record them too. A change of a journal's floor
+alone never causes a write.
 """
 
 from __future__ import annotations
 
 import logging
+import math
+import os
+import shlex
 from collections.abc import Mapping
 from functools import partial
+
+import trio
 
 from blockstore import config
 from blockstore.codec.files.raft_file import RaftSnapshot, decode_snapshot
@@ -34,27 +40,57 @@ _URGENT_FOLDERS = ("", "node/", "disk/", "policy/", "name/", "deleted/", "clone/
 """The metadata folders that no other source can reconstruct. "" holds the cluster record."""
 
 
-async def maintain_metadata_copies(
-    control: ControlPlane, disks: Mapping[DiskId, DiskIo], clock: Clock
-) -> None:
-    """Keep the metadata copy on each disk up to date, until cancelled."""
-    await control.started()
-    urgent_state, revision, written_at = None, -1, float("-inf")
-    failed: set[DiskId] = set()
-    while True:
-        state, pause = control.views.state, config.CONTROL_COPY_SECONDS_MIN
-        current_urgent_state = (
-            max(state.folder_modified(folder) for folder in _URGENT_FOLDERS),
-            control.members,
-        )
-        is_old = clock.now() - written_at >= config.CONTROL_COPY_SECONDS_MAX
-        if current_urgent_state != urgent_state or (is_old and revision != state.revision):
-            urgent_state, revision, written_at = current_urgent_state, state.revision, clock.now()
-            copy = control.copy()
-            for disk_id, disk in list(disks.items()):  # A disk may be added during the iteration.
-                await _write(disk_id, disk, copy, failed)
-            pause = max(pause, len(copy) / config.CONTROL_COPY_BYTES_PER_SECOND)
-        await clock.sleep_until(clock.now() + pause)
+class MetadataCopier:
+    """The writer of a running node's copies."""
+
+    def __init__(self, control: ControlPlane, disks: Mapping[DiskId, DiskIo], clock: Clock) -> None:
+        self._control, self._disks, self._clock = control, disks, clock
+        self._writing = trio.Lock()
+        self._failed: set[DiskId] = set()
+        self._revision = -1
+
+    async def run(self) -> None:
+        """Keep the copy on each disk up to date, until cancelled."""
+        await self._control.started()
+        try:
+            await self._follow_changes()
+        finally:
+            if (copy := self._control.final_copy) is not None:  # The next start must reject the leader too.
+                with trio.CancelScope(shield=True):
+                    await self._write_all(copy)
+
+    async def flush(self) -> None:
+        """Copy the changes that no journal records, so that the next start notices if the log loses them."""
+        async with self._writing:
+            if self._control.is_leader and self._has_changed_outside("volume/", "floor/"):
+                await self._copy_state()
+
+    async def _follow_changes(self) -> None:
+        control, clock = self._control, self._clock
+        copied_urgent, written_at = None, -math.inf
+        while True:
+            state, n_bytes = control.views.state, 0
+            urgent = max(state.folder_modified(folder) for folder in _URGENT_FOLDERS), control.members
+            is_old = clock.now() - written_at >= config.CONTROL_COPY_SECONDS_MAX
+            if urgent != copied_urgent or (is_old and self._has_changed_outside("floor/")):
+                copied_urgent, written_at = urgent, clock.now()
+                async with self._writing:
+                    n_bytes = await self._copy_state()
+            pause = max(config.CONTROL_COPY_SECONDS_MIN, n_bytes / config.CONTROL_COPY_BYTES_PER_SECOND)
+            await clock.sleep_until(clock.now() + pause)
+
+    def _has_changed_outside(self, *folders: str) -> bool:
+        return self._control.views.state.modified_outside(*folders) > self._revision
+
+    async def _copy_state(self) -> int:
+        """Write the current state to every disk, and return its size in bytes."""
+        self._revision, copy = self._control.revision, self._control.copy()
+        await self._write_all(copy)
+        return len(copy)
+
+    async def _write_all(self, copy: bytes) -> None:
+        for disk_id, disk in list(self._disks.items()):  # A disk may be added during the iteration.
+            await _write(disk_id, disk, copy, self._failed)
 
 
 async def _write(disk_id: DiskId, disk: DiskIo, copy: bytes, failed: set[DiskId]) -> None:
@@ -82,6 +118,17 @@ def read_copy(disk: DiskIo) -> RaftSnapshot | None:
         return None
 
 
+def advise_sole_voter(control_disk: DiskIo) -> str:
+    """Return the next step for a sole voter whose `control/` is damaged or outdated."""
+    directory = shlex.quote(os.path.dirname(control_disk.path))
+    return (
+        "If you copied or restored this store, copy it again, completely and into an empty directory: a "
+        "recovery cannot repair a mix of older and newer files. If a file is missing or could not be read, "
+        "fix that and try again. Otherwise rebuild the state from the disks, starting with `blockstore "
+        f"cluster recover {directory} --dry-run`."
+    )
+
+
 def restore_metadata_if_lost(
     control_disk: DiskIo, node_file: NodeFile, disks: Mapping[DiskId, DiskIo]
 ) -> None:
@@ -100,6 +147,7 @@ def restore_metadata_if_lost(
     copy = max(copies, key=lambda copy: copy.index, default=None)
     if copy is None or copy.members.voters == (me,):
         error = ControlLost(control_disk.path)
+        error.next_step = advise_sole_voter(control_disk)
         # Two learners may have become voters since the copy was written.
         may_have_leader = copy is None or len(copy.members.learners) >= 2
         if may_have_leader and node_file.security != "embedded":

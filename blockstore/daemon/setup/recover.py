@@ -195,7 +195,7 @@ def survey_node(
 def _read_if_outdated(
     control: DiskIo, me: NodeId, copy_index: int, surveys: Sequence[DiskRecoveryReport]
 ) -> RaftSnapshot | None:
-    """Return the state in a sole voter's log if that log has lost commits, and None otherwise."""
+    """Return the state in a sole voter's log if that log is damaged or has lost commits, or else None."""
     logged = read_logged_state(control, me)
     if logged is None:
         return None
@@ -205,7 +205,7 @@ def _read_if_outdated(
         [dict(survey.highest) for survey in surveys],
         [decode_record(note.volume, VolumeRecord, "volume/…") for survey in surveys for note in survey.notes],
     )
-    return logged.to_snapshot() if find_lost_commit(logged, evidence) else None
+    return logged.to_snapshot() if find_lost_commit(logged, evidence) or not may_vote(control) else None
 
 
 def _record(node_dir: NodeDirectory, stored: NodeFile) -> NodeRecord:

@@ -44,6 +44,14 @@ def recover_control(nodes: Sequence[SimNode], n_here: int, rng: random.Random) -
     return recovered
 
 
+def force_recovery(sim_node: SimNode, rng: random.Random) -> None:
+    """Rebuild the control plane from one node's disks, like `cluster recover --yes`."""
+    recovered = _recover([sim_node], 1)
+    assert not any(objection.is_final for objection in recovered.objections)
+    lose_control([sim_node])
+    recover_cluster(sim_node.machine.disk(CONTROL), recovered.snapshot, rng)
+
+
 def _recover(nodes: Sequence[SimNode], n_here: int) -> RecoveryResult:
     found_nodes = list[NodeRecoveryReport]()
     for one in nodes:

@@ -20,6 +20,7 @@ from blockstore.errors import (
     BlockStoreError,
     Busy,
     ConnectionLost,
+    ControlLost,
     Corrupt,
     DeadlineExceeded,
     DiskFailed,
@@ -60,6 +61,7 @@ class Member:
     commands: list[bytes] = field(default_factory=list[bytes])
     led: list[bool] = field(default_factory=list[bool])
     n_sent: int = 0
+    expects_loss: bool = False
 
 
 class RaftNodeGroup:
@@ -122,7 +124,11 @@ class RaftNodeGroup:
 
         async def run(task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
             with member.scope:
-                await raft.run(task_status=task_status)
+                try:
+                    await raft.run(task_status=task_status)
+                except* ControlLost:
+                    if not member.expects_loss:
+                        raise
 
         await self.nursery.start(run)
         self.members[node] = member
@@ -620,7 +626,7 @@ async def test_single_member_resumes_when_disk_has_space(
         await eventually(lambda: again.commands == [*(b"%d" % n for n in range(n_done + 1)), b"last"])
 
 
-async def test_loss_of_committed_entries_is_logged_once_and_a_restart_ends_it(
+async def test_loss_of_committed_entries_is_logged_once_and_stops_the_member(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     intact, damaged, lagging = NodeId(1), NodeId(2), NodeId(3)
@@ -635,9 +641,14 @@ async def test_loss_of_committed_entries_is_logged_once_and_a_restart_ends_it(
         group.disk(damaged).restore(backup)
         await group.start(damaged)
         await group.propose(b"second")
+        group.members[intact].expects_loss = True
         group.isolated = set()
         await trio.sleep(5)
         assert caplog.text.count("raft_committed_entries_lost node=1") == 1
+        stopped = group.members[intact].node
+        assert b"lost" in decode_snapshot(stopped.final_snapshot or b"").data
+        with pytest.raises(Unavailable):
+            stopped.current_snapshot()
         group.stop(intact)
         member = await group.start(intact)
         await eventually(lambda: member.commands == [b"first", b"second"])

@@ -152,9 +152,11 @@ def test_failed_log_stops_acknowledging_and_reloads() -> None:
 def test_lost_log_is_recreated_from_snapshot_in_doubt() -> None:
     disk = new_disk()
     log, _ = open_log(disk)
+    log.save_vote_now(HardState(1))
     write(disk, log, 1, 15)
     log.close()
     assert may_vote(disk)
+    entries = open_log(disk)[1].entries
     older = RaftSnapshot(9, 1, MEMBERS, b"copy")
     for _ in range(2):  # it can be repeated
         create_doubtful(disk, older)
@@ -165,7 +167,7 @@ def test_lost_log_is_recreated_from_snapshot_in_doubt() -> None:
     assert loaded.damage
     assert loaded.hard_state.doubt
     assert loaded.snapshot == older
-    assert loaded.entries == ()
+    assert loaded.entries == entries[1:], "the segments are kept"
     assert not may_vote(disk)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from itertools import combinations
 
 import pytest
@@ -18,7 +19,7 @@ from blockstore.codec.files.raft_messages import (
 )
 from blockstore.config import ELECTION_SECONDS_MAX, HEARTBEAT_SECONDS
 from blockstore.consensus.election import RaftRole
-from blockstore.consensus.log_view import CommittedEntriesLost
+from blockstore.consensus.log_view import CommittedEntriesLost, LeaderLacksCommits
 from blockstore.consensus.recovered_logs import WAIT_SECONDS, count_skipped_terms, is_conclusive
 from blockstore.ids import NodeId
 from tests.unit.consensus.raft_group import A, B, C, RaftCoreGroup, entries
@@ -203,3 +204,20 @@ def test_leader_detects_a_follower_that_has_committed_more_than_its_log() -> Non
     group.elect(A)
     with pytest.raises(CommittedEntriesLost):
         group.receive(A, B, AppendResponse(1, 1, 5))
+
+
+@pytest.mark.parametrize(
+    ("remembered", "doubt", "is_rejected"),
+    [((3, 1), 0, True), ((2, 1), 0, True), ((1, 1), 0, False), ((3, 2), 0, False), ((4, 1), 0, False),
+     ((3, 1), 7, False)],
+    ids=["later", "replaced", "earlier", "other term", "beyond the log", "in doubt"],
+)  # fmt: skip
+def test_restarted_follower_defends_only_a_remembered_commit_in_its_log(
+    remembered: tuple[int, int], doubt: int, is_rejected: bool
+) -> None:
+    group = RaftCoreGroup(A, B, C, logs={B: (1, 1, 1)})
+    core = group.restart(B, HardState(1, doubt=doubt), is_recovered=True)
+    core.remember_commit(*remembered)
+    with pytest.raises(LeaderLacksCommits) if is_rejected else nullcontext():
+        group.receive(B, C, AppendEntries(5, 1, 1, 1, 0, entries(1, 5)[1:]))
+    assert core.log.term_at(2) == (1 if is_rejected else 5)

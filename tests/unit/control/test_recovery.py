@@ -13,6 +13,7 @@ from blockstore.codec.files.control_record import (
     CloneBase,
     CloneRecord,
     JournalChunk,
+    JournalFloorRecord,
     NodeRecord,
     VolumeRecord,
     decode_snapshot,
@@ -33,7 +34,7 @@ from blockstore.control.recovery import (
 )
 from blockstore.control.state.machine import ControlState
 from blockstore.control.state.transaction_builder import TransactionBuilder
-from blockstore.control.state.views import Views
+from blockstore.control.state.views import Views, floor_key
 from blockstore.control.transactions import commands
 from blockstore.control.transactions.expiry_records import change_record
 from blockstore.errors import InvalidRequest, NotFound
@@ -155,6 +156,17 @@ def test_sealed_length_is_taken_from_the_copy() -> None:
     restored = record_of(recovered_views(recover(surveyed, NODES)), "photos")
     assert restored.journal == (JournalChunk(chunk(2), DISKS, 700),)
     assert restored.epoch == 2 + EPOCHS_SKIPPED
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_floor_is_kept_as_long_as_its_volume(is_deleted: bool) -> None:
+    source = cluster("photos")
+    builder = TransactionBuilder(source.views)
+    builder.put(floor_key(PHOTOS), JournalFloorRecord(chunk(2), 700))
+    source.apply(builder.finish(source.requests.next()))
+    surveyed = nodes(copy_of(source))
+    surveyed[0] = with_disk(surveyed[0], highest=((PHOTOS, LAST_EPOCH if is_deleted else 1),))
+    assert recovered_views(recover(surveyed, NODES)).state.count("floor/") == (0 if is_deleted else 1)
 
 
 def test_an_epoch_is_above_all_that_any_disk_has_seen() -> None:
