@@ -102,16 +102,16 @@ def check_writes_create_versions(store, send):
     ]
 
 
-@pytest.mark.parametrize("release", ["current", "1756af66"])
+@pytest.mark.parametrize("release", ["current", "1756af66", "198fc47d"])
 def test_locks_give_way_only_as_the_table_says(tmp_path, release):
-    prefix, table = (
-        (CURRENT_SOURCE, RELEASED + SINCE_0_4) if release == "current" else (released(release), RELEASED)
-    )
+    prefix = CURRENT_SOURCE if release == "current" else released(release)
+    knows_versions = release != "1756af66"
+    table = RELEASED + SINCE_0_4 if knows_versions else RELEASED
     attempts = [*itertools.product(table, ROLES)]
     attempts += [
         (Attempt(text, "admin"), role)
         for text, role in itertools.product(ADMINISTRATIVE, ROLES[:-1])
-        if release == "current" or not re.search("migrate|accept.loss[ (]'?{", text)
+        if knows_versions or not re.search("migrate|accept.loss[ (]'?{", text)
     ]
     (tmp_path / "files").mkdir()
     (tmp_path / "files" / "compliance").write_bytes(b"replacement")
@@ -136,7 +136,7 @@ def test_locks_give_way_only_as_the_table_says(tmp_path, release):
         for role in ROLES:
             store.create_credential(f"as-{role}", role, tmp_path / f"{role}.pem")
         assert send("admin", "", SETUP) == "ok"
-        assert send("read", "seed", f"assert hasattr(bucket, 'versions') == {release == 'current'}") == "ok"
+        assert send("read", "seed", f"assert hasattr(bucket, 'versions') == {knows_versions}") == "ok"
         check_writes_create_versions(store, send)
         surprises = run_table(store, send, attempts)
         assert not surprises, "\n".join(surprises)

@@ -1,4 +1,4 @@
-"""A pair of which one site, with its daemon and its commands, runs release 0.3.0."""
+"""A pair of which one site, with its daemon and its commands, runs an earlier release."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 import blockstore
-from blockstore.codec.feature_level import LEVEL
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_SITES
 from blockstore.daemon.local_cluster import LocalCluster
 from tests.support.processes.release import CURRENT_SOURCE, released
 from tests.support.processes.released_scripts import CREATE_SINGLE_NODE
@@ -33,9 +33,11 @@ def start_sites(stack, tmp_path, prefixes):
 
 
 @pytest.mark.parametrize("old", ["berlin", "munich"])
-def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
+@pytest.mark.parametrize(("commit", "level"), [("1756af66", 5), ("198fc47d", 6)])
+def test_copy_switchover_forced_promotion_and_failback(tmp_path, old, commit, level):
     new = "munich" if old == "berlin" else "berlin"
-    prefixes = {old: released("1756af66"), new: CURRENT_SOURCE}
+    prefixes = {old: released(commit), new: CURRENT_SOURCE}
+    limited = old if level < LEVEL_WITH_SITES else None  # This site has no `--all` and copies no settings.
 
     def run(site, command):
         options = ["--store", clusters[site].location, "--credentials", clusters[site].credentials]
@@ -43,7 +45,7 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
         subprocess.run([*program, *command.split(), *options], check=True)
 
     def change(site, command):
-        run(site, f"mirror {command} {'photos' if site == old else '--all'}")
+        run(site, f"mirror {command} {'photos' if site == limited else '--all'}")
 
     def expect_copy(source, target, name, quota):
         primary, mirror = stores[source].bucket("photos"), stores[target].bucket("photos")
@@ -51,22 +53,22 @@ def test_copy_switchover_forced_promotion_and_failback(tmp_path, old):
         primary.put(name, name.encode())
         wait_until(lambda: name in [info.name for info in mirror.list()])
         assert (mirror.get(name), mirror.role()) == (name.encode(), "mirror")
-        if target == old:
+        if target == limited:
             mirror.set_quota(quota)
         assert stores[new].sync_mirror("photos").differing_settings == ()
         assert mirror.usage() == primary.usage()
 
     with ExitStack() as stack:
         clusters, stores = start_sites(stack, tmp_path, prefixes)
-        assert stores[old].status().level == 5
+        assert stores[old].status().level == level
         stores["berlin"].create_bucket("photos")
         for site, peer in (("munich", "berlin"), ("berlin", "munich")):
             stores[site].add_peer(peer, clusters[peer].location, credentials=tmp_path / f"{peer}.pem")
             change(site, f"add --peer {peer} --every 1s")
         change("munich", "sync")
         expect_copy("berlin", "munich", "copied", 10_000)
-        problems = stores[new].check_mirrors().problems
-        assert ("unchecked", "access-keys") in [(problem.code, problem.subject) for problem in problems]
+        problems = [(problem.code, problem.subject) for problem in stores[new].check_mirrors().problems]
+        assert (("unchecked", "access-keys") in problems) == bool(limited)
 
         change("berlin", "demote")
         change("munich", "promote")

@@ -1,4 +1,4 @@
-"""Rolling upgrade from release 7dafc12, with clients of both releases running.
+"""Rolling upgrade from the first and the latest release, with clients of both releases running.
 
 The test fails if the current release writes a new format before all nodes understand it. No client may get an
 error, and both releases must read back every acknowledged write.
@@ -18,7 +18,7 @@ import pytest
 
 import blockstore
 from blockstore.admin.upgrade_plan import UpgradePlan, plan_upgrade
-from blockstore.codec.feature_level import LEVEL, LEVELS
+from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS, LEVELS
 from blockstore.codec.files.control_record import decode_snapshot
 from blockstore.control.replica import MEMBERS_FILES
 from blockstore.control.state.machine import ControlState
@@ -37,8 +37,11 @@ WRITES = 15
 """The number of writes that each client must complete after each cluster change."""
 
 
-def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_path: Path) -> None:
-    before, ack_log = released(), tmp_path / "told"
+@pytest.mark.parametrize(("commit", "version", "level"), [("7dafc12", "0.1.0", 0), ("198fc47d", "0.4.0", 6)])
+def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(
+    tmp_path: Path, commit: str, version: str, level: int
+) -> None:
+    before, ack_log = released(commit), tmp_path / "told"
     ack_log.mkdir()
     subprocess.run([*before, sys.executable, "-c", CREATE_CLUSTER, tmp_path / "lab", "4"], check=True)
     cluster = LocalCluster.open(tmp_path / "lab")
@@ -65,20 +68,21 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
                 replace(cluster, node, release)
                 older.wait_for_writes()
                 newer.wait_for_writes()
-            assert views(first).common_level() == 0
+            assert views(first).common_level() == level
             assert wait_for_plan(cluster).old == (last.node,)
             with blockstore.connect(f"tcp://{first.address}", credentials=cluster.credentials) as store:
                 [differ] = wait_for(
                     lambda: [fact for fact in store.status().facts if fact.code == "releases-differ"],
                     lambda facts: any(
-                        re.search(rf"0\.1\.0 on node {last.node}\b", fact.what) for fact in facts
+                        re.search(rf"{re.escape(version)} on node {last.node}\b", fact.what) for fact in facts
                     ),
                 )
-            for node in (first, last):
-                assert_new_settings_are_refused(cluster, node)
-            assert LEVELS[1] in differ.doing  # This feature waits for the last old node.
+            if level < LEVEL_WITH_VOLUME_SETTINGS:
+                for node in (first, last):
+                    assert_new_settings_are_refused(cluster, node)
+            assert LEVELS[level + 1] in differ.doing  # This feature waits for the last old node.
             with blockstore.connect(f"tcp://{last.address}", credentials=cluster.credentials) as store:
-                # The old node drops the new node's feature level from the record.
+                # A node of 0.1.0 drops the new node's feature level from the record.
                 store.move_node(first.node, ["elsewhere"])
             replace(cluster, last, CURRENT_SOURCE)
             wait_until(lambda: views(first).common_level() == LEVEL)
@@ -86,7 +90,8 @@ def test_nodes_are_replaced_one_by_one_while_clients_of_both_releases_write(tmp_
             older.wait_for_writes()
             newer.wait_for_writes()
             with blockstore.connect(cluster.location, credentials=cluster.credentials) as store:
-                bucket = store.bucket("settings")
+                bucket = store.create_bucket("settings", exist_ok=True)
+                bucket.put("x", b"1")
                 bucket.set_quota(objects=5)
                 bucket.set_rules([blockstore.Expiry(days=1)])
                 assert (bucket.usage().objects, bucket.expire().objects) == (1, 0)

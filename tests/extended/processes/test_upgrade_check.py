@@ -1,4 +1,4 @@
-"""`upgrade-check`, `doctor` and status follow an upgrade from the builds of 0.2.0 and 0.3.0."""
+"""`upgrade-check`, `doctor` and status follow an upgrade from the builds of 0.2.0 to 0.4.0."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from tests.support.waiting import wait_for, wait_until
 
 
 def test_old_nodes_are_reported_until_the_last_one_is_upgraded(tmp_path, capsys):
-    level_3, level_4, level_5 = map(released, ("199d93c", "5685fc84", "1756af66"))
-    subprocess.run([*level_3, sys.executable, "-c", CREATE_CLUSTER, tmp_path / "lab", "4"], check=True)
+    releases = [released(commit) for commit in ("199d93c", "5685fc84", "1756af66", "198fc47d")]
+    subprocess.run([*releases[0], sys.executable, "-c", CREATE_CLUSTER, tmp_path / "lab", "4"], check=True)
     cluster = LocalCluster.open(tmp_path / "lab")
-    for node, release in zip(cluster.nodes, (level_3, level_3, level_4, level_5), strict=True):
+    for node, release in zip(cluster.nodes, releases, strict=True):
         node.wrapper = release
 
     def ask(*words):
