@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 
@@ -15,13 +16,19 @@ def copy_store(source: Path, target: Path, *excluded: str) -> Path:
     return target
 
 
+def read_extents(fd: int) -> Iterator[tuple[int, bytes]]:
+    """Yield the offset and the content of each range of the file that is not a hole."""
+    end = 0
+    while (start := _next_data(fd, end)) is not None:
+        end = os.lseek(fd, start, os.SEEK_HOLE)
+        yield start, os.pread(fd, end - start, start)
+
+
 def _copy_written(source: str, target: str) -> None:
     with open(source, "rb", buffering=0) as read, open(target, "wb") as written:
-        end = 0
-        while (start := _next_data(read.fileno(), end)) is not None:
-            end = os.lseek(read.fileno(), start, os.SEEK_HOLE)
+        for start, data in read_extents(read.fileno()):
             written.seek(start)
-            written.write(os.pread(read.fileno(), end - start, start))
+            written.write(data)
         written.truncate(os.fstat(read.fileno()).st_size)
     shutil.copystat(source, target)
 
