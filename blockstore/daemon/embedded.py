@@ -34,6 +34,7 @@ from blockstore.daemon.schedulers.backups import BackupScheduler
 from blockstore.daemon.schedulers.expiry import ExpiryScheduler
 from blockstore.daemon.schedulers.mirrors import MirrorScheduler
 from blockstore.daemon.setup.embedded_directories import find_disks, find_new_disks
+from blockstore.daemon.setup.embedded_home import claim_disks
 from blockstore.daemon.setup.metadata_copies import NAME as CONTROL_COPY
 from blockstore.daemon.setup.node_directory import (
     DISK_SUBDIRECTORY,
@@ -153,6 +154,8 @@ async def run_embedded(
         if not read_only:
             await trio.to_thread.run_sync(sync_node_files, first)
         node_file = find_disks(first, stored, paths, accept_empty_disks=accept_empty_disks)
+        if not read_only:
+            claim_disks(first, node_file, paths)
         if node_file != stored and not read_only:
             first.write(node_file)
         if lock is not None and not read_only and _has_blank_disk(first, node_file):
@@ -163,6 +166,7 @@ async def run_embedded(
         elif lock is not None and (new_disks := find_new_disks(first, node_file, paths)):
             new_backend = partial(EmbeddedBackend, first, node_file, lock.borrowed())
             node_file = await add_disks(node_file, new_backend, first.write, new_disks)
+            claim_disks(first, node_file, paths)
         if not read_only:
             warn_if_unreliable(paths)
         budget_bytes = memory_bytes or read_embedded_budget()

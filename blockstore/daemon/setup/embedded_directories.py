@@ -17,6 +17,7 @@ from pathlib import Path
 from blockstore.codec.files.superblock import NAME as SUPERBLOCK_NAME
 from blockstore.consensus.raft_log import FOLDER as RAFT_FOLDER
 from blockstore.daemon.setup.disk_identity import check_not_swapped, read_valid_superblock
+from blockstore.daemon.setup.embedded_home import is_at_home
 from blockstore.daemon.setup.node_directory import (
     CONTROL,
     DISK_SUBDIRECTORY,
@@ -143,7 +144,8 @@ def _relocate_disks(
             unnamed.append(directory)
         locations.append(location)
     empty = [disk for disk in empty if disk != named[0]]  # The first directory's disk may be `disk-1`.
-    _check_not_original(unnamed, [disk for disk in empty if are_all_given or path_exists(Path(disk))])
+    if unnamed and not is_at_home(first):
+        _check_not_original(unnamed, [disk for disk in empty if are_all_given or path_exists(Path(disk))])
     return replace(node_file, disks=tuple(locations))
 
 

@@ -1,6 +1,7 @@
 """The layout of a node's directory and the format of `node.json`.
 
 - `node.json`: the node's identity and disks. It is written last at creation; without it there is no node.
+- `home.json`: the last path of an embedded store with several directories (`embedded_home.py`).
 - `moved.json`: the addresses of all nodes, if the whole cluster has moved (`readdressing.py`).
 - `metrics.json`: the metrics address, if one was configured (`metrics_address.py`).
 - `machine.json`: the name of the machine on which the node was created (`machine_name.py`).

@@ -77,3 +77,18 @@ def test_log_without_the_last_change_before_the_close_is_refused(directories: li
     with pytest.raises(ControlLost) as refusal:
         blockstore.open(directories)
     assert "empty directory" in refusal.value.next_step.partition("cluster recover")[0]
+
+
+def test_copy_of_the_first_directory_is_refused_until_the_original_is_gone(directories: list[Path]) -> None:
+    copy = directories[0].with_name("copy")
+    copy_store(directories[0], copy)
+    with pytest.raises(NotAStore):
+        blockstore.open(copy)
+    directories[0].rename(copy.with_name("retired"))
+    check_complete([copy])
+
+
+def test_original_adds_a_disk_without_naming_the_others(directories: list[Path]) -> None:
+    added = directories[0].with_name("d")
+    check_complete([directories[0], added])
+    assert (added / "disk" / "superblock").exists()
