@@ -139,7 +139,7 @@ def run_node(
 ) -> None:
     """Run the node in `directory` in the foreground, and return after a signal has stopped it cleanly.
 
-    SIGINT stops the node immediately, which suits stopping a whole cluster. SIGTERM and SIGHUP first hand
+    SIGINT only closes idle journals, which suits stopping a whole cluster. SIGTERM and SIGHUP also hand
     over its volumes and control plane leadership, unless a second SIGTERM arrives. Logs go to stderr.
 
     Args:
@@ -275,11 +275,10 @@ async def _run(
             notify_systemd("STOPPING=1", f"STATUS=Node {node_file.node} is handing over its volumes.")
             node.control.save_members()  # `cluster readdress` reads this file.
             node.disk_set.expect_clean_close(node.control.last_known_views.common_level())
-            if stop_signal is not signal.SIGINT:
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_cancel_at_signal, node_file.node, signals, nursery.cancel_scope)
-                    await node.hand_over()
-                    nursery.cancel_scope.cancel()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(_cancel_at_signal, node_file.node, signals, nursery.cancel_scope)
+                await (node.close_journals() if stop_signal is signal.SIGINT else node.hand_over())
+                nursery.cancel_scope.cancel()
 
 
 def _expected_bytes(node: StorageNode) -> int:

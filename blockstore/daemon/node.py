@@ -365,14 +365,18 @@ class StorageNode:
         """Run blocking work on the node's directory."""
         await self.control_disk.offload(work)
 
+    async def close_journals(self) -> None:
+        """Record where the journals end before a daemon stops, within `CLOSE_JOURNALS_SECONDS_MAX`."""
+        with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX):
+            await self.host.close_journals()
+
     async def hand_over(self) -> None:
         """Close idle journals, and transfer volumes and control plane leadership to other nodes.
 
         Fragments are served until the node exits. A writer with an open chunk here moves to another chunk at
         its next append.
         """
-        with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX):
-            await self.host.close_journals()
+        await self.close_journals()
         with trio.move_on_after(HAND_OVER_SECONDS_MAX):
             try:
                 await self.host.hand_over()

@@ -40,6 +40,7 @@ from blockstore.placement.fault_tolerance import DiskLocations
 from blockstore.runtime.handler_errors import fail_call
 from blockstore.runtime.interfaces import IncomingCall
 from blockstore.runtime.roles import authorize_call
+from blockstore.volume.chunks.entry import OPEN
 from blockstore.volume.chunks.fault_tolerance import ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import Deposed
@@ -69,6 +70,7 @@ HANDOVER_CHECK_SECONDS = 1.0
 
 A disk is reported as slow only after a longer time.
 """
+OTHER_JOURNALS_SECONDS = 0.5
 TAKEOVERS_MAX = 2
 """Limit for concurrent takeovers that no request is waiting for. Requested ones start immediately."""
 TAKEOVER_SECONDS = 1.0
@@ -347,9 +349,20 @@ class VolumeHost:
         )  # Their parts refer to them weakly.
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._services.floors.flush)
+            nursery.start_soon(self._wait_for_other_journals)
             for service in services:
                 if not service.journal.is_closed:
                     nursery.start_soon(service.journal.close_before_stop)
+
+    async def _wait_for_other_journals(self) -> None:
+        """Give other nodes a moment to close their journals, in case they are stopping and need this vote."""
+        control, me = self._services.control, self._services.me
+        with trio.move_on_after(OTHER_JOURNALS_SECONDS):
+            while any(
+                record.owner != me and record.journal and record.journal[-1].length == OPEN
+                for record in control.views.volumes()
+            ):
+                await control.changed(control.revision, "volume/")
 
     async def shorten_journals(self, *, is_alone: bool = False) -> None:
         """Shorten all journals before shutdown, which matters for stores that are opened often and briefly.

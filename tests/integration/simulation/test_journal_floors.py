@@ -110,11 +110,15 @@ def test_cleanly_stopped_volume_needs_only_one_member() -> None:
         cluster = scenario.cluster
         await put_small_values(scenario)
         record = volume_record(scenario)
-        async with trio.open_nursery() as nursery:
-            for node in cluster.running:
-                nursery.start_soon(node.hand_over)
-        for sim_node in cluster.nodes:
+
+        async def stop(sim_node) -> None:
+            await trio.sleep(0.1 if sim_node.number == record.owner else 0)
+            await sim_node.node.hand_over()
             cluster.kill(sim_node, power=False)
+
+        async with trio.open_nursery() as nursery:
+            for sim_node in cluster.nodes:
+                nursery.start_soon(stop, sim_node)
         for sim_node in cluster.nodes:
             if sim_node is not cluster.node(record.journal[-1].disks[0]):
                 cluster.start(sim_node)
