@@ -145,6 +145,7 @@ class FragmentStore:
                     identify_foreign_file(self._disk, self.disk_id, name, self.report_event)
                 )
         self._slots.slots.mark_used(self._fences.last_slot)
+        self._slots.last_inherited = self._slots.slots.last_number
         for chunk in self._fragments:
             self._fences.raise_to(chunk.volume, chunk.epoch)
         if not fences_intact:

@@ -85,6 +85,8 @@ class SlotFiles:
         self._disk_id = disk_id
         self._on_error = on_error
         self.reserve_bytes = 0
+        self.last_inherited = 0
+        """The highest number of a slot from before this start."""
         self._growing_bytes = 0
         self._is_creating_reserved = False
         self._waiting: dict[int, deque[_SlotRequest]] = {}
@@ -327,7 +329,9 @@ class SlotFiles:
     def free_allocated(self, header: FragmentHeader, file: DiskFile) -> None:
         """Release a durably freed slot that still has its fragment's allocation.
 
-        The slot joins the reserve if that is incomplete. Otherwise it is trimmed before it is reused.
+        The slot joins the reserve if that is incomplete. Otherwise it is trimmed before it is reused. A file
+        from before this start may be a short or older copy, so it is removed instead unless the disk is full:
+        putting the right file back would overwrite the slot's next fragment.
         """
 
         def trim() -> None:
@@ -344,6 +348,9 @@ class SlotFiles:
         if self.reserved.should_reserve(header.slot_bytes):
             self.reserved.n_allocating += 1
             file.submit_allocate(RESERVED_RANGES, on_room)
+        elif header.slot <= self.last_inherited and not self.is_full:
+            self.reserved.forget(header.slot)
+            self._remove(header)
         else:
             trim()
 
