@@ -306,6 +306,17 @@ def test_damaged_volume_is_not_shown_as_starting() -> None:
     assert not checks_by_subject(health, "owner-starting")
 
 
+def test_unreadable_files_are_listed_without_an_alarm() -> None:
+    cluster = five_node_cluster()
+    reported = build_owner_reports(cluster, cluster.nodes)
+    reported[NodeId(2)] = replace(reported[NodeId(2)], set_aside=((2, 9, ("00000007.unreadable",)),))
+    health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
+    assert checks_by_subject(health, "files-unreadable")["2"].what == mentions(
+        "00000007.unreadable", "8 more"
+    )
+    assert health.severity == 0
+
+
 def test_waiting_volume_names_its_nodes_and_the_command() -> None:
     cluster = five_node_cluster()
     reported = build_owner_reports(cluster, cluster.nodes)

@@ -41,7 +41,8 @@ def check_missing_disks(views: Views, live: Collection[NodeId], margin: int | No
                     if disk.state == "lost"
                     else "If it stays missing, its data is rebuilt on other disks."
                 ),
-                f"Mount the disk again or, if it is dead, {remedy}.",
+                f"Mount the disk again or, if it is dead, {remedy}. If mount points are swapped, swap them "
+                "back, and remove neither disk.",
                 subject=str(disk.disk),
             )
 
