@@ -106,7 +106,7 @@ def test_hibernating_volume_has_no_open_chunk_and_serves_requests() -> None:
         assert owner.control.revision == revision, "a read opens no journal chunk"
         await case.bucket.put("new", b"after waking")
         await all_hibernate(case)
-        assert owner.control.revision == revision + 2, "one commit opens the chunk and one seals it"
+        assert owner.control.revision == revision + 3, "commits open the chunk, record its floor and seal it"
         case.cluster.kill(owner_of(case), power=True)
         assert await case.bucket.get("new") == b"after waking"
         assert await case.has_all_values()
