@@ -46,6 +46,10 @@ def check_disk(disk: DiskIo, disk_id: DiskId, cluster: str) -> None:
     An unreadable superblock raises `Corrupt` or `UnknownFormat`.
     """
     block = read_superblock(disk)
+    if block is None and disk.names(FOLDER):
+        error = NotAStore(disk.path, f"it has fragment files, but its file `{NAME}` is missing")
+        error.next_step = "Do not delete these files. Put that file back or, if this is a copy, complete it."
+        raise error
     if block is None:
         raise NotAStore(disk.path, "it was never formatted")
     if block.cluster != cluster:

@@ -281,7 +281,11 @@ class JournalTails(FenceResponses):
 
     def risky_chunks(self) -> list[ChunkId]:
         """Return the chunks whose length rests on one disk's word, because the others were given up."""
-        return [chunk for chunk in self.ends() if not self._is_conclusive(chunk)]
+        return [
+            chunk
+            for chunk in self.ends()
+            if not self._is_conclusive(chunk) and (chunk not in self._accepted or self._n_wanted(chunk) > 1)
+        ]
 
     def risky_disks(self) -> list[DiskId]:
         """Return the disks on whose word those lengths rest."""

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import click
 
+import blockstore
 from blockstore.admin.accept_loss import find_problems
+from blockstore.codec.feature_level import LEVEL_WITH_JOURNAL_FLOORS
+from blockstore.codec.messages import Status
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -31,19 +34,31 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
     it back. The writes that it lacks are then given up, and their data is deleted.
     """
     with settings().open() as store:
-        problems = find_problems(store.status(), volume, discard=discard)
+        status = store.status()
+        problems = find_problems(status, volume, discard=discard)
         for fact in problems:
             print_notice(fact.what)
+        is_waiting = any(fact.code == "volume-waiting" for fact in problems)
         if discard:
             confirm(f"Permanently delete the records of the writes that {volume!r} has lost", yes)
-        elif any(fact.code == "volume-waiting" for fact in problems):
+        elif is_waiting:
             confirm(f"Continue without waiting, and risk losing the latest writes to {volume!r}", yes)
         else:
-            confirm(f"Permanently give up the writes that the journal of {volume!r} lacks", yes)
+            confirm(f"Permanently give up the writes and snapshots that the journal of {volume!r} lacks", yes)
+        earlier = _fetch_losses(store, status, volume)
         store.accept_loss(volume, discard=discard)
-    text = (
-        f"Discarded the lost writes of {volume!r}."
-        if discard
-        else f"Volume {volume!r} continues from the available copy of its journal."
-    )
+        losses = [loss for loss in _fetch_losses(store, status, volume) if loss not in earlier]
+    if discard:
+        text = f"Discarded the lost writes of {volume!r}."
+    elif losses:
+        text = f"{' '.join(losses)} Those writes and snapshots are undone. Check any clones and mirrors."
+    else:
+        text = f"Volume {volume!r} continues from the available copy of its journal."
     print_result({"volume": volume, "discarded": discard}, text)
+
+
+def _fetch_losses(store: blockstore.Store, status: Status, volume: str) -> list[str]:
+    """Return the descriptions of the volume's accepted losses, which older nodes do not record."""
+    if (status.level or 0) < LEVEL_WITH_JOURNAL_FLOORS:
+        return []
+    return [event.text for event in store.audit_trail(volume=volume, kind="loss-accepted").events]

@@ -56,12 +56,12 @@ def test_incomplete_copy_does_not_use_the_disks_of_its_original(
     check_complete(directories)
 
 
-@pytest.mark.parametrize("name", ["node.json", "control/raft/vote", SEGMENT])
+@pytest.mark.parametrize("name", ["node.json", "disk/superblock", "control/raft/vote", SEGMENT])
 def test_missing_file_can_be_put_back_after_a_failed_open(
     directories: list[Path], tmp_path: Path, name: str
 ) -> None:
     aside = (directories[0] / name).rename(tmp_path / "aside")
-    with pytest.raises(NotAStore if name == "node.json" else Corrupt) as refusal:
+    with pytest.raises(Corrupt if name.startswith("control") else NotAStore) as refusal:
         blockstore.open(directories)
     assert "copy" in refusal.value.next_step.partition("cluster recover")[0]
     aside.rename(directories[0] / name)
