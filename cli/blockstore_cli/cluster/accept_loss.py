@@ -6,8 +6,7 @@ import click
 
 import blockstore
 from blockstore.admin.accept_loss import find_problems
-from blockstore.codec.feature_level import LEVEL_WITH_JOURNAL_FLOORS
-from blockstore.codec.messages import Status
+from blockstore.errors import InvalidRequest
 from blockstore_cli.output import confirm, print_notice, print_result
 from blockstore_cli.settings import StoreCommand, example, settings
 
@@ -34,8 +33,7 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
     it back. The writes that it lacks are then given up, and their data is deleted.
     """
     with settings().open() as store:
-        status = store.status()
-        problems = find_problems(status, volume, discard=discard)
+        problems = find_problems(store.status(), volume, discard=discard)
         for fact in problems:
             print_notice(fact.what)
         is_waiting = any(fact.code == "volume-waiting" for fact in problems)
@@ -45,9 +43,9 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
             confirm(f"Continue without waiting, and risk losing the latest writes to {volume!r}", yes)
         else:
             confirm(f"Permanently give up the writes and snapshots that the journal of {volume!r} lacks", yes)
-        earlier = _fetch_losses(store, status, volume)
+        earlier = _fetch_losses(store, volume)
         store.accept_loss(volume, discard=discard)
-        losses = [loss for loss in _fetch_losses(store, status, volume) if loss not in earlier]
+        losses = [loss for loss in _fetch_losses(store, volume) if loss not in earlier]
     if discard:
         text = f"Discarded the lost writes of {volume!r}."
     elif losses:
@@ -57,8 +55,9 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
     print_result({"volume": volume, "discarded": discard}, text)
 
 
-def _fetch_losses(store: blockstore.Store, status: Status, volume: str) -> list[str]:
-    """Return the descriptions of the volume's accepted losses, which older nodes do not record."""
-    if (status.level or 0) < LEVEL_WITH_JOURNAL_FLOORS:
+def _fetch_losses(store: blockstore.Store, volume: str) -> list[str]:
+    """Return the descriptions of the volume's accepted losses."""
+    try:
+        return [event.text for event in store.audit_trail(volume=volume, kind="loss-accepted").events]
+    except InvalidRequest:  # Older nodes do not record them.
         return []
-    return [event.text for event in store.audit_trail(volume=volume, kind="loss-accepted").events]

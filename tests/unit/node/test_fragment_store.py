@@ -566,7 +566,7 @@ def test_foreign_disk_is_refused(harness: DiskHarness) -> None:
     with pytest.raises(NotAStore, match="disk 3"):
         opened(DiskId(4), CLUSTER)
     harness.disk.remove("superblock")
-    with pytest.raises(NotAStore, match="formatted"):
+    with pytest.raises(NotAStore, match="superblock"):
         opened(DISK, CLUSTER)
 
 
