@@ -44,7 +44,9 @@ class Shortfall:
     def describe_loss(self) -> str:
         """Return a phrase for the audit trail."""
         amount = (
-            f"at least {self.floor - self.available:,} bytes" if self.floor > self.available else "writes"
+            f"at least {self.floor - self.available:,} bytes of records"
+            if self.floor > self.available
+            else "writes"
         )
         return f"{amount} after byte {self.available:,} of journal chunk {self.chunk}"
 

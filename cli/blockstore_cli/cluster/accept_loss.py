@@ -30,7 +30,7 @@ def accept_loss(volume: str, discard: bool, yes: bool) -> None:
     are then lost only if the disk with the available copy is damaged.
 
     Use it for `volume-damaged` if the newest journal file is missing, short or unreadable, and you cannot put
-    it back. The writes that it lacks are then given up, and their data is deleted.
+    it back. The writes and snapshots that it lacks are then given up, and their data is deleted.
     """
     with settings().open() as store:
         problems = find_problems(store.status(), volume, discard=discard)
