@@ -8,6 +8,7 @@ trap 'rm -f "$results" "$results.log"' EXIT
 interrupt() {
   kill $(jobs -p) 2>/dev/null
   wait
+  [ ! -e "$results.log" ] || [ $BASHPID != $$ ] || cat "$results.log"
   exit 130
 }
 trap interrupt INT TERM
@@ -19,9 +20,13 @@ record() {
   printf '%s %s in %d s\n' "$1" "$verdict" $((SECONDS - $3)) | tee -a "$results" | sed 's/^/== /'
 }
 
+start_target() {
+  timeout --kill-after=30 "${1#*:}m" make "${1%:*}" &
+}
+
 step() {
   local began=$SECONDS
-  timeout --kill-after=30 "${1#*:}m" make "${1%:*}" &
+  start_target "$1"
   wait $!
   record "make ${1%:*}" $? "$began"
 }
@@ -40,6 +45,7 @@ steps_in_parallel() {
   wait $background
   local status=$?
   cat "$results.log"
+  rm "$results.log"
   [ $status = 0 ] || failed=1
   [ $status -le 1 ] || record "the list $2" $status "$began"
 }

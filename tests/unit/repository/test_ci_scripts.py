@@ -15,7 +15,7 @@ from tests.support.tiers import FAST_FOLDERS
 
 PROGRAMS = {
     "make": 'echo "$1" >>targets; eval "$HOOK"; [ "$1" != "$FAILING" ]',
-    "git": '[ "$1" != rev-parse ] || cat head || echo c0ffee',
+    "git": 'if [ "$1" = rev-parse ]; then cat head || echo c0ffee; else cat changes; fi 2>/dev/null',
     # With these two, the scripts install nothing.
     "id": "echo 1000",
     "weed": "true",
@@ -24,14 +24,15 @@ SHELL_PID = '$(cut -d " " -f 4 /proc/$PPID/stat)'
 """In a hook, the shell that runs the step. It is the parent of `timeout`."""
 
 
-def run_script(folder: Path, name: str, failing: str = "", hook: str = "") -> tuple[int, list[str]]:
+def run_script(folder: Path, name: str, failing: str = "", hook: str = "", only=()) -> tuple[int, list[str]]:
     """Return the script's exit code and the targets that it ran. Each target runs the shell code `hook`."""
-    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    shutil.copytree(ROOT / ".ci", folder / ".ci", dirs_exist_ok=True)
+    (folder / "targets").write_text("")
     for program, text in PROGRAMS.items():
         (folder / program).write_text(f"#!/bin/sh\n{text}\n")
         (folder / program).chmod(0o755)
     environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "FAILING": failing, "HOOK": hook}
-    code = subprocess.call(["bash", folder / ".ci" / name], env=environment)
+    code = subprocess.call(["bash", folder / ".ci" / name, *only], env=environment)
     return code, (folder / "targets").read_text().split()
 
 
@@ -74,6 +75,46 @@ def test_interruption_ends_the_step_and_the_run(tmp_path: Path) -> None:
 def test_result_does_not_vouch_for_a_commit_that_was_replaced(tmp_path: Path) -> None:
     run_script(tmp_path, "full", hook="echo decade >head")
     assert (tmp_path / "build" / "ci-full.txt").read_text().startswith("c0ffee with changes")
+
+
+def read_report(folder: Path) -> list[str]:
+    return (folder / "build" / "ci-full.txt").read_text().splitlines()
+
+
+def test_full_run_repeats_only_failed_steps_and_lists_every_earlier_failure(tmp_path: Path) -> None:
+    _, targets = run_script(tmp_path, "full", "nfs", hook="echo first >&2")
+    assert run_script(tmp_path, "full", "nfs", hook="echo second") == (1, ["nfs"])
+    assert run_script(tmp_path, "full") == (0, ["nfs"])
+    verdict, *steps, first, second = read_report(tmp_path)
+    assert verdict == "c0ffee passed"
+    assert sorted(step.split()[1] for step in steps) == sorted(targets)
+    assert [(tmp_path / line.split()[-1]).read_text() for line in (first, second)] == ["first\n", "second\n"]
+
+
+def test_killed_step_is_repeated_and_reported(tmp_path: Path) -> None:
+    run_script(tmp_path, "full", hook=f'[ "$1" != mpi ] || kill -KILL {SHELL_PID}')
+    assert run_script(tmp_path, "full") == (0, ["mpi", "programs"])
+    assert read_report(tmp_path)[-1].endswith("mpi.1.interrupted")
+
+
+def test_pass_counts_only_for_the_unchanged_commit(tmp_path: Path) -> None:
+    def runs_docs(hook: str = "") -> bool:
+        return run_script(tmp_path, "full", hook=hook, only=["docs"])[1] == ["docs"]
+
+    assert runs_docs(hook="echo edited >changes")
+    assert runs_docs()
+    assert runs_docs()
+    (tmp_path / "changes").unlink()
+    assert runs_docs()
+    assert not runs_docs()
+    (tmp_path / "head").write_text("decade")
+    assert runs_docs()
+
+
+def test_selected_steps_do_not_make_a_passed_run(tmp_path: Path) -> None:
+    assert run_script(tmp_path, "full", only=["smb", "test"]) == (0, ["test", "smb"])
+    assert read_report(tmp_path)[0] == "c0ffee incomplete"
+    assert run_script(tmp_path, "full", only=["tset"]) == (1, [])
 
 
 def test_every_test_file_is_in_a_folder_that_a_target_runs() -> None:
