@@ -367,8 +367,10 @@ class StorageNode:
 
     async def close_journals(self) -> None:
         """Record where the journals end before a daemon stops, within `CLOSE_JOURNALS_SECONDS_MAX`."""
-        with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX):
+        with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX) as deadline:
             await self.host.close_journals()
+        if deadline.cancelled_caught:
+            log.warning("journal_ends_not_recorded timeout_seconds=%g", CLOSE_JOURNALS_SECONDS_MAX)
 
     async def hand_over(self) -> None:
         """Close idle journals, and transfer volumes and control plane leadership to other nodes.
@@ -393,8 +395,10 @@ class StorageNode:
         """
         with trio.move_on_after(SHORTEN_SECONDS_MAX):
             await self.host.shorten_journals(is_alone=is_alone)
-        with trio.move_on_after(FLOORS_SECONDS_MAX):
+        with trio.move_on_after(FLOORS_SECONDS_MAX) as deadline:
             await self._owner_services.floors.flush()
+        if deadline.cancelled_caught:
+            log.warning("journal_ends_not_recorded timeout_seconds=%g", FLOORS_SECONDS_MAX)
         await self._copier.flush()
 
     def report_foreign_disk(self, path: Path) -> None:
