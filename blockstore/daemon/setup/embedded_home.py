@@ -7,12 +7,14 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
 from blockstore.daemon.setup.node_directory import DISK_SUBDIRECTORY, NodeDirectory, NodeFile, write_json
-from blockstore.errors import BlockStoreError, NotAStore, of_store_file
+from blockstore.errors import BlockStoreError, NotAStore, UnknownFormat, of_store_file
+
+log = logging.getLogger("blockstore.daemon")
 
 NAME = "home.json"
 VERSION = 1
@@ -22,12 +24,16 @@ def claim_disks(first: NodeDirectory, node_file: NodeFile, paths: Sequence[Path]
     """Record that the store's other directories belong to `first`.
 
     Raises:
-        NotAStore: `first` is a copy, and would use a disk of its original that `paths` does not name.
+        NotAStore: `first` may be a copy, and would use a disk of its original that `paths` does not name.
     """
     disks = _resolve_external_disks(node_file)
     if not disks or (home := _read_home(first)) == first.path.resolve():
         return
     unnamed = disks - {(path / DISK_SUBDIRECTORY).resolve() for path in paths}
+    if unnamed and home is None and (first.path / NAME).exists():
+        error = NotAStore(str(first.path), f"its {NAME} is damaged, so it may be an incomplete copy")
+        error.next_step = "Pass all of the store's directories to `blockstore.open` once."
+        raise error
     if unnamed and home is not None and NodeDirectory(home).exists() and not home.samefile(first.path):
         shared = unnamed & _resolve_external_disks(NodeDirectory(home).read())
         if shared:
@@ -39,8 +45,10 @@ def claim_disks(first: NodeDirectory, node_file: NodeFile, paths: Sequence[Path]
                 f"this directory replaces {home}, move that one away."
             )
             raise error
-    with suppress(OSError, BlockStoreError):  # A full disk must not prevent the open.
+    try:
         write_json(first.path / NAME, {"version": VERSION, "path": str(first.path.resolve())})
+    except (OSError, BlockStoreError) as failure:  # A full disk must not prevent the open.
+        log.warning("home_not_recorded why=%s", failure)
 
 
 def is_at_home(first: NodeDirectory) -> bool:
@@ -57,7 +65,9 @@ def _read_home(first: NodeDirectory) -> Path | None:
     """Return the recorded path, or None if there is no valid record."""
     try:
         fields = json.loads((first.path / NAME).read_bytes())
-        return Path(fields["path"]) if fields["version"] == VERSION else None
+        if fields["version"] != VERSION:
+            raise UnknownFormat(str(first.path / NAME), fields["version"], VERSION)
+        return Path(fields["path"])
     except (FileNotFoundError, ValueError, KeyError, TypeError):
         return None
     except OSError as error:
