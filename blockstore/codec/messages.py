@@ -124,6 +124,8 @@ class Heartbeat(WireStruct, frozen=True, tag=90):
     """How often each disk in `damaged` has found new damage since it was opened. Older releases omit it."""
     set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()
     """Disks that keep unreadable files, with their number and the first names. Older releases omit it."""
+    inconsistent: tuple[tuple[VolumeId, int], ...] = ()
+    """Owned volumes with a number of chunks whose wrong fragment is unknown. Older releases omit it."""
 
 
 class LeaseGranted(WireStruct, frozen=True, tag=91):

@@ -24,7 +24,7 @@ from itertools import islice
 
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.control.assignment import OwnerChange
-from blockstore.control.health.checks.cluster import ClusterObservation, report_of
+from blockstore.control.health.observation import ClusterObservation, report_of
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId, VolumeId
 

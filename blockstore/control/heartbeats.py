@@ -15,9 +15,9 @@ import msgspec
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.control.announcer import NodeAnnouncer
-from blockstore.control.health.checks.cluster import MachineInfo
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.links import Connectivity, LinkWatch
+from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.report_limits import limit_report
 from blockstore.control.health.safety import (
@@ -182,6 +182,7 @@ class HeartbeatExchange:
             impaired=beat.impaired,
             discoveries=beat.discoveries,
             set_aside=beat.set_aside,
+            inconsistent=beat.inconsistent,
         )
         self.requested.on_report(sender, beat.requested, now)
         self.machines[sender] = MachineInfo(
@@ -314,6 +315,7 @@ class HeartbeatExchange:
             impaired=facts.impaired,
             discoveries=facts.discoveries,
             set_aside=facts.set_aside,
+            inconsistent=facts.inconsistent,
         )
         message = self._wire.encode_bus(beat)
         news = (self._replica.leader, self._announcer.incarnation, replace(facts, used_bytes=()))

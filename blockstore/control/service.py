@@ -32,7 +32,6 @@ from blockstore.control.capacities import DiskSpace
 from blockstore.control.dispatcher import ControlDispatcher
 from blockstore.control.generation_driver import GenerationStorage, GenerationTracker
 from blockstore.control.health.checks.archives import archive_metrics
-from blockstore.control.health.checks.cluster import ClusterObservation, MachineInfo
 from blockstore.control.health.checks.expiry import estimate_cluster_time, expiry_metrics
 from blockstore.control.health.checks.mirrors import mirror_metrics
 from blockstore.control.health.eviction import ProbeVerdict
@@ -40,6 +39,7 @@ from blockstore.control.health.impairments import evicted_nodes
 from blockstore.control.health.links import disk_only_report
 from blockstore.control.health.machine_metrics import machine_metrics
 from blockstore.control.health.no_leader import VoterProbe
+from blockstore.control.health.observation import ClusterObservation, MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.health.slow_disks import eligible_owners, slow_disks
 from blockstore.control.heartbeats import HeartbeatExchange

@@ -414,8 +414,8 @@ class Supervisor:
                 continue
             for disk in departure.lost:
                 text = (
-                    f"Disk {disk.disk} of node {disk.node} is treated as lost. Its data is being rebuilt on "
-                    "other disks."
+                    f"Disk {disk.disk} of node {disk.node} is treated as lost. Its data is rebuilt "
+                    "wherever other disks can take it."
                 )
                 self._event("disk-lost", text)
             for disk in departure.returned:

@@ -60,6 +60,7 @@ def build_node_report(
         damaged_volumes=host.damaged(),
         lost_volumes=host.lost(),
         near_quota=host.near_quota(),
+        inconsistent=host.inconsistent(),
         waiting_volumes=host.waiting(),
         unheard=tuple(sorted(unheard)),
         tolerances_with_unheard=host.tolerances_with_unheard(

@@ -14,8 +14,8 @@ from blockstore.control.health.assessment import (
     Health,
     assess_health,
 )
-from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.no_leader import VoterProbe
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.replica import Replica
 from blockstore.control.state.archive_names import is_archived
 from blockstore.control.state.group_table import parity_of

@@ -21,10 +21,10 @@ from blockstore.control.health.assessment import (
     assess_health,
     why_not_stop,
 )
-from blockstore.control.health.checks.cluster import repairs_of, volume_name
 from blockstore.control.health.durability import assess_durability
 from blockstore.control.health.machine_stop import machine_statuses
 from blockstore.control.health.no_leader import VoterProbe, advise_on_addresses
+from blockstore.control.health.observation import repairs_of, volume_name
 from blockstore.control.health.write_outage import WriteRequirements
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.views import volume_views

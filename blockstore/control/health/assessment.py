@@ -9,8 +9,6 @@ healthy while a node is down or a chunk lacks fragments, even during repair.
 Severity 0 means that all guarantees hold. Severity 1 means that something is missing, but the data survives
 another failure. Severity 2 means that it may not, or that some data is unavailable. Muted checks
 (`muting.py`) are listed and affect the summary, but not the severity.
-
-Every code is explained in docs/reference/health.md, which a test compares with `CODES`.
 """
 
 from __future__ import annotations
@@ -19,76 +17,22 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 
 from blockstore.codec.messages import ClassStatus, Fact, MachineMargins, NodeStatus, Rebalancing
-from blockstore.control.health.checks.cluster import ClusterObservation, run_checks
+from blockstore.control.health.checks.catalog import HEALTH_CODES, run_checks
 from blockstore.control.health.class_space import assess_classes
+from blockstore.control.health.findings import SEVERITIES
 from blockstore.control.health.links import why_needed
 from blockstore.control.health.muting import with_mute, with_node_mutes
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.port_stop_rule import list_nodes, why_ports_forbid_stop
 from blockstore.control.health.rebalancing import assess_rebalancing
+from blockstore.control.health.repair_obstacles import RepairObstacles
 from blockstore.control.health.safety import DataSafety, NodeReport
-from blockstore.control.health.summary import SEVERITIES, FailureMargins, build_summary, format_volume_names
+from blockstore.control.health.summary import FailureMargins, build_summary, format_volume_names
 from blockstore.control.state.views import Views
 from blockstore.errors import LastCopy, Unavailable
 from blockstore.ids import NodeId
 
-CODES: Mapping[str, str] = {
-    "no-leader": "",
-    "node-down": "node",
-    "machine-down": "machine",
-    "node-evicted": "node",
-    "node-impaired": "node",
-    "link-cut": "link",
-    "port-unreachable": "node",
-    "disk-suspect": "disk",
-    "fragments-damaged": "disk",
-    "under-protected": "volume",
-    "node-leaving": "node",
-    "no-owner": "volume",
-    "owner-starting": "volume",
-    "volume-damaged": "volume",
-    "volume-waiting": "volume",
-    "writes-lost": "volume",
-    "no-voter-to-spare": "",
-    "class-full": "class",
-    "class-nearly-full": "class",
-    "disk-full": "disk",
-    "disk-nearly-full": "disk",
-    "quota-near": "volume",
-    "kept-once": "policy",
-    "policy-below-default": "volume",
-    "zones-unused": "volume",
-    "files-unreadable": "disk",
-    "volume-on-one-machine": "volume",
-    "voters-on-one-machine": "machine",
-    "machine-unnamed": "node",
-    "too-few-to-write": "policy",
-    "not-as-policy": "volume",
-    "data-lost": "volume",
-    "clock-wrong": "node",
-    "releases-differ": "",
-    "snapshot-missed": "volume",
-    "backup-failed": "",
-    "backup-late": "volume",
-    "archive-missing": "volume",
-    "archive-damaged": "volume",
-    "archive-unchecked": "volume",
-    "expiry-unconfirmed": "volume",
-    "expiry-failed": "volume",
-    "expiry-late": "volume",
-    "mirror-two-primaries": "volume",
-    "mirror-failed": "volume",
-    "mirror-missing": "volume",
-    "mirror-settings": "volume",
-    "mirror-late": "volume",
-    "mirror-diverged": "volume",
-    "mirror-one-way": "volume",
-    "mirror-snapshot-limit": "volume",
-    "mirror-reused-name": "volume",
-    "disk-slow": "disk",
-    "disk-put-back": "disk",
-    "disk-missing": "disk",
-    "disk-leaving": "disk",
-}
+CODES: Mapping[str, str] = {name: code.subject for name, code in HEALTH_CODES.items()}
 """Every health check code, mapped to the type of its subject ("" if it has none).
 
 A subject is a node ID, a disk ID, the two node IDs of a link, or a name.
@@ -114,9 +58,10 @@ def assess_health(
     """
     safety = safety or observed.safety(views)
     outlook = FailureMargins.of(views, observed, safety)
-    checks = run_checks(views, observed, safety, outlook.durability_margin, parity)
-    facts = tuple(_apply_mutes(views, fact, observed.wall) for fact in checks)
-    sentence = build_summary(views, observed, outlook, facts)
+    obstacles = RepairObstacles.of(views, observed, safety)
+    findings = list(run_checks(views, observed, safety, outlook, obstacles, parity))
+    facts = tuple(_apply_mutes(views, finding.to_fact(), observed.wall) for finding in findings)
+    sentence = build_summary(views, observed, outlook, obstacles, findings)
     severity = max((SEVERITIES[fact.severity] for fact in facts if not fact.muted_until), default=0)
     classes = assess_classes(views, observed.live, observed.reports)
     return Health(facts, sentence, severity, outlook.machines, assess_rebalancing(views, observed), classes)

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from blockstore import config
-from blockstore.codec.messages import ClassStatus, Fact
+from blockstore.codec.messages import ClassStatus
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.class_guard import has_classes, is_usable
 from blockstore.control.state.group_table import topology_of
@@ -19,6 +20,21 @@ from blockstore.metrics import Metric, gauge
 from blockstore.placement.class_needs import class_name, required_policies
 from blockstore.placement.policy import DEFAULT_CLASS, Policy
 from blockstore.placement.topology import Topology
+
+CLASS_FULL = HealthCode(
+    "class-full",
+    "class",
+    Concern.WRITES,
+    headline="Disk class {} is full, so writes may fail.",
+    remedy="Add disks to it or delete data.",
+)
+CLASS_NEARLY_FULL = HealthCode(
+    "class-nearly-full",
+    "class",
+    Concern.SPACE,
+    headline="Disk class {} is nearly full.",
+    remedy="Add disks to it or delete data.",
+)
 
 
 def assess_classes(
@@ -59,7 +75,7 @@ def _lacks_space(topology: Topology, policy: Policy, full: Collection[DiskId]) -
     return n_open < policy.min_write <= len(domains)
 
 
-def check_class_space(classes: Sequence[ClassStatus]) -> Iterator[Fact]:
+def check_class_space(classes: Sequence[ClassStatus]) -> Iterator[Finding]:
     """Yield a finding for each full class, and then for each nearly full one."""
     for entry in sorted(classes, key=lambda entry: not entry.is_full):
         if entry.name == DEFAULT_CLASS:
@@ -75,11 +91,15 @@ def check_class_space(classes: Sequence[ClassStatus]) -> Iterator[Fact]:
         if entry.is_full:
             what = f"Disk class {entry.name} is full."
             impact = f"{affected} can fail with `NoSpace`. Reads and deletes still work."
-            yield Fact("class-full", "warning", what, 0.0, impact, doing, advice, subject=entry.name)
+            yield CLASS_FULL.finding(
+                entry.name, severity="warning", what=what, impact=impact, recovery=doing, action=advice
+            )
         elif entry.capacity_bytes and entry.used_bytes >= config.DISK_NEARLY_FULL * entry.capacity_bytes:
             what = f"Disk class {entry.name} is {100 * entry.used_bytes // entry.capacity_bytes} % full."
             impact = f"{affected} will fail when it is full, even if other classes have space."
-            yield Fact("class-nearly-full", "warning", what, 0.0, impact, doing, advice, subject=entry.name)
+            yield CLASS_NEARLY_FULL.finding(
+                entry.name, severity="warning", what=what, impact=impact, recovery=doing, action=advice
+            )
 
 
 def class_metrics(classes: Sequence[ClassStatus]) -> Iterator[Metric]:

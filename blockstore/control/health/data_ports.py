@@ -9,13 +9,22 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
 
-from blockstore.codec.messages import Fact
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.links import Link, link
 from blockstore.control.health.port_stop_rule import list_nodes
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import host_port
+
+PORT_UNREACHABLE = HealthCode(
+    "port-unreachable",
+    "node",
+    Concern.NETWORK,
+    headline="The data port of node {} is unreachable.",
+    remedy="Check the firewall.",
+    blocks_reads=True,
+)
 
 
 def find_blocked_ports(
@@ -33,20 +42,19 @@ def find_blocked_ports(
     return blocked
 
 
-def check_data_ports(views: Views, blocked: Mapping[NodeId, Collection[NodeId]]) -> Iterator[Fact]:
+def check_data_ports(views: Views, blocked: Mapping[NodeId, Collection[NodeId]]) -> Iterator[Finding]:
     """Yield a health finding for each node whose data port is unreachable."""
     for record in views.nodes():
         if record.node in blocked:
-            yield Fact(
-                "port-unreachable",
-                "warning",
-                f"Node {record.node} sends heartbeats, but its data port is unreachable from "
+            yield PORT_UNREACHABLE.finding(
+                record.node,
+                severity="warning",
+                what=f"Node {record.node} sends heartbeats, but its data port is unreachable from "
                 f"{list_nodes(blocked[record.node])}.",
-                0.0,
-                "No data is lost, but the data on this node and the volumes that it serves may be "
+                impact="No data is lost, but the data on this node and the volumes that it serves may be "
                 "unavailable. Do not stop any other node.",
-                "The port is probed continuously. The node is evicted if most of its peers cannot reach it.",
-                f"Check the firewall and the route to {host_port(record.host, record.port)}, or stop node "
-                f"{record.node} so that the others take over its volumes.",
-                subject=str(record.node),
+                recovery="The port is probed continuously. The node is evicted if most of its peers cannot "
+                "reach it.",
+                action=f"Check the firewall and the route to {host_port(record.host, record.port)}, or stop "
+                f"node {record.node} so that the others take over its volumes.",
             )

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from blockstore.codec.messages import FaultTolerance
 from blockstore.codec.wire.disk_messages import DiskDependents
-from blockstore.control.health.checks.cluster import volume_name
+from blockstore.control.health.observation import volume_name
 from blockstore.control.health.safety import members_digest
 from blockstore.control.health.summary import format_volume_names
 from blockstore.control.state.views import Views

@@ -12,7 +12,7 @@ from dataclasses import asdict
 
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import Durability, FaultTolerance, Protection
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.state.group_table import topology_of
 from blockstore.control.state.views import Views

@@ -13,11 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from itertools import combinations
 
-from blockstore.codec.messages import Fact
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import host_port
+
+LINK_CUT = HealthCode("link-cut", "link", Concern.NETWORK, remedy="Check the network between them.")
 
 Link = tuple[NodeId, NodeId]
 """The two ends of a link, with the lower node ID first."""
@@ -183,7 +185,7 @@ def check_links(
     voters: frozenset[NodeId],
     up: frozenset[NodeId],
     leader: NodeId,
-) -> Iterator[Fact]:
+) -> Iterator[Finding]:
     """Yield a health check for each cut link. `since` maps them to the wall-clock time of the break."""
     for first, second in sorted(since):
         bridging = [node for node in sorted(up) if why_needed(node, voters, up, since)]
@@ -194,18 +196,17 @@ def check_links(
             else _describe_leader_cut(second if leader == first else first, leader)
         )
         hosts = [host_port(node.host, node.port) for node in map(views.node, (first, second)) if node]
-        yield Fact(
-            "link-cut",
-            "warning",
-            f"Nodes {first} and {second} cannot reach each other.",
-            since[first, second],
-            "Both nodes are up, and no data is lost. Neither node can write fragments to the "
+        yield LINK_CUT.finding(
+            subject_of((first, second)),
+            severity="warning",
+            what=f"Nodes {first} and {second} cannot reach each other.",
+            since=since[first, second],
+            impact="Both nodes are up, and no data is lost. Neither node can write fragments to the "
             f"other.{leader_note}{stop_warning}",
-            "Writes go to other nodes if there are enough. Missing fragments are rebuilt when the link is "
-            "restored.",
-            f"Check the network between {' and '.join(hosts)}. Each node must reach the data port and the "
-            "bus port of the other.",
-            subject=subject_of((first, second)),
+            recovery="Writes go to other nodes if there are enough. Missing fragments are rebuilt when the "
+            "link is restored.",
+            action=f"Check the network between {' and '.join(hosts)}. Each node must reach the data port and "
+            "the bus port of the other.",
         )
 
 

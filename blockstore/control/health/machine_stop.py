@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from blockstore.codec.messages import MachineStatus
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.health.summary import format_volume_names
 from blockstore.control.health.write_outage import WriteRequirements

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from msgspec.structs import replace
 
 from blockstore.codec.messages import Rebalancing, RepairFacts
-from blockstore.control.health.checks.cluster import ClusterObservation, report_of, suspect_disks
+from blockstore.control.health.observation import ClusterObservation, report_of, suspect_disks
 from blockstore.control.health.slow_disks import slow_disks
 from blockstore.control.state.disk_loads import LEVEL_WITH_REBALANCING_STATUS, build_disk_loads
 from blockstore.control.state.views import Views

@@ -11,9 +11,8 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 
-import msgspec
-
-from blockstore.codec.messages import Fact, RepairFacts
+from blockstore.codec.messages import RepairFacts
+from blockstore.control.health.findings import Finding
 from blockstore.control.health.safety import NodeReport
 from blockstore.ids import DiskId, VolumeId
 
@@ -24,7 +23,7 @@ REPORTED_VOLUMES_MAX = FINDINGS_MAX + 1
 """Entries in each per-volume list of a heartbeat: enough for a check to notice that there are more."""
 
 
-def limit_findings(findings: Iterable[Fact]) -> Iterator[Fact]:
+def limit_findings(findings: Iterable[Finding]) -> Iterator[Finding]:
     """Yield the first `FINDINGS_MAX` findings of one check, and one without a subject if there are more.
 
     `findings` must begin with the most severe ones. The rest are never built.
@@ -33,7 +32,7 @@ def limit_findings(findings: Iterable[Fact]) -> Iterator[Fact]:
     yield from islice(remaining, FINDINGS_MAX)
     for finding in islice(remaining, 1):
         what = f"{finding.what} Any further volumes with this problem are not listed."
-        yield msgspec.structs.replace(finding, what=what, subject="")
+        yield replace(finding, what=what, subject="")
 
 
 def limit_report(report: NodeReport) -> NodeReport:
@@ -49,6 +48,8 @@ def limit_report(report: NodeReport) -> NodeReport:
         report = replace(report, lost_volumes=report.lost_volumes[:REPORTED_VOLUMES_MAX])
     if len(report.waiting_volumes) > REPORTED_VOLUMES_MAX:
         report = replace(report, waiting_volumes=report.waiting_volumes[:REPORTED_VOLUMES_MAX])
+    if len(report.inconsistent) > REPORTED_VOLUMES_MAX:
+        report = replace(report, inconsistent=report.inconsistent[:REPORTED_VOLUMES_MAX])
     if len(report.near_quota) > REPORTED_VOLUMES_MAX:
         fullest_first = sorted(report.near_quota, key=lambda entry: -max(entry[1:]))
         report = replace(report, near_quota=tuple(fullest_first[:REPORTED_VOLUMES_MAX]))

@@ -75,6 +75,7 @@ class NodeReport:
     impaired: tuple[tuple[NodeId, str], ...] = ()
     discoveries: tuple[tuple[DiskId, int], ...] = ()  # how often each damaged disk has found new damage
     set_aside: tuple[tuple[DiskId, int, tuple[str, ...]], ...] = ()  # see `checks/unreadable_files.py`
+    inconsistent: tuple[tuple[VolumeId, int], ...] = ()  # volume, chunks whose wrong fragment is unknown
 
     @property
     def serving(self) -> frozenset[VolumeId]:

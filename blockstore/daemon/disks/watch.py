@@ -169,6 +169,6 @@ class DiskWatcher:
             if new.missing and not old.missing:
                 control.event("disk-missing", f"{name} is missing: {new.missing}.")
             if new.missing and new.state == LOST != old.state:
-                control.event("disk-lost", f"{name} is treated as lost. Its data is being rebuilt.")
+                control.event("disk-lost", f"{name} is treated as lost. Its data needs repair.")
             if old.missing and not new.missing and new.state != LOST:  # The leader reports a lost one.
                 control.event("disk-found", f"{name} is back.")

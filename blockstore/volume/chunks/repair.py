@@ -157,6 +157,8 @@ class RepairPlanner:
         self.volume, self._table = volume, table
         self.differing: set[Fragment] = set()
         """Fragments that have valid checksums but are inconsistent with the rest of their chunk."""
+        self.inconsistent: set[ChunkId] = set()
+        """Chunks whose fragments disagree without showing which is wrong. They cannot be repaired."""
         self._seen: DiskStates | None = None
         self._trusted: frozenset[DiskId] = frozenset()
         self._needs: dict[GroupKey, ShardNeeds] = {}
@@ -266,6 +268,12 @@ class RepairPlanner:
     def on_fault(self, fragment: Fragment) -> None:
         """Record that the fragment's disk lists it as missing, damaged or too short."""
         self._table.set_faulty(*fragment, is_faulty=True)
+
+    def count_inconsistent(self) -> int:
+        """Return how many of the `inconsistent` chunks the volume still has, and forget the others."""
+        if self.inconsistent:
+            self.inconsistent = {chunk for chunk in self.inconsistent if self._table.find(chunk) is not None}
+        return len(self.inconsistent)
 
     def on_differing(self, fragment: Fragment) -> None:
         """Record that the fragment is inconsistent with the rest of its chunk."""

@@ -46,7 +46,7 @@ class ParityCheckTask:
         rng: random.Random,
         on_fault: Callable[[], None] = lambda: None,
     ) -> None:
-        """Create the task. `on_fault` is called after an inconsistent fragment was reported to `repairs`."""
+        """Create the task. `on_fault` is called after an inconsistency was reported to `repairs`."""
         self._on_fault = on_fault
         self._services, self._table, self._repairs, self._rng = world, table, repairs, rng
 
@@ -86,13 +86,14 @@ class ParityCheckTask:
             return
         if len(inconsistent) == 1:
             self._repairs.on_differing((chunk, inconsistent[0]))
-            self._on_fault()
             text = (
                 f"Fragment {inconsistent[0]} of chunk {chunk} is inconsistent with the other fragments and "
                 "will be rebuilt."
             )
         else:
+            self._repairs.inconsistent.add(chunk)
             text = (
                 f"The fragments of chunk {chunk} are inconsistent, and the faulty one cannot be identified."
             )
+        self._on_fault()
         world.control.event("fragments-differ", text)

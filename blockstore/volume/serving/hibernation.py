@@ -35,6 +35,7 @@ class VolumeReport:
     missed: tuple[float, ...] = ()
     can_rebalance: bool = False
     near_quota: tuple[int, int] = (0, 0)
+    n_inconsistent: int = 0
 
 
 class HibernationSummary:

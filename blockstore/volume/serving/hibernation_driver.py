@@ -287,6 +287,12 @@ class HibernationManager:
         """Return the volumes that recently missed scheduled snapshots, with the missed times."""
         return tuple((volume, report.missed) for volume, report in self._reports() if report.missed)
 
+    def inconsistent(self) -> tuple[tuple[VolumeId, int], ...]:
+        """Return the volumes with chunks whose wrong fragment is unknown, and the number of those."""
+        return tuple(
+            (volume, report.n_inconsistent) for volume, report in self._reports() if report.n_inconsistent
+        )
+
     def near_quota(self) -> tuple[tuple[VolumeId, int, int], ...]:
         """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
         reports = self._reports()
@@ -322,4 +328,5 @@ def _report_of(service: VolumeService) -> VolumeReport:
         service.schedule.missed,
         repair.can_rebalance,
         quota_percents(service.state),
+        repair.core.count_inconsistent(),
     )

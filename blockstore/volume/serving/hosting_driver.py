@@ -180,6 +180,10 @@ class VolumeHost:
         """Return the volumes that recently missed scheduled snapshots, with the missed times."""
         return self._hibernation.missed()
 
+    def inconsistent(self) -> tuple[tuple[VolumeId, int], ...]:
+        """Return the volumes with chunks whose wrong fragment is unknown, and the number of those."""
+        return self._hibernation.inconsistent()
+
     def near_quota(self) -> tuple[tuple[VolumeId, int, int], ...]:
         """Return the volumes that are near their quota, with the used percentage of bytes and objects."""
         return self._hibernation.near_quota()

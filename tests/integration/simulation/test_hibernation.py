@@ -277,6 +277,19 @@ def test_parity_is_checked_and_a_mismatch_is_repaired(monkeypatch: pytest.Monkey
     run(script, FIRST_SECONDS=20.0)
 
 
+def test_mismatch_that_cannot_be_repaired_stays_in_the_status(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def script(case: SimScenario) -> None:
+        monkeypatch.setattr(parity_check, "check_response", lambda *_: SimpleNamespace(differing=(0, 1)))
+        await until(lambda: service_of(case).repair.core.inconsistent)
+        await trio.sleep(5)
+        await all_hibernate(case)
+        status = await case.store.status()
+        assert ("fragments-differ", "x") in [(fact.code, fact.subject) for fact in status.facts]
+        assert (status.severity, "fully redundant" in status.sentence) == (1, False)
+
+    run(script, FIRST_SECONDS=20.0)
+
+
 def test_scheduled_snapshots_are_taken_and_expire() -> None:
     async def script(case: SimScenario) -> None:
         snapshots, clock = service_of(case).state.snapshots, owner_of(case).machine.clock

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from blockstore.codec.messages import MachineStatus
 from blockstore.control.health.assessment import why_not_stop
-from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.machine_stop import machine_statuses
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.state.transaction_builder import TransactionBuilder
 from blockstore.control.state.views import node_key
 from tests.unit.control.cluster_state import ControlStateHarness

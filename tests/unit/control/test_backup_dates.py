@@ -6,6 +6,7 @@ import pytest
 
 from blockstore.codec.messages import NoteBackup, SetBackupSchedule
 from blockstore.control.health.checks.schedules import check_backups
+from blockstore.control.health.findings import Finding
 from blockstore.control.transactions.backups import note_backup, set_backup_schedule
 from blockstore.ids import NodeId
 from tests.unit.control.test_health_checks import V, five_node_cluster
@@ -33,7 +34,7 @@ class BackupDateHarness:
         return cluster.views.backup(V).taken / DAY
 
     def is_late(self, now: float) -> bool:
-        facts = check_backups(self.cluster.views, now * DAY)
+        facts = map(Finding.to_fact, check_backups(self.cluster.views, now * DAY))
         return any((fact.code, fact.subject) == ("backup-late", "v") for fact in facts)
 
 

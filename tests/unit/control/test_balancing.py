@@ -18,7 +18,7 @@ from blockstore.control.balancing import (
     Activity,
     OwnerBalancer,
 )
-from blockstore.control.health.checks.cluster import ClusterObservation, MachineInfo
+from blockstore.control.health.observation import ClusterObservation, MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.views import node_key
 from blockstore.ids import DiskId, NodeId, VolumeId

@@ -12,9 +12,9 @@ from blockstore.admin.usable_space import find_usable_space
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import ClassStatus, NodeStatus, RepairFacts, Status, VolumeView
 from blockstore.control.health.assessment import Health, assess_health
-from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.class_space import class_metrics
 from blockstore.control.health.durability import assess_durability
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.write_outage import WriteRequirements
 from blockstore.control.state.group_table import parity_of, topology_of
 from blockstore.control.state.views import disk_key

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from blockstore.codec.files.control_record import Transaction, encode_record
 from blockstore.codec.messages import Fact
 from blockstore.control.health.checks.default_policies import check_default_policies
+from blockstore.control.health.findings import Finding
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.default_policies import plan_raises, raise_default_policy
 from blockstore.control.state.views import node_key, volume_key
@@ -51,7 +52,12 @@ class GrowingCluster(ControlStateHarness):
         self.apply(Transaction(self.requests.next(), (), ((key, value),)))
 
     def findings(self, used_mib: Mapping[int, int] | None = None) -> list[Fact]:
-        return list(check_default_policies(self.views, [NodeReport(tuple(self.usage(used_mib).items()))]))
+        return list(
+            map(
+                Finding.to_fact,
+                check_default_policies(self.views, [NodeReport(tuple(self.usage(used_mib).items()))]),
+            )
+        )
 
 
 @pytest.mark.parametrize(

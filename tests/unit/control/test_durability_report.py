@@ -6,8 +6,8 @@ import dataclasses
 from collections.abc import Mapping
 
 from blockstore.codec.messages import Durability, Protection
-from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.durability import assess_durability
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import NodeReport
 from blockstore.ids import DiskId, GiB, NodeId
 from blockstore.placement.assumptions import DEFAULT_ASSUMPTIONS, Assumptions

@@ -9,8 +9,9 @@ from trio.testing import MockClock
 
 from blockstore.codec.files.control_record import Transaction
 from blockstore.codec.messages import ChangeExpiry, ExpiryRun, FetchAuditTrail, FetchExpiry, RecordExpiryRun
-from blockstore.control.health.checks.cluster import ClusterObservation, MachineInfo
 from blockstore.control.health.checks.expiry import check_expiry, expiry_metrics, overdue_seconds
+from blockstore.control.health.findings import Finding
+from blockstore.control.health.observation import ClusterObservation, MachineInfo
 from blockstore.control.state.views import expiry_key
 from blockstore.control.transactions import commands, expiry_records
 from blockstore.errors import InvalidRequest, NotFound, TransactionConflict
@@ -58,7 +59,11 @@ class ExpiryHarness:
         return overdue_seconds(self.views.expiry(LOGS), now * DAY) >= 0
 
     def codes(self, now: float) -> list[str]:
-        return [fact.code for fact in check_expiry(self.views, now * DAY) if fact.subject == "logs"]
+        return [
+            fact.code
+            for fact in map(Finding.to_fact, check_expiry(self.views, now * DAY))
+            if fact.subject == "logs"
+        ]
 
 
 @pytest.fixture

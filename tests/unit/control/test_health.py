@@ -7,7 +7,7 @@ import pytest
 
 from blockstore.codec.messages import RepairFacts
 from blockstore.control.health.assessment import Health, assess_health, check_removal, why_not_stop
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.transactions.decommission import DepartureChanges, change_node, departure_transaction

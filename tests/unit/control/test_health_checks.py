@@ -30,9 +30,10 @@ from blockstore.codec.messages import (
     SiteRule,
 )
 from blockstore.control.health.assessment import CODES, Health, assess_health
-from blockstore.control.health.checks.cluster import MachineInfo
 from blockstore.control.health.checks.journals import check_lost_writes
+from blockstore.control.health.findings import Finding
 from blockstore.control.health.impairments import LARGE_PACKETS
+from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -182,7 +183,7 @@ def test_draining_node_counts_all_fragments(state: str, how: str) -> None:
     assert check_fields(result["4"]) == (
         "info",
         how,
-        mentions("readable"),
+        mentions("redundancy"),
         mentions("1,634"),
         mentions("blockstore node keep 4"),
     )
@@ -207,7 +208,7 @@ def test_chunks_with_too_few_fragments() -> None:
         mentions("bucket 'v'", "1 chunk"),
         mentions("1 more failure"),
         mentions("1,500 fragments", "600 MiB", "20 MiB/s", without=("failure domain",)),
-        "None.",
+        mentions("blocked", "other volumes"),
     )
     assert check_fields(result["w"]) == (
         "danger",
@@ -302,7 +303,7 @@ def test_damaged_volume_is_not_shown_as_starting() -> None:
     health = assess_health(cluster.views, observed(cluster.nodes, reported, 1, ALL), parity_of)
     damaged = checks_by_subject(health, "volume-damaged")["w"]
     assert damaged.severity == "danger"
-    assert health.sentence.startswith(damaged.what)
+    assert damaged.what in health.sentence
     assert not checks_by_subject(health, "owner-starting")
 
 
@@ -326,7 +327,7 @@ def test_waiting_volume_names_its_nodes_and_the_command() -> None:
     waiting = checks_by_subject(health, "volume-waiting")["w"]
     assert waiting.what == mentions("bucket 'w'", "node 4", "node 5")
     assert waiting.advice == mentions("blockstore cluster accept-loss w")
-    assert health.sentence.startswith(waiting.what)
+    assert f"{waiting.what} {waiting.advice}" in health.sentence
     assert not checks_by_subject(health, "owner-starting")
 
 
@@ -335,7 +336,7 @@ def test_unconfirmed_seal_is_reported_once_it_proves_a_loss(lost_bytes: int, cod
     volume = five_node_cluster().views.volume_by_name("w")
     seal = UnconfirmedSeal(ChunkId(volume.volume, 1, 1), DiskId(3), 10, lost_bytes)
     views = SimpleNamespace(volumes=lambda: [msgspec.structs.replace(volume, unconfirmed=(seal,))])
-    assert [fact.code for fact in check_lost_writes(views)] == codes
+    assert [fact.code for fact in map(Finding.to_fact, check_lost_writes(views))] == codes
 
 
 @pytest.mark.parametrize(
@@ -759,6 +760,15 @@ def test_policy_below_default() -> None:
     )
     assert finding.subject == "early"
     assert "`blockstore bucket set-policy early 'replicated(3)'`" in finding.advice
+
+
+def test_inconsistent_chunks_are_not_called_redundant() -> None:
+    cluster = five_node_cluster()
+    health = assess_cluster(
+        cluster, reports={1: NodeReport(inconsistent=((V, 2), (VolumeId(99), 1)))}, voters=ALL
+    )
+    assert checks_by_subject(health, "fragments-differ")["v"].what == mentions("2 chunks")
+    assert (len(health.facts), health.severity, state_of(health.sentence)) == (1, 1, "readable")
 
 
 def test_each_code_has_a_test_here() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from blockstore.codec.messages import FaultTolerance
 from blockstore.control.health.assessment import Health, assess_health, why_not_stop
-from blockstore.control.health.checks.cluster import ClusterObservation
 from blockstore.control.health.links import (
     DOUBT_SECONDS,
     REPORT_AFTER_SECONDS,
@@ -17,6 +16,7 @@ from blockstore.control.health.links import (
     majority_survives,
     why_needed,
 )
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import NodeReport, members_digest
 from blockstore.control.liveness import FIRST_HEARING_SECONDS
 from blockstore.control.state.group_table import parity_of

@@ -9,7 +9,7 @@ from functools import cache
 from itertools import combinations
 
 from blockstore.codec.messages import MachineMargins
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.summary import assess_machines
 from blockstore.ids import NodeId
 from blockstore.placement.policy import Policy

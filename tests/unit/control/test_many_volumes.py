@@ -14,7 +14,7 @@ from blockstore.codec.messages import Fact, FetchView, Heartbeat, RepairFacts
 from blockstore.control import assignment
 from blockstore.control.assignment import move_transaction, plan_moves
 from blockstore.control.health.assessment import assess_health
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.report_limits import FINDINGS_MAX, limit_report
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.requested_volumes import REQUESTED_MAX, REQUESTED_SECONDS, RequestedVolumes

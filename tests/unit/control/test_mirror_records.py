@@ -9,6 +9,7 @@ import pytest
 
 from blockstore.codec.messages import ChangeMirror, ChangePeer, MirrorReport, RecordMirrorReport
 from blockstore.control.health.checks.mirrors import check_mirrors, mirror_metrics
+from blockstore.control.health.findings import Finding
 from blockstore.control.recovery import recover
 from blockstore.control.transactions import commands, credentials, mirror_records
 from blockstore.errors import AlreadyExists, InvalidRequest, NotFound, TransactionConflict
@@ -150,7 +151,7 @@ def test_no_mirror_outlives_its_volume(control: MirrorHarness) -> None:
 def test_health_checks_and_metrics(control: MirrorHarness, fields: dict, now: float, codes: list) -> None:
     control.apply(control.mirror())
     control.apply(control.report(**fields))
-    facts = [(fact.code, fact.subject) for fact in check_mirrors(control.views, now)]
+    facts = [(fact.code, fact.subject) for fact in map(Finding.to_fact, check_mirrors(control.views, now))]
     assert facts == [(f"mirror-{code}", "logs") for code in codes]
     counted = [m.labels for m in mirror_metrics(control.views, now) if m.name == "mirror_volumes" and m.value]
     assert counted == [(("state", (codes or ["ok"])[0]),)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from blockstore.codec.messages import RepairFacts
-from blockstore.control.health.checks.cluster import ClusterObservation, repairs_of
+from blockstore.control.health.observation import ClusterObservation, repairs_of
 from blockstore.control.health.rebalancing import assess_rebalancing, rebalancing_metrics
 from blockstore.control.health.safety import NodeReport
 from blockstore.ids import NodeId, VolumeId

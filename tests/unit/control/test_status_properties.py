@@ -11,7 +11,7 @@ from unittest.mock import ANY
 import pytest
 
 from blockstore.control.health.assessment import Health, assess_health, check_removal, why_not_stop
-from blockstore.control.health.checks.cluster import ClusterObservation
+from blockstore.control.health.observation import ClusterObservation
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.state.group_table import parity_of
 from blockstore.errors import LastCopy

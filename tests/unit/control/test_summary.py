@@ -9,7 +9,7 @@ from msgspec.structs import replace as replace_fields
 
 from blockstore.codec.messages import RepairFacts
 from blockstore.control.health.assessment import assess_health
-from blockstore.control.health.checks.cluster import MachineInfo
+from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.state.group_table import parity_of
 from blockstore.control.transactions.decommission import change_node
@@ -20,6 +20,7 @@ from tests.unit.control.test_health import assess_cluster, observed
 from tests.unit.mentions import mentions
 
 ALL = (1, 2, 3, 4, 5)
+RESCUE = "Copy the data out before any restart. Then put any moved files back, or restore a backup."
 SPARE = "The data can survive the loss of 2 nodes."
 
 
@@ -163,7 +164,8 @@ def test_a_few_volumes_are_named_and_the_others_counted() -> None:
         with_journal(cluster, f"v{number}", 1, (1, 2, 3))
     chunks = {f"v{number}": (((0, 0, 0), 2),) for number in range(5)}
     assert assess_cluster(cluster, chunks=chunks).sentence == (
-        "Some data in bucket 'v0', bucket 'v1', bucket 'v2' and 2 more is lost. The rest is readable."
+        "Some data in bucket 'v0', bucket 'v1', bucket 'v2' and 2 more is lost. The rest is readable. "
+        + RESCUE
     )
 
 
@@ -176,7 +178,7 @@ def test_unexamined_damage_to_a_last_copy_is_not_called_readable() -> None:
     health = assess_health(cluster.views, observed(cluster.nodes, reports, 1, ALL), parity_of)
     assert (
         health.sentence
-        == "Some data in bucket 'v' may be lost, because a disk with its last copy is damaged."
+        == "Some data in bucket 'v' may be lost, because a disk with its last copy is damaged. " + RESCUE
     )
 
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from blockstore.admin.stored_policy import pin_stored_domain
-from blockstore.control.health.checks.cluster import check_zones
+from blockstore.control.health.checks.redundancy import check_zones
+from blockstore.control.health.findings import Finding
 from blockstore.control.state.group_table import choose_policy
 from tests.unit.control.cluster_state import ControlStateHarness
 
@@ -55,5 +56,5 @@ def test_zones_are_suggested_only_if_they_are_safer(zones: str, policy: str, is_
 def test_suggested_command_matches_the_kind(kind: str, command: str) -> None:
     cluster = cluster_in("aabc")
     cluster.create("home", "ec(2,1)", kind=kind)
-    [fact] = check_zones(cluster.views)
+    [fact] = map(Finding.to_fact, check_zones(cluster.views))
     assert f"`blockstore {command} set-policy home 'ec(2,1,domain=zone)'`" in fact.advice

@@ -35,8 +35,9 @@ def codes_given_to(names: str, position: int = 0) -> Iterator[str]:
 
 
 def test_exactly_the_health_checks_are_documented() -> None:
-    produced = set(codes_given_to("Fact"))
-    assert produced == set(CODES), "blockstore/control/health/assessment.py lists them in CODES"
+    produced = set(CODES)
+    declared = sorted(codes_given_to("HealthCode"))
+    assert declared == sorted(produced), "Declare each code once, in a module that checks/catalog.py lists."
     parts = re.split(r"^### `(.*)`$", HEALTH.partition("## Events")[0], flags=re.MULTILINE)
     explained = dict(zip(parts[1::2], parts[2::2], strict=True))
     assert set(explained) == produced, "docs/reference/health.md"
@@ -47,6 +48,14 @@ def test_exactly_the_health_checks_are_documented() -> None:
         if re.findall(r"^- \*\*(.*):\*\*", text, re.MULTILINE) != headings
     ]
     assert_no_offenders(incomplete, f"These health checks need the items {headings}:")
+
+
+def test_one_function_builds_facts_and_the_summary_knows_no_code() -> None:
+    assert [path.name for path in LIBRARY for name, _ in outline(path).calls if name == "Fact"] == [
+        "findings.py"
+    ]
+    summary = (ROOT / "blockstore/control/health/summary.py").read_text()
+    assert [code for code in CODES if code in summary or code.upper().replace("-", "_") in summary] == []
 
 
 def test_exactly_the_events_are_documented() -> None:

@@ -70,6 +70,9 @@ async def test_every_chunk_is_checked_each_period_and_mismatch_is_repaired(
     assert len(nodes.events) == 2
     await nodes.compare_for(2 * SCRUB_SECONDS)
     assert len(nodes.asked) == 12
+    assert nodes.repairs.count_inconsistent() == 1
+    nodes.table.drop(chunk(3))
+    assert nodes.repairs.count_inconsistent() == 0
 
 
 @pytest.mark.parametrize("what", ["dropped", "moved"])

@@ -9,11 +9,36 @@ from typing import Final
 
 from blockstore.codec.feature_level import LEVEL_WITH_ARCHIVE_CHECKS
 from blockstore.codec.files.control_record import ArchiveCheckRecord
-from blockstore.codec.messages import ArchiveView, Fact
+from blockstore.codec.messages import ArchiveView
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, gauge
 from blockstore.schedules.clock_skew import is_in_future
+
+ARCHIVE_MISSING = HealthCode(
+    "archive-missing",
+    "volume",
+    Concern.LOSS,
+    headline="The archive of {!r} is missing.",
+    remedy="Mount its repository, or restore its files.",
+    blocks_reads=True,
+)
+ARCHIVE_DAMAGED = HealthCode(
+    "archive-damaged",
+    "volume",
+    Concern.LOSS,
+    headline="The archive of {!r} is damaged.",
+    remedy="Restore its files from a copy.",
+    blocks_reads=True,
+)
+ARCHIVE_UNCHECKED = HealthCode(
+    "archive-unchecked",
+    "volume",
+    Concern.BACKUPS,
+    headline="The archive of {!r} is unchecked.",
+    remedy="Run `blockstore archive check`.",
+)
 
 VALID_SECONDS = 8 * 86_400.0
 """How long a successful check counts. A weekly manual check is enough, so no key needs to be stored."""
@@ -66,7 +91,7 @@ def find_condition(last: ArchiveCheckRecord, now: float) -> str:
     return "overdue" if last.verified else "never-checked"
 
 
-def check_archive_health(views: Views, now: float) -> Iterator[Fact]:
+def check_archive_health(views: Views, now: float) -> Iterator[Finding]:
     """Yield a finding for each archive that is missing, damaged or unchecked."""
     checks = [(archive, find_last_check(views, archive)) for archive in find_watched(views)]
     for conditions in (("missing",), ("damaged",), _REASONS):
@@ -77,33 +102,29 @@ def check_archive_health(views: Views, now: float) -> Iterator[Fact]:
         )
 
 
-def _describe(archive: ArchiveView, last: ArchiveCheckRecord, condition: str) -> Fact:
+def _describe(archive: ArchiveView, last: ArchiveCheckRecord, condition: str) -> Finding:
     subject = f"The archive of {archive.name!r} in {archive.repository!r}"
     check = f"blockstore archive check {archive.name}{' --read-data' * last.needs_reading}"
-    loss = (
-        f"{subject} is {condition}. {last.missing or last.damage}",
-        0.0,
-        "The archive may be the only copy of the volume, and a recall may fail.",
-        "The store cannot repair an archive.",
-        f"Mount the repository or restore its files from a copy, then run `{check}`. If it has moved, "
-        "add `--repository LOCATION`. To give up the archive, run "
-        f"`blockstore archive forget {archive.name} --keep-data`.",
-    )
-    if condition == "missing":
-        return Fact("archive-missing", "danger", *loss, subject=archive.name)
-    if condition == "damaged":
-        return Fact("archive-damaged", "danger", *loss, subject=archive.name)
+    if condition in ("missing", "damaged"):
+        return (ARCHIVE_MISSING if condition == "missing" else ARCHIVE_DAMAGED).finding(
+            archive.name,
+            severity="danger",
+            what=f"{subject} is {condition}. {last.missing or last.damage}",
+            impact="The archive may be the only copy of the volume, and a recall may fail.",
+            recovery="The store cannot repair an archive.",
+            action=f"Mount the repository or restore its files from a copy, then run `{check}`. If it has "
+            "moved, add `--repository LOCATION`. To give up the archive, run "
+            f"`blockstore archive forget {archive.name} --keep-data`.",
+        )
     hint = "with its AWS variables set" if "://" in archive.repository else "(in a cluster, with `--node N`)"
-    return Fact(
-        "archive-unchecked",
-        "warning",
-        f"{subject} is unchecked because {_REASONS[condition]}. {last.detail}".rstrip(),
-        0.0,
-        "The archive may be the only copy of the volume, and its loss could go unnoticed.",
-        "The store tries at least daily. An embedded store does so only while it is open.",
-        f"Run `{check}` now and every week. To store a key for daily checks instead, run "
+    return ARCHIVE_UNCHECKED.finding(
+        archive.name,
+        severity="warning",
+        what=f"{subject} is unchecked because {_REASONS[condition]}. {last.detail}".rstrip(),
+        impact="The archive may be the only copy of the volume, and its loss could go unnoticed.",
+        recovery="The store tries at least daily. An embedded store does so only while it is open.",
+        action=f"Run `{check}` now and every week. To store a key for daily checks instead, run "
         f"`blockstore archive watch {shlex.quote(archive.repository)}` {hint}.",
-        subject=archive.name,
     )
 
 

@@ -4,13 +4,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from dataclasses import replace
 
 from blockstore import config
 from blockstore.codec.files.control_record import DiskRecord
-from blockstore.codec.messages import Fact, RepairFacts
+from blockstore.codec.messages import RepairFacts
+from blockstore.control.health.findings import Concern, Finding, HealthCode, severity_at
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_size
 from blockstore.ids import DiskId, NodeId
+
+DISK_MISSING = HealthCode("disk-missing", "disk", Concern.DISKS, headline="")
+DISK_LEAVING = HealthCode("disk-leaving", "disk", Concern.UPKEEP, headline="Disk {} is being removed.")
 
 
 def missing_disks(views: Views) -> set[DiskId]:
@@ -18,8 +23,13 @@ def missing_disks(views: Views) -> set[DiskId]:
     return {disk.disk for disk in views.disks() if disk.missing}
 
 
-def check_missing_disks(views: Views, live: Collection[NodeId], margin: int | None) -> Iterator[Fact]:
-    """Yield a finding for each missing disk of a live node. The data survives `margin` more failures."""
+def check_missing_disks(
+    views: Views, live: Collection[NodeId], margin: int | None, obstacle: str
+) -> Iterator[Finding]:
+    """Yield a finding for each missing disk of a live node.
+
+    The data survives `margin` more failures, and `obstacle` may prevent its repair.
+    """
     for disk in views.disks():
         if disk.missing and disk.node in live:
             has_others = not all(other.missing for other in views.disks_of(disk.node))
@@ -28,22 +38,17 @@ def check_missing_disks(views: Views, live: Collection[NodeId], margin: int | No
                 if has_others
                 else _advise_replacement(views, disk)
             )
-            yield Fact(
-                "disk-missing",
-                "danger" if margin is not None and margin < 1 else "warning",
-                f"Disk {disk.disk} of node {disk.node} is missing: {disk.missing}.",
-                0.0,
-                "The fragments on this disk cannot be read. "
+            when = "Its" if disk.state == "lost" else "If it stays missing, its"
+            yield replace(DISK_MISSING, remedy=f"Mount or remove disk {disk.disk}.").finding(
+                disk.disk,
+                severity=severity_at(margin),
+                what=f"Disk {disk.disk} of node {disk.node} is missing: {disk.missing}.",
+                impact="The fragments on this disk cannot be read. "
                 + ("The node serves from its other disks." if has_others else "The node has no other disk."),
-                "The node attaches the disk as soon as it appears. "
-                + (
-                    "Its data is being rebuilt on other disks."
-                    if disk.state == "lost"
-                    else "If it stays missing, its data is rebuilt on other disks."
-                ),
-                f"Mount the disk again or, if it is dead, {remedy}. If mount points are swapped, swap them "
-                "back, and remove neither disk.",
-                subject=str(disk.disk),
+                recovery="The node attaches the disk as soon as it appears. "
+                + (obstacle or f"{when} data is rebuilt on other disks."),
+                action=f"Mount the disk again or, if it is dead, {remedy}. If mount points are swapped, swap "
+                "them back, and remove neither disk.",
             )
 
 
@@ -105,7 +110,7 @@ def describe_nearly_full(disk: DiskRecord, used: int) -> str:
     )
 
 
-def check_leaving_disks(views: Views, repairs: Sequence[RepairFacts]) -> Iterator[Fact]:
+def check_leaving_disks(views: Views, repairs: Sequence[RepairFacts]) -> Iterator[Finding]:
     """Yield a finding with the progress of each disk that is being removed."""
     left, blocked = Counter[DiskId](), set[DiskId]()
     for facts in repairs:
@@ -117,15 +122,14 @@ def check_leaving_disks(views: Views, repairs: Sequence[RepairFacts]) -> Iterato
             yield _disk_leaving(disk, left[disk.disk], is_blocked=disk.disk in blocked)
 
 
-def _disk_leaving(disk: DiskRecord, n_left: int, *, is_blocked: bool) -> Fact:
+def _disk_leaving(disk: DiskRecord, n_left: int, *, is_blocked: bool) -> Finding:
     cancel = f"To cancel, run `blockstore node keep-disk {disk.disk}`."
-    return Fact(
-        "disk-leaving",
-        "warning" if is_blocked else "info",
-        f"Disk {disk.disk} of node {disk.node} is being drained and will be removed when it is empty.",
-        0.0,
-        "Its data stays readable while it moves to other disks.",
-        f"Fragments left to move: {n_left:,}." + (" No suitable disk has space." if is_blocked else ""),
-        f"Add a disk to node {disk.node}, or delete data. {cancel}" if is_blocked else cancel,
-        subject=str(disk.disk),
+    return DISK_LEAVING.finding(
+        disk.disk,
+        severity="warning" if is_blocked else "info",
+        what=f"Disk {disk.disk} of node {disk.node} is being drained and will be removed when it is empty.",
+        impact="Moving its data to other disks does not reduce the redundancy.",
+        recovery=f"Fragments left to move: {n_left:,}."
+        + (" No suitable disk has space." if is_blocked else ""),
+        action=f"Add a disk to node {disk.node}, or delete data. {cancel}" if is_blocked else cancel,
     )

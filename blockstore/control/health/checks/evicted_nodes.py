@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 from blockstore.codec.files.control_record import EvictionRecord, NodeRecord
-from blockstore.codec.messages import Fact
 from blockstore.control.health import impairments
 from blockstore.control.health.eviction import ProbeVerdict, probation_seconds
+from blockstore.control.health.findings import Concern, Finding, HealthCode, severity_at
 from blockstore.control.health.impairments import CAUSES, DATA_CAUSES, evicted_nodes, first_cause
 from blockstore.control.health.port_stop_rule import list_nodes
 from blockstore.control.state.views import Views
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import host_port
+
+NODE_EVICTED = HealthCode("node-evicted", "node", Concern.NETWORK, headline="")
+NODE_IMPAIRED = HealthCode(
+    "node-impaired",
+    "node",
+    Concern.NETWORK,
+    headline="Node {} sends heartbeats, but may be unable to serve.",
+    remedy="Check its disks and network.",
+    blocks_reads=True,
+)
 
 _CHECK_DISK = "Check the kernel log of {host}, and whether a file system there is frozen."
 _ADVICE = {
@@ -46,7 +57,7 @@ def find_unfit(views: Views, verdict: ProbeVerdict) -> frozenset[NodeId]:
     return verdict.live.intersection(evicted_nodes(views)).union(find_impaired(views, verdict))
 
 
-def check_evictions(views: Views, verdict: ProbeVerdict, margin: int | None) -> Iterator[Fact]:
+def check_evictions(views: Views, verdict: ProbeVerdict, margin: int | None) -> Iterator[Finding]:
     """Yield a finding for each live node that is evicted or fails probes."""
     for eviction in views.evictions():
         if eviction.cause and eviction.node in verdict.live and (node := views.node(eviction.node)):
@@ -54,34 +65,34 @@ def check_evictions(views: Views, verdict: ProbeVerdict, margin: int | None) -> 
     for number, complaints in find_impaired(views, verdict).items():
         if node := views.node(number):
             cause = first_cause(complaints.values())
-            yield Fact(
-                "node-impaired",
-                "warning",
-                f"Node {number} fails the probes of {list_nodes(complaints)}: {CAUSES[cause]}.",
-                0.0,
-                "No data is lost, but the volumes that this node serves may be unavailable.",
-                "The node is evicted if most peers (at least two) agree and most nodes are healthy.",
-                _advise(node, cause),
-                subject=str(number),
+            yield NODE_IMPAIRED.finding(
+                number,
+                severity="warning",
+                what=f"Node {number} fails the probes of {list_nodes(complaints)}: {CAUSES[cause]}.",
+                impact="No data is lost, but the volumes that this node serves may be unavailable.",
+                recovery="The node is evicted if most peers (at least two) agree and most nodes are healthy.",
+                action=_advise(node, cause),
             )
 
 
 def _node_evicted(
     views: Views, node: NodeRecord, eviction: EvictionRecord, margin: int | None, *, is_failing: bool
-) -> Fact:
+) -> Finding:
     affects_data, advice = eviction.cause in DATA_CAUSES, _advise(node, eviction.cause)
-    return Fact(
-        "node-evicted",
-        "danger" if affects_data and margin is not None and margin < 1 else "warning",
-        f"Node {node.node} ({node.host}:{node.port}) was evicted because {CAUSES[eviction.cause]}.",
-        eviction.since,
-        describe_ownership(views, node.node)
+    remedy = f"Check node {node.node}: {CAUSES[eviction.cause]}."
+    code = replace(NODE_EVICTED, remedy=remedy, blocks_reads=bool(views.volumes_of(node.node)))
+    return code.finding(
+        node.node,
+        severity=severity_at(margin) if affects_data else "warning",
+        what=f"Node {node.node} ({node.host}:{node.port}) was evicted because {CAUSES[eviction.cause]}.",
+        since=eviction.since,
+        impact=describe_ownership(views, node.node)
         + (" Its fragments do not count toward redundancy." if affects_data else ""),
-        f"The node is readmitted once it has passed its probes for {probation_seconds(eviction):.0f} s.",
-        f"{advice} If the fault cannot be fixed soon, stop the node, and remove or replace it."
+        recovery="The node is readmitted once it has passed its probes for "
+        f"{probation_seconds(eviction):.0f} s.",
+        action=f"{advice} If the fault cannot be fixed soon, stop the node, and remove or replace it."
         if is_failing
         else f"The node passes its probes now, but the fault may return. {advice}",
-        subject=str(node.node),
     )
 
 

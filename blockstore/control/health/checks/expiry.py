@@ -7,7 +7,8 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from blockstore.codec.files.control_record import ExpiryRecord
-from blockstore.codec.messages import ExpiryState, Fact
+from blockstore.codec.messages import ExpiryState
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
@@ -15,6 +16,12 @@ from blockstore.ids import NodeId
 from blockstore.metrics import Metric, gauge
 from blockstore.schedules.cluster_time import find_cluster_time
 from blockstore.schedules.expiry_passes import LATE_SECONDS, find_due_time
+
+EXPIRY_UNCONFIRMED = HealthCode("expiry-unconfirmed", "volume", Concern.UPKEEP)
+EXPIRY_FAILED = HealthCode(
+    "expiry-failed", "volume", Concern.UPKEEP, headline="Expiry has failed in bucket {!r}."
+)
+EXPIRY_LATE = HealthCode("expiry-late", "volume", Concern.UPKEEP)
 
 CONDITIONS: Final = ("ok", "unconfirmed", "failed", "late")
 
@@ -47,7 +54,7 @@ def find_condition(record: ExpiryRecord, now: float) -> str:
     return "late" if record.has_rules and overdue_seconds(record, now) >= LATE_SECONDS else "ok"
 
 
-def check_expiry(views: Views, now: float) -> Iterator[Fact]:
+def check_expiry(views: Views, now: float) -> Iterator[Finding]:
     """Yield a finding for each bucket whose expiry rules are not being applied. `now` is the cluster time."""
     conditions = [(record, find_condition(record, now)) for record in views.expiries()]
     for reported in CONDITIONS[1:]:
@@ -58,41 +65,42 @@ def check_expiry(views: Views, now: float) -> Iterator[Fact]:
         )
 
 
-def _describe(bucket: str, record: ExpiryRecord, condition: str, now: float) -> Fact:
+def _describe(bucket: str, record: ExpiryRecord, condition: str, now: float) -> Finding:
     run = record.last_run
     meaning = "Expired objects are not deleted and keep using space."
     if condition == "unconfirmed":
-        return Fact(
-            "expiry-unconfirmed",
-            "warning",
-            f"The expiry rules of bucket {bucket!r} are disabled until they are confirmed.",
-            0.0,
-            meaning,
-            "Rules stay disabled after a rebuild, a recovery or an interrupted change, so that they cannot "
-            "delete restored data.",
-            f"Review the rules with `blockstore bucket rules {bucket}`, then add --confirm to enable them.",
-            subject=bucket,
+        return EXPIRY_UNCONFIRMED.finding(
+            bucket,
+            severity="warning",
+            what=f"The expiry rules of bucket {bucket!r} are disabled until they are confirmed.",
+            impact=meaning,
+            recovery="Rules stay disabled after a rebuild, a recovery or an interrupted change, so that they "
+            "cannot delete restored data.",
+            action=f"Review the rules with `blockstore bucket rules {bucket}`, then add --confirm to enable "
+            "them.",
         )
     if run is not None and condition == "failed":
-        return Fact(
-            "expiry-failed",
-            "warning",
-            f"The last expiry pass over bucket {bucket!r} failed: {run.error}",
-            run.time,
-            meaning,
-            "The pass is retried within 15 minutes.",
-            f"Fix the reported error, then run `blockstore bucket expire {bucket} --now` to check the fix.",
-            subject=bucket,
+        return EXPIRY_FAILED.finding(
+            bucket,
+            severity="warning",
+            what=f"The last expiry pass over bucket {bucket!r} failed: {run.error}",
+            since=run.time,
+            impact=meaning,
+            recovery="The pass is retried within 15 minutes.",
+            action=f"Fix the reported error, then run `blockstore bucket expire {bucket} --now` to check the "
+            "fix.",
         )
-    return Fact(
-        "expiry-late",
-        "warning",
-        f"The expiry pass over bucket {bucket!r} is {format_duration(overdue_seconds(record, now))} overdue.",
-        0.0 if run is None else run.time,
-        meaning,
-        "The control plane leader runs the pass. An embedded store runs it only while it stays open.",
-        f"Run `blockstore bucket expire {bucket} --now`, or search the leader's log for `expiry_ended`.",
-        subject=bucket,
+    return EXPIRY_LATE.finding(
+        bucket,
+        severity="warning",
+        what=f"The expiry pass over bucket {bucket!r} is {format_duration(overdue_seconds(record, now))} "
+        "overdue.",
+        since=0.0 if run is None else run.time,
+        impact=meaning,
+        recovery="The control plane leader runs the pass. An embedded store runs it only while it stays "
+        "open.",
+        action=f"Run `blockstore bucket expire {bucket} --now`, or search the leader's log for "
+        "`expiry_ended`.",
     )
 
 

@@ -10,11 +10,20 @@ from collections.abc import Iterable, Mapping
 from statistics import median_low
 
 from blockstore.codec.feature_level import LEVEL, LEVELS
-from blockstore.codec.messages import Fact
 from blockstore.control.health.checks.evicted_nodes import describe_ownership
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
 from blockstore.ids import DiskId, NodeId
+
+CLOCK_WRONG = HealthCode(
+    "clock-wrong", "node", Concern.UPKEEP, headline="The clock of node {} is wrong.", remedy="Synchronize it."
+)
+RELEASES_DIFFER = HealthCode("releases-differ", "", Concern.UPKEEP)
+DISK_SLOW = HealthCode(
+    "disk-slow", "disk", Concern.SPEED, headline="Disk {} is slow.", remedy="Check the disk."
+)
+DISK_PUT_BACK = HealthCode("disk-put-back", "disk", Concern.REDUNDANCY, remedy="")
 
 CLOCK_SECONDS = 60.0
 """The smallest reported clock skew. Queueing delays of heartbeats are always shorter."""
@@ -34,58 +43,53 @@ def wrong_clocks(ahead: Mapping[NodeId, float]) -> dict[NodeId, float]:
     return {node: seconds - usual for node, seconds in ahead.items() if abs(seconds - usual) >= CLOCK_SECONDS}
 
 
-def check_clocks(ahead: Mapping[NodeId, float]) -> Iterable[Fact]:
+def check_clocks(ahead: Mapping[NodeId, float]) -> Iterable[Finding]:
     """Yield a health finding for each node whose clock disagrees with the others."""
     reference = "the other node's clock" if len(ahead) == 2 else "the clocks of most other nodes"
     for node, seconds in sorted(wrong_clocks(ahead).items()):
-        yield Fact(
-            "clock-wrong",
-            "warning",
-            f"The clock of node {node} is {format_duration(abs(seconds))} "
+        yield CLOCK_WRONG.finding(
+            node,
+            severity="warning",
+            what=f"The clock of node {node} is {format_duration(abs(seconds))} "
             f"{'ahead of' if seconds > 0 else 'behind'} {reference}.",
-            0.0,
-            "Stored data is not affected. Snapshots get wrong timestamps, so `--at` may select the wrong "
-            "snapshot.",
-            "Nodes do not adjust the system clock.",
-            "Run chrony or systemd-timesyncd on every machine.",
-            subject=str(node),
+            impact="Stored data is not affected. Snapshots get wrong timestamps, so `--at` may select the "
+            "wrong snapshot.",
+            recovery="Nodes do not adjust the system clock.",
+            action="Run chrony or systemd-timesyncd on every machine.",
         )
 
 
-def check_slow_disks(views: Views, slow: Iterable[DiskId]) -> Iterable[Fact]:
+def check_slow_disks(views: Views, slow: Iterable[DiskId]) -> Iterable[Finding]:
     """Yield a health finding for each of the given slow disks."""
     for disk in sorted(slow):
         node = views.node_of_disk(disk)
-        yield Fact(
-            "disk-slow",
-            "warning",
-            f"Disk {disk} of node {node} is much slower than most other disks.",
-            0.0,
-            "Its data is readable and still counts toward redundancy.",
-            f"New data goes to other disks if there are enough. {describe_ownership(views, node)}",
-            "Check for other load on the disk, and check the kernel log and `smartctl -a`. If the disk "
-            f"stays slow, run `blockstore node drain {node}`.",
-            subject=str(disk),
+        yield DISK_SLOW.finding(
+            disk,
+            severity="warning",
+            what=f"Disk {disk} of node {node} is much slower than most other disks.",
+            impact="Its data is readable and still counts toward redundancy.",
+            recovery=f"New data goes to other disks if there are enough. {describe_ownership(views, node)}",
+            action="Check for other load on the disk, and check the kernel log and `smartctl -a`. If the "
+            f"disk stays slow, run `blockstore node drain {node}`.",
         )
 
 
-def check_restored_disks(disks: Iterable[DiskId]) -> Iterable[Fact]:
-    """Yield a health finding for each of the given disks restored from an older copy."""
+def check_restored_disks(disks: Iterable[DiskId], obstacle: str) -> Iterable[Finding]:
+    """Yield a health finding for each disk restored from an older copy. `obstacle` may prevent its repair."""
     for disk in sorted(disks):
-        yield Fact(
-            "disk-put-back",
-            "warning",
-            f"Disk {disk} was restored from an older copy.",
-            0.0,
-            "The disk lacks the fragments that were written after the copy was taken.",
-            "The missing fragments are rebuilt from other disks. Until then, the cluster relies on the "
+        yield DISK_PUT_BACK.finding(
+            disk,
+            severity="warning",
+            what=f"Disk {disk} was restored from an older copy.",
+            impact="The disk lacks the fragments that were written after the copy was taken.",
+            recovery=obstacle
+            or "The missing fragments are rebuilt from other disks. Until then, the cluster relies on the "
             "other disks to tell how much data was written.",
-            "No action is needed if the other nodes are running.",
-            subject=str(disk),
+            action="Keep the other nodes running until the repair has finished.",
         )
 
 
-def check_releases(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int]) -> Iterable[Fact]:
+def check_releases(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int]) -> Iterable[Finding]:
     """Report nodes that differ in release or feature level.
 
     `releases` covers the live nodes. `levels` covers all members, because one that is down also holds new
@@ -101,16 +105,14 @@ def check_releases(releases: Mapping[NodeId, str], levels: Mapping[NodeId, int])
         return
     common_level = min(levels.values(), default=0)
     waiting = " ".join(LEVELS[level] for level in range(common_level + 1, LEVEL + 1))
-    yield Fact(
-        "releases-differ",
-        "info",
-        " ".join(differences),
-        0.0,
-        "The nodes are compatible, and data is not affected.",
-        f"These features become available once all nodes are upgraded: {waiting}"
+    yield RELEASES_DIFFER.finding(
+        severity="info",
+        what=" ".join(differences),
+        impact="The nodes are compatible, and data is not affected.",
+        recovery=f"These features become available once all nodes are upgraded: {waiting}"
         if waiting
         else "No feature is waiting for the upgrade.",
-        "Run `blockstore cluster upgrade-check` to see which node to upgrade next.",
+        action="Run `blockstore cluster upgrade-check` to see which node to upgrade next.",
     )
 
 

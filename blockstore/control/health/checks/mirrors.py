@@ -8,13 +8,24 @@ from collections.abc import Iterator
 from typing import Final
 
 from blockstore.codec.files.control_record import MirrorRecord
-from blockstore.codec.messages import Fact, MirrorReport
+from blockstore.codec.messages import MirrorReport
 from blockstore.codec.snapshot_slots import SNAPSHOTS_MAX, SNAPSHOTS_WARNING
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
 from blockstore.formatting import format_duration
 from blockstore.metrics import Metric, counter, gauge
 from blockstore.schedules.clock_skew import is_in_future
+
+MIRROR_TWO_PRIMARIES = HealthCode("mirror-two-primaries", "volume", Concern.WRITES)
+MIRROR_FAILED = HealthCode(
+    "mirror-failed", "volume", Concern.BACKUPS, headline="The mirror of {!r} has failed."
+)
+MIRROR_LATE = HealthCode("mirror-late", "volume", Concern.BACKUPS)
+MIRROR_DIVERGED = HealthCode("mirror-diverged", "volume", Concern.BACKUPS)
+MIRROR_ONE_WAY = HealthCode("mirror-one-way", "volume", Concern.BACKUPS)
+MIRROR_SNAPSHOT_LIMIT = HealthCode("mirror-snapshot-limit", "volume", Concern.BACKUPS)
+MIRROR_REUSED_NAME = HealthCode("mirror-reused-name", "volume", Concern.BACKUPS)
 
 CONDITIONS: Final = (
     "two-primaries",
@@ -58,7 +69,7 @@ def find_conditions(record: MirrorRecord, now: float) -> list[str]:
     return [condition for condition, is_met in zip(CONDITIONS, applies, strict=True) if is_met]
 
 
-def check_mirrors(views: Views, now: float) -> Iterator[Fact]:
+def check_mirrors(views: Views, now: float) -> Iterator[Finding]:
     """Yield a finding for each problem of each mirror."""
     conditions = [(record, find_conditions(record, now)) for record in views.mirrors()]
     for reported in CONDITIONS:
@@ -69,91 +80,86 @@ def check_mirrors(views: Views, now: float) -> Iterator[Fact]:
         )
 
 
-def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Fact:
+def _describe(name: str, record: MirrorRecord, condition: str, now: float) -> Finding:
     report, peer = record.report or _NO_REPORT, record.peer
     at_stake = "Changes that have not been copied are lost if the primary site is lost."
     if condition == "two-primaries":
-        return Fact(
-            "mirror-two-primaries",
-            "warning",
-            f"Volume {name!r} is primary both here and at peer {peer!r}.",
-            0.0,
-            "Both sites accept writes, and their contents diverge.",
-            "The site with the older generation stops accepting writes once its copier reaches the other.",
-            "Check `blockstore mirror status` at both sites. If neither yields, run `blockstore mirror "
-            f"demote {name}` at the site that should follow.",
-            subject=name,
+        return MIRROR_TWO_PRIMARIES.finding(
+            name,
+            severity="warning",
+            what=f"Volume {name!r} is primary both here and at peer {peer!r}.",
+            impact="Both sites accept writes, and their contents diverge.",
+            recovery="The site with the older generation stops accepting writes once its copier reaches the "
+            "other.",
+            action="Check `blockstore mirror status` at both sites. If neither yields, run `blockstore "
+            f"mirror demote {name}` at the site that should follow.",
         )
     if condition == "failed":
-        return Fact(
-            "mirror-failed",
-            "warning",
-            f"The last mirror cycle of volume {name!r} with peer {peer!r} failed: {report.error}",
-            report.equal_at,
-            at_stake,
-            "The cycle is retried within a minute.",
-            f"Fix the reported error, then run `blockstore mirror sync {name}` to check the fix.",
-            subject=name,
+        return MIRROR_FAILED.finding(
+            name,
+            severity="warning",
+            what=f"The last mirror cycle of volume {name!r} with peer {peer!r} failed: {report.error}",
+            since=report.equal_at,
+            impact=at_stake,
+            recovery="The cycle is retried within a minute.",
+            action=f"Fix the reported error, then run `blockstore mirror sync {name}` to check the fix.",
         )
     if condition == "late":
         lag = find_lag(record, now)
         state = "has no complete copy yet" if lag is None else f"is {format_duration(lag)} behind"
-        return Fact(
-            "mirror-late",
-            "warning",
-            f"The mirror of volume {name!r} with peer {peer!r} {state}.",
-            report.equal_at or record.since,
-            at_stake,
-            "The daemons at the mirror's site keep copying. An embedded store does so only while it is open.",
-            "Check the pending bytes and the rate with `blockstore mirror status` at the mirror's site.",
-            subject=name,
+        return MIRROR_LATE.finding(
+            name,
+            severity="warning",
+            what=f"The mirror of volume {name!r} with peer {peer!r} {state}.",
+            since=report.equal_at or record.since,
+            impact=at_stake,
+            recovery="The daemons at the mirror's site keep copying. An embedded store does so only while it "
+            "is open.",
+            action="Check the pending bytes and the rate with `blockstore mirror status` at the mirror's "
+            "site.",
         )
     if condition == "diverged":
-        return Fact(
-            "mirror-diverged",
-            "warning",
-            f"Snapshot {report.diverged[0]!r} of volume {name!r} may hold writes that peer {peer!r} lacks.",
-            0.0,
-            "The peer was promoted by force or may have been restored, so such writes exist only here.",
-            "The snapshot has a hold, so nothing deletes it.",
-            f"List them with `blockstore mirror lost-writes {name}`, and copy what you need to the primary. "
-            "Then release the hold, and delete the snapshot and its `-base` snapshot.",
-            subject=name,
+        return MIRROR_DIVERGED.finding(
+            name,
+            severity="warning",
+            what=f"Snapshot {report.diverged[0]!r} of volume {name!r} may hold writes that peer {peer!r} "
+            "lacks.",
+            impact="The peer was promoted by force or may have been restored, so such writes exist only "
+            "here.",
+            recovery="The snapshot has a hold, so nothing deletes it.",
+            action=f"List them with `blockstore mirror lost-writes {name}`, and copy what you need to the "
+            "primary. Then release the hold, and delete the snapshot and its `-base` snapshot.",
         )
     if condition == "snapshot-limit":
-        return Fact(
-            "mirror-snapshot-limit",
-            "warning",
-            f"Volume {name!r}, which is mirrored with peer {peer!r}, has {report.n_snapshots:,} of at most "
-            f"{SNAPSHOTS_MAX:,} snapshots.",
-            0.0,
-            "At the limit, a primary refuses new snapshots, and a mirror skips them permanently.",
-            "The current data is still copied, and the volume can still be promoted.",
-            "Delete snapshots here, or repeat `blockstore mirror add` with `--delete-snapshots-after`.",
-            subject=name,
+        return MIRROR_SNAPSHOT_LIMIT.finding(
+            name,
+            severity="warning",
+            what=f"Volume {name!r}, which is mirrored with peer {peer!r}, has {report.n_snapshots:,} of at "
+            f"most {SNAPSHOTS_MAX:,} snapshots.",
+            impact="At the limit, a primary refuses new snapshots, and a mirror skips them permanently.",
+            recovery="The current data is still copied, and the volume can still be promoted.",
+            action="Delete snapshots here, or repeat `blockstore mirror add` with "
+            "`--delete-snapshots-after`.",
         )
     if condition == "reused-name":
-        return Fact(
-            "mirror-reused-name",
-            "warning",
-            f"Peer {peer!r} reused the snapshot name {report.reused_name!r} of volume {name!r}.",
-            0.0,
-            "A rollback to that name here restores the older data.",
-            "The newer snapshot was copied with a suffix, which `blockstore mirror status` shows.",
-            "Delete the older snapshot, or repeat `blockstore mirror add` with `--delete-snapshots-after`.",
-            subject=name,
+        return MIRROR_REUSED_NAME.finding(
+            name,
+            severity="warning",
+            what=f"Peer {peer!r} reused the snapshot name {report.reused_name!r} of volume {name!r}.",
+            impact="A rollback to that name here restores the older data.",
+            recovery="The newer snapshot was copied with a suffix, which `blockstore mirror status` shows.",
+            action="Delete the older snapshot, or repeat `blockstore mirror add` with "
+            "`--delete-snapshots-after`.",
         )
-    return Fact(
-        "mirror-one-way",
-        "warning",
-        f"Peer {peer!r} has no mirror record for volume {record.remote!r}.",
-        0.0,
-        "After a forced promotion here, the peer would keep accepting writes and would never follow.",
-        "This site's side of the mirror keeps running.",
-        f"At the peer, add this cluster with `blockstore peer add` and run "
+    return MIRROR_ONE_WAY.finding(
+        name,
+        severity="warning",
+        what=f"Peer {peer!r} has no mirror record for volume {record.remote!r}.",
+        impact="After a forced promotion here, the peer would keep accepting writes and would never follow.",
+        recovery="This site's side of the mirror keeps running.",
+        action=f"At the peer, add this cluster with `blockstore peer add` and run "
         f"`blockstore mirror add {record.remote}`. The warning then clears at the next cycle, or when you "
         f"run `blockstore mirror sync {name}` here.",
-        subject=name,
     )
 
 

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from blockstore.codec.messages import Fact
 from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.state.views import Views
 from blockstore.errors import kind_words
 from blockstore.ids import VolumeId
+
+QUOTA_NEAR = HealthCode(
+    "quota-near",
+    "volume",
+    Concern.SPACE,
+    headline="The quota of {} is nearly or fully used.",
+    remedy="Delete data or raise the quota.",
+)
 
 WARNING_PERCENT = 90
 
@@ -24,7 +32,7 @@ def percent_to_report(used: int, limit: int | None) -> int:
     return percent if percent >= WARNING_PERCENT else 0
 
 
-def check_quotas(views: Views, reported: Iterable[tuple[VolumeId, int, int]]) -> Iterator[Fact]:
+def check_quotas(views: Views, reported: Iterable[tuple[VolumeId, int, int]]) -> Iterator[Finding]:
     """Yield a finding for each reported volume, the fullest first.
 
     Each entry has a volume and the results of `percent_to_report` for its bytes and its objects.
@@ -35,15 +43,14 @@ def check_quotas(views: Views, reported: Iterable[tuple[VolumeId, int, int]]) ->
         if record is None or record.kind not in VOLUME_COMMANDS:
             continue
         percent, unit = (of_bytes, "bytes") if of_bytes >= of_objects else (of_objects, "objects")
-        yield Fact(
-            "quota-near",
-            "warning",
-            f"{kind_words(record.kind).capitalize()} {record.name!r} has used {percent}% of its quota of "
-            f"{unit}.",
-            0.0,
-            "Writes that would exceed the quota fail. Reads, deletions and other volumes are not affected.",
-            "Nothing is deleted to make room.",
-            f"Delete data, or raise the quota with `blockstore {VOLUME_COMMANDS[record.kind]} set-quota "
-            f"{record.name} --{unit} LIMIT`.",
-            subject=record.name,
+        yield QUOTA_NEAR.finding(
+            record.name,
+            severity="warning",
+            what=f"{kind_words(record.kind).capitalize()} {record.name!r} has used {percent}% of its quota "
+            f"of {unit}.",
+            impact="Writes that would exceed the quota fail. Reads, deletions and other volumes are not "
+            "affected.",
+            recovery="Nothing is deleted to make room.",
+            action=f"Delete data, or raise the quota with `blockstore {VOLUME_COMMANDS[record.kind]} "
+            f"set-quota {record.name} --{unit} LIMIT`.",
         )

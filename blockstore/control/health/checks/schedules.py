@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 
 from blockstore.codec.files.control_record import DELETED
-from blockstore.codec.messages import Fact
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.report_limits import limit_findings
 from blockstore.control.state.views import Views
 from blockstore.errors import InvalidRequest, kind_words
@@ -14,12 +14,16 @@ from blockstore.ids import VolumeId
 from blockstore.schedules.clock_skew import is_in_future
 from blockstore.schedules.slots import parse_schedule
 
+SNAPSHOT_MISSED = HealthCode("snapshot-missed", "volume", Concern.BACKUPS)
+BACKUP_FAILED = HealthCode("backup-failed", "", Concern.BACKUPS, headline="A backup has failed.")
+BACKUP_LATE = HealthCode("backup-late", "volume", Concern.BACKUPS)
+
 NAMED_MAX = 3
 
 
 def check_snapshot_schedules(
     views: Views, missed: Iterable[tuple[VolumeId, tuple[float, ...]]]
-) -> Iterable[Fact]:
+) -> Iterable[Finding]:
     """Yield a health finding for each volume that missed scheduled snapshots."""
     for volume, slots in missed:
         record, schedule = views.volume(volume), views.schedule(volume)
@@ -30,20 +34,19 @@ def check_snapshot_schedules(
         except InvalidRequest:  # the time zone is installed on the owner's machine but not here
             continue
         times = [datetime.fromtimestamp(slot, zone).strftime("%Y-%m-%d %H:%M") for slot in slots]
-        yield Fact(
-            "snapshot-missed",
-            "info",
-            f"{kind_words(record.kind).capitalize()} {record.name!r} is missing a scheduled snapshot for "
-            f"{_format_times(times)} ({schedule.zone}).",
-            0.0,
-            "The data cannot be restored to that time. Earlier and later snapshots are not affected.",
-            "The next snapshot will be taken on schedule.",
-            "If the cluster was running at that time, check the log of the node that serves the volume.",
-            subject=record.name,
+        yield SNAPSHOT_MISSED.finding(
+            record.name,
+            severity="info",
+            what=f"{kind_words(record.kind).capitalize()} {record.name!r} is missing a scheduled snapshot "
+            f"for {_format_times(times)} ({schedule.zone}).",
+            impact="The data cannot be restored to that time. Earlier and later snapshots are not affected.",
+            recovery="The next snapshot will be taken on schedule.",
+            action="If the cluster was running at that time, check the log of the node that serves the "
+            "volume.",
         )
 
 
-def check_backups(views: Views, now: float) -> Iterable[Fact]:
+def check_backups(views: Views, now: float) -> Iterable[Finding]:
     """Yield checks for failed backups and for volumes with no backup since the previous scheduled time.
 
     A stored date in the future comes from a wrong clock and does not count as recent.
@@ -52,26 +55,23 @@ def check_backups(views: Views, now: float) -> Iterable[Fact]:
     for record in views.backup_schedules():
         last = views.backup_run(record.place)
         if record.node and views.node(record.node) is None:
-            yield Fact(
-                "backup-failed",
-                "warning",
-                f"Backups to {record.place} have stopped because node {record.node}, which ran them, was "
-                "removed.",
-                0.0,
-                "The store and existing backup versions are not affected.",
-                "No backups run until you choose another node.",
-                "Run `blockstore backup schedule` again with a different --node.",
+            yield BACKUP_FAILED.finding(
+                severity="warning",
+                what=f"Backups to {record.place} have stopped because node {record.node}, which ran them, "
+                "was removed.",
+                impact="The store and existing backup versions are not affected.",
+                recovery="No backups run until you choose another node.",
+                action="Run `blockstore backup schedule` again with a different --node.",
             )
             continue
         if last is not None and last.error:
-            yield Fact(
-                "backup-failed",
-                "warning",
-                f"The last backup to {record.place} failed: {last.error}",
-                last.finished,
-                "The store and existing backup versions are not affected.",
-                "The backup is retried within 15 minutes.",
-                "Fix the reported error, then run `blockstore backup run` to check the fix.",
+            yield BACKUP_FAILED.finding(
+                severity="warning",
+                what=f"The last backup to {record.place} failed: {last.error}",
+                since=last.finished,
+                impact="The store and existing backup versions are not affected.",
+                recovery="The backup is retried within 15 minutes.",
+                action="Fix the reported error, then run `blockstore backup run` to check the fix.",
             )
         try:
             schedule = parse_schedule(record.keep, record.zone, record.minute)
@@ -84,7 +84,7 @@ def check_backups(views: Views, now: float) -> Iterable[Fact]:
         yield from limit_findings(_check_late_backups(views, since, now))
 
 
-def _check_late_backups(views: Views, since: float, now: float) -> Iterable[Fact]:
+def _check_late_backups(views: Views, since: float, now: float) -> Iterable[Finding]:
     """Yield a health finding for each volume that existed at `since` and has no backup from then on."""
     backups = {record.volume: record for record in views.backups()}
     for volume in views.volumes():
@@ -97,15 +97,14 @@ def _check_late_backups(views: Views, since: float, now: float) -> Iterable[Fact
             problem = "has no backup yet" if newest is None else "has no recent backup"
             if is_misdated:
                 problem = "has a backup dated in the future, so its age is unknown"
-            yield Fact(
-                "backup-late",
-                "warning",
-                f"{kind_words(volume.kind).capitalize()} {volume.name!r} {problem}.",
-                0.0 if newest is None or is_misdated else newest.taken,
-                "Changes since the latest backup version exist only in this cluster.",
-                "The volume is backed up as soon as the backup repository is reachable.",
-                "Check `blockstore schedule show` and the log of the node that runs the backups.",
-                subject=volume.name,
+            yield BACKUP_LATE.finding(
+                volume.name,
+                severity="warning",
+                what=f"{kind_words(volume.kind).capitalize()} {volume.name!r} {problem}.",
+                since=0.0 if newest is None or is_misdated else newest.taken,
+                impact="Changes since the latest backup version exist only in this cluster.",
+                recovery="The volume is backed up as soon as the backup repository is reachable.",
+                action="Check `blockstore schedule show` and the log of the node that runs the backups.",
             )
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from blockstore.codec.feature_level import LEVEL_WITH_MACHINES
-from blockstore.codec.messages import Fact
+from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.safety import DataSafety, shared_machines
 from blockstore.control.state.group_table import n_domains, topology_of
 from blockstore.control.state.views import Views
@@ -19,6 +19,15 @@ from blockstore.ids import NodeId
 from blockstore.placement.class_needs import policy_parts
 from blockstore.placement.policy import Policy
 
+VOLUME_ON_ONE_MACHINE = HealthCode("volume-on-one-machine", "volume", Concern.REDUNDANCY)
+VOTERS_ON_ONE_MACHINE = HealthCode(
+    "voters-on-one-machine",
+    "machine",
+    Concern.QUORUM,
+    headline="The control plane would lose its quorum if machine {} failed.",
+)
+MACHINE_UNNAMED = HealthCode("machine-unnamed", "node", Concern.REDUNDANCY)
+
 MACHINES_FOR_QUORUM = 3
 """With fewer machines, the voters cannot be spread so that a majority survives the failure of any one."""
 
@@ -26,7 +35,7 @@ VOLUME_COMMANDS = {"bucket": "bucket", "block": "block", "tree": "fs"}
 """The command group for each kind of volume."""
 
 
-def check_volume_spread(views: Views, safety: DataSafety) -> Iterator[Fact]:
+def check_volume_spread(views: Views, safety: DataSafety) -> Iterator[Finding]:
     """Yield a finding for each volume that one machine's failure would make unreadable, if that is avoidable.
 
     Volumes that lack fragments, or whose policy already separates machines, are left to other checks.
@@ -46,19 +55,18 @@ def check_volume_spread(views: Views, safety: DataSafety) -> Iterator[Fact]:
             continue
         tolerance = safety.tolerance_of_volume(volume.volume)
         if tolerance is not None and tolerance.is_whole and tolerance.machine_margin == 0:
-            yield Fact(
-                "volume-on-one-machine",
-                "warning",
-                f"{kind_words(volume.kind).capitalize()} {volume.name!r} would not survive the failure of "
-                f"one machine, although the cluster has {n_machines} machines.",
-                0.0,
-                f"Storage policy {volume.policy} has put too many fragments of some chunk on one machine.",
-                "Fragments that must be on different nodes are spread over machines as evenly as possible, "
-                "but the policy of an existing volume never changes automatically.",
-                f"If this persists, run `blockstore {VOLUME_COMMANDS[volume.kind]} set-policy "
+            yield VOLUME_ON_ONE_MACHINE.finding(
+                volume.name,
+                severity="warning",
+                what=f"{kind_words(volume.kind).capitalize()} {volume.name!r} would not survive the failure "
+                f"of one machine, although the cluster has {n_machines} machines.",
+                impact=f"Storage policy {volume.policy} has put too many fragments of some chunk on one "
+                "machine.",
+                recovery="Fragments that must be on different nodes are spread over machines as evenly as "
+                "possible, but the policy of an existing volume never changes automatically.",
+                action=f"If this persists, run `blockstore {VOLUME_COMMANDS[volume.kind]} set-policy "
                 f"{volume.name} '{safer[volume.policy]}'`."
                 + (" This replaces the volume's durability target." if volume.target else ""),
-                subject=volume.name,
             )
 
 
@@ -71,7 +79,7 @@ def _safer_policy(policy: Policy, n_machines: int) -> Policy | None:
     return Policy(1, 2, "machine", policy.disk_class) if n_machines >= MACHINES_FOR_QUORUM else None
 
 
-def check_voter_spread(views: Views, voters: Collection[NodeId]) -> Iterator[Fact]:
+def check_voter_spread(views: Views, voters: Collection[NodeId]) -> Iterator[Finding]:
     """Yield a finding for each machine with so many voters that the others are not a majority."""
     machines = views.machines()
     if len(machines) < MACHINES_FOR_QUORUM:
@@ -79,22 +87,20 @@ def check_voter_spread(views: Views, voters: Collection[NodeId]) -> Iterator[Fac
     for name, nodes in machines.items():
         own_voters = [node for node in nodes if node in voters]
         if len(own_voters) > 1 and 2 * len(own_voters) >= len(voters):
-            yield Fact(
-                "voters-on-one-machine",
-                "warning",
-                f"Machine {name} has {len(own_voters)} of the {len(voters)} control plane voters (nodes "
+            yield VOTERS_ON_ONE_MACHINE.finding(
+                name,
+                severity="warning",
+                what=f"Machine {name} has {len(own_voters)} of the {len(voters)} control plane voters (nodes "
                 f"{format_ranges(own_voters)}), although the cluster has {len(machines)} machines.",
-                0.0,
-                "If this machine fails, the control plane loses its quorum and the cluster becomes "
+                impact="If this machine fails, the control plane loses its quorum and the cluster becomes "
                 "unavailable. No data is lost.",
-                "The leader moves votes to running nodes on other machines.",
-                "If this persists, start the nodes that are down with `blockstore node start`. Correct a "
-                "wrong machine name with `blockstore node set-machine NODE NAME`.",
-                subject=name,
+                recovery="The leader moves votes to running nodes on other machines.",
+                action="If this persists, start the nodes that are down with `blockstore node start`. "
+                "Correct a wrong machine name with `blockstore node set-machine NODE NAME`.",
             )
 
 
-def check_machine_names(views: Views) -> Iterator[Fact]:
+def check_machine_names(views: Views) -> Iterator[Finding]:
     """Yield a finding for each host with several nodes of which some have no machine name."""
     hosts: dict[str, list[NodeId]] = {}
     unnamed = {node.node for node in views.nodes() if not node.machine}
@@ -105,17 +111,16 @@ def check_machine_names(views: Views) -> Iterator[Fact]:
         return
     for nodes in hosts.values():
         if len(nodes) > 1 and (to_name := sorted(unnamed.intersection(nodes))):
-            yield Fact(
-                "machine-unnamed",
-                "info",
-                f"Nodes {format_ranges(nodes)} run on the same host, but do not all have a machine name.",
-                0.0,
-                "Unnamed nodes count as separate machines, so this host can hold several fragments of a "
-                "chunk, and the number of machines that can fail may be overstated.",
-                "Existing nodes are never named automatically.",
-                f"Run `blockstore node set-machine NODE NAME` with one name for each of these nodes: "
+            yield MACHINE_UNNAMED.finding(
+                to_name[0],
+                severity="info",
+                what=f"Nodes {format_ranges(nodes)} run on the same host, but do not all have a machine "
+                "name.",
+                impact="Unnamed nodes count as separate machines, so this host can hold several fragments of "
+                "a chunk, and the number of machines that can fail may be overstated.",
+                recovery="Existing nodes are never named automatically.",
+                action=f"Run `blockstore node set-machine NODE NAME` with one name for each of these nodes: "
                 f"{format_ranges(to_name)}.",
-                subject=str(to_name[0]),
             )
 
 
