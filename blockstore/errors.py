@@ -8,15 +8,15 @@ Many exceptions also derive from the matching built-in exception. For example, `
 `except KeyError` both catch `NotFound`. To handle blockstore's errors separately from those of the operating
 system, put `except BlockStoreError` before `except OSError`.
 
-Errors are sent between processes as a class name and a tuple of fields, so the client raises the same type as
-the node. Exit codes follow `sysexits.h`.
+Errors are sent between processes as a class name, a tuple of fields and the next step, so the client raises
+the same error as the node. Exit codes follow `sysexits.h`.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from typing import ClassVar
+from typing import ClassVar, Self, cast
 
 Field = str | int
 
@@ -58,6 +58,14 @@ class BlockStoreError(Exception):
 
     def _format_message(self) -> str:
         return " ".join(str(field) for field in self.fields)
+
+    def with_remedy(self, remedy: str) -> Self:
+        """Make `remedy` the next step, and append it to the last field, so that a traceback shows it too."""
+        *others, last = self.fields
+        text = f"{last} {remedy}" if str(last).endswith(".") else f"{last}. {remedy.removesuffix('.')}"
+        self.args = self.fields = (*others, text)
+        self.next_step = remedy
+        return self
 
 
 # --- fix the input
@@ -102,6 +110,36 @@ class _OfAThing:
         return str(self.fields[2]) if len(self.fields) > 2 else ""
 
 
+_LISTING_COMMANDS = {
+    "access key": "credential list",
+    "archive": "archive list",
+    "backup": "backup list",
+    "backup version": "backup list",
+    "credential": "credential list",
+    "disk": "node list",
+    "machine": "node list",
+    "mirror": "mirror status",
+    "node": "node list",
+    "peer": "peer list",
+    "schedule": "schedule show",
+    "snapshot": "snapshot list",
+    "version": "log",
+    **dict.fromkeys(("block device", "bucket", "file tree", "object", "volume"), "ls --all"),
+}
+
+
+class _ListingAdvice:
+    """The default `next_step` of `NotFound`, which depends on the kind. An error can still assign its own."""
+
+    def __get__(self, error: _OfAThing | None, owner: type) -> str:
+        command = _LISTING_COMMANDS.get(error.kind) if error is not None and error.fields else None
+        return (
+            f"Check the name. To see what exists, run `blockstore {command}`."
+            if command
+            else "Check the name."
+        )
+
+
 class NotFound(_OfAThing, BlockStoreError, KeyError, FileNotFoundError):
     """A volume, object, snapshot or other named item does not exist.
 
@@ -111,10 +149,7 @@ class NotFound(_OfAThing, BlockStoreError, KeyError, FileNotFoundError):
 
     system_code = errno.ENOENT
     exit_code = 66  # EX_NOINPUT
-    next_step = (
-        "Check the name. To see what exists, run `blockstore ls --all`, `blockstore snapshot list` or "
-        "`blockstore node list`."
-    )
+    next_step = cast("str", _ListingAdvice())
 
     def _format_message(self) -> str:
         return f"There is no {self.fields[0]}."
@@ -234,7 +269,14 @@ class PreconditionFailed(BlockStoreError):
     """
 
     exit_code = 65  # EX_DATAERR
-    next_step = "Check the current state of the object. To replace it, retry with its current etag."
+    next_step = "Check the current state, and try again if the change is still needed."
+
+
+def etag_mismatch(message: str) -> PreconditionFailed:
+    """Build the error for an `if_etag` condition that was not met."""
+    error = PreconditionFailed(message)
+    error.next_step = "Check the current state of the object. To replace it, retry with its current etag."
+    return error
 
 
 class PlanOutdated(BlockStoreError):
@@ -392,6 +434,8 @@ class QuorumLost(BlockStoreError, TimeoutError):
     exit_code = 75
     next_step = "Run `blockstore node list` to see which nodes are offline, and restart them."
     retry = True
+    chunk: object = None
+    """Internal: the ID of the chunk, if this process failed to read one."""
 
     def _format_message(self) -> str:
         description, responded, needed = self.fields
@@ -481,9 +525,18 @@ class DiskFailed(BlockStoreError, OSError):
     system_code = errno.EIO
     exit_code = 74
     next_step = "Check the disk and the kernel log. Reads use the replicas on other disks, if any exist."
+    is_gone: bool = False
+    """Internal: whether this process found the disk or file absent, instead of failing to access it."""
 
     def _format_message(self) -> str:
         return f"Disk {self.fields[0]} failed: {self.fields[1]}."
+
+
+def disk_gone(location: str, reason: str) -> DiskFailed:
+    """Build the error for a disk or file that is no longer there."""
+    error = DiskFailed(location, reason)
+    error.is_gone = True
+    return error
 
 
 class FileRefused(NoAccess, DiskFailed):
@@ -755,11 +808,11 @@ def to_wire(error: BlockStoreError) -> tuple[str, tuple[Field, ...]]:
     return error.wire_name or type(error).__name__, error.fields
 
 
-def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
+def from_wire(name: str, fields: tuple[Field, ...], next_step: str | None = None) -> BlockStoreError:
     """Reconstruct an error from another process. An unknown class becomes a `BlockStoreError`."""
     kind = _error_classes(BlockStoreError).get(name)
     if kind is None:
-        return BlockStoreError(f"{name}:", *fields)
+        kind, fields = BlockStoreError, (f"{name}:", *fields)
     if kind is NoSpace and fields[1:2] == ("quota",):
         kind = QuotaExceeded
     if kind is PermissionDenied and fields[1:2] == ("read-only",):
@@ -771,4 +824,6 @@ def from_wire(name: str, fields: tuple[Field, ...]) -> BlockStoreError:
         error._format_message()
     except _FORMAT_ERRORS:
         return ProtocolViolation(f"A peer sent a malformed {name} error.")
+    if next_step is not None:
+        error.next_step = next_step
     return error

@@ -44,6 +44,6 @@ async def accept_loss(
     while problems := find_problems(await fetch_status(), name, discard=discard):
         if caller.now() >= deadline:
             raise Unavailable(
-                f"The status still reports `{problems[0].code}` for volume {name!r}. Try again."
-            )
+                f"The status still reports `{problems[0].code}` for volume {name!r}."
+            ).with_remedy("Try again.")
         await caller.sleep(POLL_SECONDS)

@@ -57,7 +57,6 @@ async def _request(
     except BlockStoreError as error:
         if not may_retry(error):
             raise
-        raise Unavailable(
-            f"Node {node} did not respond in time. Add the same disk again to finish the operation. Cause: "
-            f"{error}"
+        raise Unavailable(f"Node {node} did not respond in time: {str(error).rstrip('.')}.").with_remedy(
+            "Add the same disk again to finish the operation."
         ) from error

@@ -41,7 +41,7 @@ from blockstore.codec.messages import (
     VolumeView,
 )
 from blockstore.config import OPERATION_SECONDS
-from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
+from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed, etag_mismatch
 from blockstore.expiry.results import Expired, ExpiryStatus, ExpiryUndone
 from blockstore.expiry.rules import Expiry, StoredRule
 from blockstore.models.bucket import (
@@ -661,7 +661,7 @@ class Bucket(ReadMethods, VersionMethods, QuotaVolume[Snapshot]):
         description = describe_object(self.name, name)
         if expected == ABSENT:
             return PreconditionFailed(f"The {description} already exists.")
-        return PreconditionFailed(f"The {description} has changed and no longer has the expected etag.")
+        return etag_mismatch(f"The {description} has changed and no longer has the expected etag.")
 
     # --- Expiry. These methods import their implementation lazily, to keep startup fast.
 

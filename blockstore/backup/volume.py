@@ -139,8 +139,8 @@ class BackupVolume:
             if not page.exact:
                 raise Unavailable(
                     f"The node that now serves {self.view.name!r} has not yet learned that the cluster "
-                    "upgrade is complete. Run the backup again."
-                )
+                    "upgrade is complete."
+                ).with_remedy("Run the backup again.")
             if page.changes:
                 yield page.changes
             if not page.next:

@@ -126,7 +126,9 @@ class ExtentRead:
         subject = f"Chunk {self.extent.chunk}"
         if self.errors and all(isinstance(error, Corrupt) for error in self.errors):
             return Corrupt(subject, f"too few intact fragments: {self.errors[-1]}")
-        return QuorumLost(subject, len(self.members) - len(self.excluded), self.placement.k)
+        failure = QuorumLost(subject, len(self.members) - len(self.excluded), self.placement.k)
+        failure.chunk = self.extent.chunk
+        return failure
 
     def _accept(self, request: MemberRead, data: memoryview, crc: int) -> None:
         """Verify the data of a response and use it towards the result."""

@@ -34,7 +34,6 @@ from blockstore.errors import (
     DeadlineExceeded,
     ProtocolViolation,
     Unavailable,
-    from_wire,
 )
 from blockstore.ids import ChunkId, DiskId, KiB, MiB
 from blockstore.runtime.combiner import COMBINED_BYTES_MAX, CONCURRENT_READS_MIN, ReadCombiner
@@ -631,8 +630,8 @@ class _HedgedRead:
                     member_read,
                     Unavailable(
                         f"Cannot read from disk {member_read.disk} because the address of its node is "
-                        "unknown. The node may have been removed. Check `blockstore status`."
-                    ),
+                        "unknown. The node may have been removed."
+                    ).with_remedy("Check `blockstore status`."),
                 )
             self._send_next_requests(_distinct(member_read.read for member_read in unknown), is_late=is_late)
 
@@ -751,7 +750,7 @@ class _HedgedRead:
         position = 0
         for index, (member_read, crc) in enumerate(zip(batch.member_reads, data.crcs, strict=True)):
             if index in failed:
-                range_error = from_wire(failed[index].name, failed[index].fields)
+                range_error = failed[index].to_error()
                 log.info(
                     "fragment_read_failed disk=%d chunk=%s why=%s",
                     member_read.disk,

@@ -374,8 +374,8 @@ class DataWriter:
                     disk,
                     Unavailable(
                         f"Cannot write to disk {disk} because the address of its node is unknown. The node "
-                        "may have been removed. Check `blockstore status`."
-                    ),
+                        "may have been removed."
+                    ).with_remedy("Check `blockstore status`."),
                 )
                 return None
             addresses.append(address)

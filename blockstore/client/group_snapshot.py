@@ -147,10 +147,9 @@ async def roll_back_snapshots(sessions: Sequence[VolumeSession], name: str) -> N
         except BlockStoreError:
             continue
     if refused:
-        raise PermissionDenied(
-            "The snapshots could not be taken at the same point in time. Try again with a different "
-            "snapshot name, because this credential is not allowed to delete the inconsistent snapshots: "
-            f"{', '.join(refused)}."
+        raise PermissionDenied("The snapshots could not be taken at the same point in time.").with_remedy(
+            "Try again with a different snapshot name, because this credential is not allowed to delete the "
+            f"inconsistent snapshots: {', '.join(refused)}."
         )
 
 

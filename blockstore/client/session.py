@@ -202,8 +202,8 @@ class VolumeSession(CombiningSession):
                 if not await source.rewind():
                     raise Unavailable(
                         "Another node took over the volume during the write. The write cannot be retried "
-                        "automatically, because the input stream is not seekable. Write the object again."
-                    ) from error
+                        "automatically, because the input stream is not seekable."
+                    ).with_remedy("Write the object again.") from error
             finally:
                 await value.discard()
 

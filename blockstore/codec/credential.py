@@ -116,8 +116,8 @@ class Bundle:
         if not self.ca_key:
             raise PermissionDenied(
                 "This credential does not contain the certificate authority's key, so it cannot sign other "
-                "credentials. Use the credential that `blockstore cluster init` created."
-            )
+                "credentials."
+            ).with_remedy("Use the credential that `blockstore cluster init` created.")
         return Authority(self.ca_certificate, self.ca_key)
 
     def to_pem(self) -> str:

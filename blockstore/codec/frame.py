@@ -32,7 +32,6 @@ from typing import Final, TypeVar
 import msgspec
 from fastcrc import crc32
 
-from blockstore import errors
 from blockstore.codec import messages
 from blockstore.config import FRAME_HEADER_BYTES_MAX, FRAME_PAYLOAD_BYTES_MAX
 from blockstore.error_codes import undecodable_message
@@ -156,13 +155,13 @@ class FrameWire:
 
     def failed(self, error: BlockStoreError) -> Message:
         """Convert an error to a `Failed` message."""
-        return messages.Failed(*errors.to_wire(error))
+        return messages.Failed.of(error)
 
     def error_of(self, message: Message) -> BlockStoreError | None:
         """Return the error in a `Failed` message, or None for any other message."""
         if type(message) is not messages.Failed:
             return None
-        return errors.from_wire(message.name, message.fields)
+        return message.to_error()
 
 
 class BusWire:

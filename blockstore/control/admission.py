@@ -33,17 +33,19 @@ def admit(views: Views, fingerprint: str, kind: str, name: str) -> Peer:
     record = views.credential_by_fingerprint(fingerprint)
     if record is None or is_access_key(record.fingerprint):
         raise PermissionDenied(
-            f"The certificate of client {name!r} (fingerprint {fingerprint[:16]}…) is not registered in "
-            "this cluster. If the credential was rotated, use its new file. Otherwise, create a credential "
-            "with `blockstore credential create`."
+            f"The certificate of client {name!r} (fingerprint {fingerprint[:16]}…) is not registered in this "
+            "cluster."
+        ).with_remedy(
+            "If the credential was rotated, use its new file. Otherwise, create a credential with "
+            "`blockstore credential create`."
         )
     if record.revoked:
         raise PermissionDenied(f"The credential {record.name!r} has been revoked.")
     if record.name != name:
         raise PermissionDenied(
             f"The client's certificate is registered as credential {record.name!r} but was issued to "
-            f"{name!r}. Create a new credential with `blockstore credential create`."
-        )
+            f"{name!r}."
+        ).with_remedy("Create a new credential with `blockstore credential create`.")
     return Peer("client", record.name, cast(Role, record.role), fingerprint)
 
 

@@ -287,7 +287,9 @@ class ControlPlane:
         if self.is_relayed and not self.is_leader:
             raise NotLeader(self.leader)
         if self.heartbeats.relay.second_hand(self._clock.now()):
-            raise Unavailable("Not all nodes have reported to the new leader yet. Try again in a moment.")
+            raise Unavailable("Not all nodes have reported to the new leader yet.").with_remedy(
+                "Try again in a moment."
+            )
 
     def is_live(self, node: NodeId) -> bool:
         """Return True for this node, or for one that has sent a heartbeat recently."""

@@ -98,9 +98,9 @@ async def add_disks(
                 else:
                     raise NotAStore(
                         directory,
-                        "it belongs to a different store than the first directory, or it is an old disk "
-                        "that has been replaced. Pass only the current directories of one store",
-                    )
+                        "it belongs to a different store than the first directory, or it is an old disk that "
+                        "has been replaced",
+                    ).with_remedy("Pass only the current directories of one store.")
             node_file = replace(node_file, disks=(*node_file.disks, DiskLocation(new, directory)))
             write(node_file)
             log.warning("disk_added directory=%s disk=%d", directory, new)

@@ -7,12 +7,8 @@ receive every record.
 
 from __future__ import annotations
 
-import errno
 import logging
-import os
 import threading
-
-from blockstore.runtime.disk.presence import GONE
 
 _NODE_LOGGERS = tuple(
     f"blockstore.{name}"
@@ -51,8 +47,7 @@ def _is_cleanup_at_exit(record: logging.LogRecord) -> bool:
     """
     if any(not thread.daemon and thread.is_alive() for thread in threading.enumerate()):
         return False
-    message, causes = record.getMessage(), (GONE, os.strerror(errno.ENOENT))
-    return message.startswith("disk_event code=disk-failed") and any(cause in message for cause in causes)
+    return bool(getattr(record, "is_disk_gone", False))
 
 
 def _is_important(record: logging.LogRecord) -> bool:

@@ -540,7 +540,13 @@ class StorageNode:
 
     def _on_disk_event(self, code: str, text: str) -> None:
         """Log a disk event and pass it to the control plane, or buffer it during startup."""
-        log.warning("disk_event code=%s text=%r", code, text)
+        has_started = self._early_events is None
+        is_gone = (
+            has_started
+            and code == "disk-failed"
+            and not any(store.has_io_error for store in self.disks.values())
+        )
+        log.warning("disk_event code=%s text=%r", code, text, extra={"is_disk_gone": is_gone})
         if self._early_events is None:
             if self._would_lose_writes():
                 for fragment_store in self.disks.values():

@@ -134,8 +134,8 @@ async def _hold(
                 return WriterRecord(mark.token), held
         await caller.sleep(HOLD_PAUSE_SECONDS)
     raise Unavailable(
-        f"Could not pause writes to {describe_device(session.name)} for the snapshot. Try again."
-    )
+        f"Could not pause writes to {describe_device(session.name)} for the snapshot."
+    ).with_remedy("Try again.")
 
 
 async def _release(holds: Sequence[tuple[VolumeSession, WriterRecord, int]], timeout: TimeLimit) -> bool:

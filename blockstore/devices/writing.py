@@ -18,7 +18,7 @@ from blockstore.chunk.gathered import GatheredValue
 from blockstore.client.session import RewriteBudget, VolumeSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.checksum import crc32c
-from blockstore.codec.messages import ANY, ChangeKeys, Extent, KeyWrite, WriteMany
+from blockstore.codec.messages import ANY, ChangeKeys, Extent, Failed, KeyWrite, WriteMany
 from blockstore.devices.fencing import DeviceWriterState, put_mark
 from blockstore.devices.reading import (
     describe_device,
@@ -34,8 +34,6 @@ from blockstore.errors import (
     PreconditionFailed,
     StaleEpoch,
     Unavailable,
-    from_wire,
-    to_wire,
 )
 from blockstore.ids import KiB
 from blockstore.models import block
@@ -215,7 +213,7 @@ class DeviceWriter:
             raise
         finally:
             for share in turn.shares[1:]:
-                share.error = None if error is None else from_wire(*to_wire(error))
+                share.error = None if error is None else Failed.of(error).to_error()
                 share.is_abandoned = is_abandoned
                 share.done.set()
 
@@ -446,9 +444,8 @@ class DeviceWriter:
             writer.map.clear()  # No read uses the cache while a write is in doubt.
             return
         raise Unavailable(
-            f"Could not determine whether an earlier write to {describe_device(session.name)} succeeded. "
-            "Try again."
-        )
+            f"Could not determine whether an earlier write to {describe_device(session.name)} succeeded."
+        ).with_remedy("Try again.")
 
 
 def _without_zeros(value: memoryview) -> memoryview:

@@ -96,8 +96,8 @@ async def _read_clocks(cluster: ClusterSession, deadline: float) -> float:
     if time is None:
         raise Unavailable(
             f"Cannot determine the cluster's time: {len(clocks)} of {len(machines)} nodes responded, but a "
-            "majority of the nodes and of the machines must. Check `blockstore cluster status`."
-        )
+            "majority of the nodes and of the machines must."
+        ).with_remedy("Check `blockstore cluster status`.")
     return time
 
 

@@ -103,8 +103,8 @@ class _Supervisor:
                 signal.signal(signum, signal.default_int_handler)
             for ready_fd in [self._fork() for _ in range(n_processes)]:
                 if not os.read(ready_fd, 1):
-                    raise Unavailable(
-                        "A gateway worker process failed to start. See the log above for the cause."
+                    raise Unavailable("A gateway worker process failed to start.").with_remedy(
+                        "See the log above for the cause."
                     )
             on_ready()
             self._supervise()

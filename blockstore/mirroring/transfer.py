@@ -117,8 +117,8 @@ async def fetch_diff_page(
     if not page.exact:
         raise Unavailable(
             f"The node that now serves {session.name!r} has not yet learned that the cluster upgrade is "
-            "complete. Try again."
-        )
+            "complete."
+        ).with_remedy("Try again.")
     if not with_versions and any(change.new and change.new.stamp for change in page.changes):
         changes = (
             replace(change, new=change.new and replace(change.new, stamp=b"")) for change in page.changes

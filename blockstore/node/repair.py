@@ -39,7 +39,6 @@ from blockstore.errors import (
     Corrupt,
     NotFound,
     QuorumLost,
-    from_wire,
 )
 from blockstore.ids import ChunkId, DiskId, MiB
 from blockstore.metrics import Metric, counter, gauge
@@ -302,7 +301,7 @@ class FragmentRepairer:
             raise Corrupt(f"The response from disk {disk}", "it contains no fragment data")
         if message.failed:
             failed = next(iter(message.failed.values()))
-            raise from_wire(failed.name, failed.fields)
+            raise failed.to_error()
         if len(data) != n_bytes or crc32c(data) != message.crcs[0]:
             raise Corrupt(f"The response from disk {disk}", "checksum mismatch")
         self._strain = max(self._strain, message.strain)

@@ -46,7 +46,6 @@ from blockstore.errors import (
     NotFound,
     PermissionDenied,
     StaleEpoch,
-    to_wire,
 )
 from blockstore.ids import DiskId, KiB, VolumeId
 from blockstore.node.disk.fragment_reads import TakeBuffer, fresh_buffer
@@ -254,7 +253,7 @@ class FragmentServer:
             result = _read_now(disk, fragment_range, buffers.take)
         except BlockStoreError as error:
             buffers.release()
-            call.respond(FragmentData((0,), {0: Failed(*to_wire(error))}))
+            call.respond(FragmentData((0,), {0: Failed.of(error)}))
             return True
         if result is None:
             buffers.release()
@@ -462,5 +461,5 @@ def _respond_to_read(
         else:
             assert outcome is not None
             crcs.append(0)
-            failed[position] = Failed(*to_wire(outcome))
+            failed[position] = Failed.of(outcome)
     call.respond(FragmentData(tuple(crcs), failed, strain), payload, buffers.on_sent)

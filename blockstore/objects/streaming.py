@@ -125,9 +125,8 @@ async def put_pieces(
         except StaleEpoch as error:
             stream_session.abandon_chunks(collector.extents)
             raise Unavailable(
-                "Another node took over the bucket during the write, and the streamed data cannot "
-                "be resent. Upload the object again."
-            ) from error
+                "Another node took over the bucket during the write, and the streamed data cannot be resent."
+            ).with_remedy("Upload the object again.") from error
         finally:
             await collector.discard()
 

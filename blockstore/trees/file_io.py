@@ -9,7 +9,7 @@ import time
 from contextlib import suppress
 
 from blockstore.client.timeouts import TimeLimit
-from blockstore.errors import InvalidRequest, PreconditionFailed, in_use
+from blockstore.errors import InvalidRequest, PreconditionFailed, etag_mismatch, in_use
 from blockstore.models import tree_rules as rules
 from blockstore.models.tree import SPAN_BYTES, AnyPath, path_text
 from blockstore.models.tree_rules import READ, WRITE, TreeTransaction, check_access, refuse
@@ -93,7 +93,7 @@ async def write_path(
         spot, now = await resolve_path(tree, path, timeout, follow=not exclusive), time.time_ns()
         inode = spot.inode
         if if_etag is not None and (inode is None or format_etag(inode.ino, spot.version) != if_etag):
-            raise PreconditionFailed(f"{path!r} no longer has the expected etag, so it was not written.")
+            raise etag_mismatch(f"{path!r} no longer has the expected etag, so it was not written.")
         if inode is None or exclusive:
             ino = number or await allocate_number(tree, timeout)
             new = rules.new_inode(spot, tree.who, ino, stat.S_IFREG | (mode & 0o7777), now)

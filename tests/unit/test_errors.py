@@ -8,12 +8,17 @@ import io
 import pickle
 from typing import NoReturn
 
+import msgspec
 import pytest
 
 from blockstore import errors
 from blockstore.backup.pack_reader import NotBackedUp
+from blockstore.codec.messages import Failed
 from blockstore.errors import BlockStoreError, from_wire, to_wire
+from blockstore.ids import RequestId
 from blockstore.runtime.interfaces import ExpectedRefusal
+from blockstore.volume.journal.lost_chunks import ChunkGivenUp
+from blockstore.volume.journal.sessions import SessionTable
 
 
 def kinds(root: type[BlockStoreError] = BlockStoreError) -> list[type[BlockStoreError]]:
@@ -34,6 +39,7 @@ def test_error_survives_pickle_copy_and_wire(kind: type[BlockStoreError]) -> Non
         errors.ReadOnlyVolume: errors.PermissionDenied,
         errors.ObjectLocked: errors.PermissionDenied,
         NotBackedUp: errors.Corrupt,
+        ChunkGivenUp: errors.Corrupt,
         ExpectedRefusal: errors.InvalidRequest,
     }
     wire_type = known_to_released_clients.get(kind, kind)
@@ -68,6 +74,32 @@ def test_an_error_has_its_built_in_relatives(
     for relative in relatives:
         with pytest.raises(relative):
             raise kind("what", 2)
+
+
+@pytest.mark.parametrize("kind", kinds(), ids=lambda kind: kind.__name__)
+def test_next_step_survives_the_wire(kind: type[BlockStoreError]) -> None:
+    default, assigned = kind("node 7", "node", 3), kind("what", 2, 3)
+    assigned.next_step = "Run `blockstore mirror status`."
+    for error in (default, assigned):
+        received = msgspec.msgpack.decode(msgspec.msgpack.encode(Failed.of(error)), type=Failed).to_error()
+        assert received.next_step == error.next_step == pickle.loads(pickle.dumps(error)).next_step
+
+
+def test_checkpoint_stores_a_failure_without_its_next_step() -> None:
+    table, request = SessionTable(), RequestId(1, 1)
+    table.remember(request, 0, 1, Failed("Busy", ("x",), "Wait."))
+    [stored] = table.to_stored()
+    assert msgspec.msgpack.encode(stored.results[1]) == msgspec.msgpack.encode([2, "Busy", ["x"]])
+    table.load([stored])
+    assert table.find(request) == Failed("Busy", ("x",))
+
+
+def test_advice_fits_the_reason() -> None:
+    assert "credential list" in errors.NotFound("credential 'ann'").next_step
+    assert "ls --all" in errors.NotFound("file tree 'home'", "file tree", "home").next_step
+    assert "`" not in errors.NotFound("upload 7").next_step
+    assert "etag" not in errors.PreconditionFailed("The bucket is not empty.").next_step
+    assert "etag" in errors.etag_mismatch("It has changed.").next_step
 
 
 def test_os_errors_have_matching_errno() -> None:

@@ -216,9 +216,8 @@ class AdministrationMethods(StoreBase):
         responses, unreachable = await query_all_nodes(cluster, Scrub(begin), deadline, self._ready.wall)
         if begin and unreachable:
             raise Unavailable(
-                f"Node {unreachable[0]} did not respond, so the scrub may not have started on its disks. Try "
-                "again."
-            )
+                f"Node {unreachable[0]} did not respond, so the scrub may not have started on its disks."
+            ).with_remedy("Try again.")
         return sorted(
             (disk for response, _ in responses for disk in response.disks), key=lambda scrub: scrub.disk
         )

@@ -51,8 +51,8 @@ class LossCheck:
         nodes, now = self._session.cluster.nodes, self._session.cluster.caller.now()
         if not isinstance(error, QuorumLost) or not self._due <= now < self._deadline:
             return
-        chunk = next((chunk for chunk in placements if error.fields[0] == f"Chunk {chunk}"), None)
-        if chunk is None:
+        chunk = error.chunk
+        if not isinstance(chunk, ChunkId) or chunk not in placements:
             return
         k = placements[chunk].k
         members = [disk for disk in placements[chunk].disks if nodes.address_of_disk(disk) is not None]

@@ -91,7 +91,7 @@ class SegmentReader:
             result = unpack_lookup(op, response)
             (entry,) = result.entries
             if entry is None:
-                raise Unavailable("The value was replaced during the read. Read it again.")
+                raise Unavailable("The value was replaced during the read.").with_remedy("Read it again.")
             if (entry.size, entry.crc) != (reference.length, reference.crc):
                 raise Corrupt("A segment of a large value", "it does not match its reference")
             segment = Found(entry, result.placements)

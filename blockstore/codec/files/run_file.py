@@ -94,11 +94,21 @@ Result = Ok | Failed | WriteResponse | SnapshotRecord | Granted
 """The result of an applied request, remembered so that a retry gets the same response."""
 
 
+class StoredFailure(msgspec.Struct, frozen=True, array_like=True, gc=False, tag=2):
+    """A `Failed` response without its next step."""
+
+    name: str
+    fields: tuple[str | int, ...]
+
+
+StoredResult = Ok | StoredFailure | WriteResponse | SnapshotRecord | Granted
+
+
 class StoredSession(msgspec.Struct, frozen=True, array_like=True, gc=False):
     session: SessionId
     settled: int
     last_sequence: int
-    results: dict[int, Result]
+    results: dict[int, StoredResult]
 
 
 class StoredChunk(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar, cast, get_args
 
 import msgspec
 
-from blockstore.errors import InvalidRequest, ProtocolViolation
+from blockstore.errors import BlockStoreError, InvalidRequest, ProtocolViolation, from_wire, to_wire
 from blockstore.ids import DiskId, NodeId
 from blockstore.public import public
 
@@ -63,10 +63,20 @@ class Ok(WireStruct, frozen=True, tag=1):
 
 
 class Failed(WireStruct, frozen=True, tag=2):
-    """An error response, as encoded by `errors.to_wire`."""
+    """An error response."""
 
     name: str
     fields: tuple[str | int, ...]
+    next_step: str | None = None  # None for the default of the named class. Older releases omit it.
+
+    @staticmethod
+    def of(error: BlockStoreError) -> Failed:
+        """Encode an error, with its next step unless the receiver can derive that."""
+        is_default = not error.wire_name and "next_step" not in vars(error)
+        return Failed(*to_wire(error), None if is_default else error.next_step)
+
+    def to_error(self) -> BlockStoreError:
+        return from_wire(self.name, self.fields, self.next_step)
 
 
 class Hello(WireStruct, frozen=True, tag=3):

@@ -105,7 +105,9 @@ async def join_node(
                     "a different credential file. Run `blockstore cluster join` again and pass the "
                     "original file to --credentials."
                 )
-        raise Unavailable("The node joined but has since been removed. Run `blockstore cluster join` again.")
+        raise Unavailable("The node joined but has since been removed.").with_remedy(
+            "Run `blockstore cluster join` again."
+        )
     if is_new:
         context.observer.event("node-joined", f"Node {node.node} ({node.host}:{node.port}) joined.")
     disks = tuple(disk.disk for disk in views.disks_of(node.node))
@@ -150,7 +152,9 @@ async def change_node(context: CallContext, call: IncomingCall, message: ChangeN
         if node in observed.live:
             check_classes_remain(views, [disk.disk for disk in views.disks_of(node)], f"node {node}")
         if node not in observed.live and context.observer.may_live(node):
-            raise Unavailable(f"It is not yet known whether node {node} is running. Try again in a moment.")
+            raise Unavailable(f"It is not yet known whether node {node} is running.").with_remedy(
+                "Try again in a moment."
+            )
         if node not in observed.live and not message.accept_loss:
             check_removal(views, observed.safety(views), node)
         return decommission.remove_node(views, node=node, request=message.request)

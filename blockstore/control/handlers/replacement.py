@@ -38,7 +38,9 @@ async def replace_nodes(context: CallContext, call: IncomingCall, message: Repla
     def approve() -> dict[NodeId, AuditRecord]:
         current = replacement.find_replaced(views, nodes)
         if current != old or views.state.folder_modified("disk/") != disks_revision:
-            raise Unavailable("The cluster's nodes or disks changed during the checks. Try again.")
+            raise Unavailable("The cluster's nodes or disks changed during the checks.").with_remedy(
+                "Try again."
+            )
         replacement.check_request(views, call.peer, message, old)
         _check_dead(context, old, ())
         where = single_out_nodes(context.observer.observed().safety(views).locations, started)

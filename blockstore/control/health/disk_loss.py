@@ -125,6 +125,8 @@ def check_no_loss(views: Views, disk: DiskId, loss: DiskLoss) -> None:
     if loss.unknown:
         raise Unavailable(
             f"It is not known whether giving up disk {disk} would lose data in "
-            f"{format_volume_names(views, loss.unknown)}. Start the nodes that are down and try again. If "
-            "that data is unreadable without the disk, pass `--accept-loss`."
+            f"{format_volume_names(views, loss.unknown)}."
+        ).with_remedy(
+            "Start the nodes that are down and try again. If that data is unreadable without the disk, pass "
+            "`--accept-loss`."
         )

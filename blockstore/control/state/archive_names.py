@@ -28,9 +28,10 @@ def is_archived(views: Views, name: str) -> bool:
 def check_not_archived(views: Views, name: str) -> None:
     """Raise AlreadyExists if an archive reserves the name."""
     if is_archived(views, name):
-        raise AlreadyExists(
-            f"archived volume {name!r}. Bring it back with `blockstore archive recall {name}`, or delete it "
-            f"with `blockstore archive forget {name}`",
-            "archive",
-            name,
+        remedy = (
+            f"Bring it back with `blockstore archive recall {name}`, or delete it with "
+            f"`blockstore archive forget {name}`"
         )
+        error = AlreadyExists(f"archived volume {name!r}. {remedy}", "archive", name)
+        error.next_step = f"{remedy}."
+        raise error

@@ -441,9 +441,8 @@ def join_node(
             raise AlreadyExists(f"node with this certificate (node {member.node})")
         if member.host == listening.host and member.node not in replaced_nodes:
             for port in sorted({member.port, member.bus_port} & {listening.port, listening.bus_port}):
-                raise AlreadyExists(
-                    f"node at {listening.host}:{port} (node {member.node}). If that node is dead, pass "
-                    f"`--replace {member.node}` to take its place"
+                raise AlreadyExists(f"node at {listening.host}:{port} (node {member.node})").with_remedy(
+                    f"If that node is dead, pass `--replace {member.node}` to take its place."
                 )
     draft = TransactionBuilder(views)
     node = NodeId(draft.take_ids("node", 1)[0])

@@ -227,8 +227,8 @@ def get_access_key(views: Views, name: str, caller: Peer, *, knows_prefixes: boo
     if prefixes and not knows_prefixes:
         raise PermissionDenied(
             f"The access key {name!r} is limited to prefixes, which the release of this gateway or client "
-            "cannot enforce. Upgrade it."
-        )
+            "cannot enforce."
+        ).with_remedy("Upgrade it.")
     secret = key_options.secret_of(record, record.fingerprint, grant_key)
     previous = [(key_options.secret_of(record, old, grant_key), until) for old, until in record.overlaps]
     return AccessKeyView(name, role, record.buckets, secret, tuple(previous), prefixes)

@@ -88,11 +88,12 @@ def _check_grant(views: Views, peer: Peer, nodes: set[NodeId], *, accept_loss: b
     if forbidden := nodes.difference(granted):
         options = " ".join(f"--replace {node}" for node in sorted(nodes))
         raise PermissionDenied(
-            f"The credential {peer.name!r} may not replace {describe_nodes(forbidden)}. Create one that may "
-            f"with `blockstore credential create NAME --role join {options}`."
-        )
+            f"The credential {peer.name!r} may not replace {describe_nodes(forbidden)}."
+        ).with_remedy(f"Create one that may with `blockstore credential create NAME --role join {options}`.")
     if accept_loss:
-        raise PermissionDenied("A join credential cannot give up data. Use an admin credential.")
+        raise PermissionDenied("A join credential cannot give up data.").with_remedy(
+            "Use an admin credential."
+        )
 
 
 def check_dead(record: NodeRecord, *, is_running: bool, silent_seconds: float) -> None:
@@ -134,8 +135,10 @@ def check_no_loss(views: Views, nodes: Collection[NodeId], loss: DiskLoss) -> No
     if loss.unknown:
         raise Unavailable(
             f"It is not known whether replacing {describe_nodes(nodes)} would lose data in "
-            f"{format_volume_names(views, loss.unknown)}. Start the nodes that are down and try again. If "
-            "that data stays unavailable, pass `--accept-loss`."
+            f"{format_volume_names(views, loss.unknown)}."
+        ).with_remedy(
+            "Start the nodes that are down and try again. If that data stays unavailable, pass "
+            "`--accept-loss`."
         )
 
 

@@ -115,9 +115,8 @@ async def _register(
                     raise
                 last_error = str(error).rstrip(".")
             await trio.sleep(PAUSE_SECONDS)
-    raise Unavailable(
-        f"The control plane did not register the new credential: {last_error}. Check that the node is "
-        "running on this machine and that the control plane has a quorum."
+    raise Unavailable(f"The control plane did not register the new credential: {last_error}.").with_remedy(
+        "Check that the node is running on this machine and that the control plane has a quorum."
     )
 
 

@@ -69,8 +69,8 @@ def find_directories(
             if first.is_begun():
                 return paths  # Another process has just started creating the store.
             _check_not_incomplete(path)
-            raise NotAStore(
-                str(path), f"it contains other files, such as {min(names)}. Use an empty directory"
+            raise NotAStore(str(path), f"it contains other files, such as {min(names)}").with_remedy(
+                "Use an empty directory."
             )
     for path in paths:
         if _is_address(path) and not path_exists(path) and path.absolute().parent == Path.cwd():
@@ -212,10 +212,8 @@ def _order_directories(paths: Sequence[Path]) -> tuple[Path, ...]:
 def _check_lost(first: Path, disk: Path, is_accepted: bool) -> None:
     """Check that the lost first directory may be rebuilt. `disk` is a directory that still holds a disk."""
     if not _is_empty(first):
-        raise NotAStore(
-            str(disk),
-            "it is only one disk of a store. Pass all of the store's directories, with an empty directory "
-            "in place of each lost one",
+        raise NotAStore(str(disk), "it is only one disk of a store").with_remedy(
+            "Pass all of the store's directories, with an empty directory in place of each lost one."
         )
     if not is_accepted:
         error = NotAStore(

@@ -60,9 +60,8 @@ async def _rebuild(paths: Sequence[Path]) -> None:
         if len(lost) < len(lost_ids):
             raise NotAStore(
                 str(paths[0]),
-                f"the store had {len(ids) + len(lost_ids)} directories, but only {len(paths)} were given. "
-                "Pass an empty directory in place of each lost one",
-            )
+                f"the store had {len(ids) + len(lost_ids)} directories, but only {len(paths)} were given",
+            ).with_remedy("Pass an empty directory in place of each lost one.")
         locations = [DiskLocation(disk, str(disks[n].path)) for n, disk in enumerate(ids)]
         with PendingNode(paths[0], [path / DISK_SUBDIRECTORY for path in lost[: len(lost_ids)]]) as setup:
             async with open_real_disk(setup.node.control) as control:
@@ -93,7 +92,7 @@ def _lost_disks(snapshot: RaftSnapshot, surviving: Sequence[DiskId], path: Path)
     state.restore(decode_snapshot(snapshot.data))
     views = Views(state)
     if [node.host for node in views.nodes()] != [EMBEDDED]:
-        raise NotAStore(
-            str(path), "it is a disk of a cluster node. Start that node with `blockstore node start`"
+        raise NotAStore(str(path), "it is a disk of a cluster node").with_remedy(
+            "Start that node with `blockstore node start`."
         )
     return sorted({disk.disk for disk in views.disks()} - set(surviving))

@@ -178,9 +178,8 @@ class NodeDirectory:
         """Read node.json like `read`, but also raise `NotAStore` for a cluster node."""
         node_file = self.read()
         if node_file.security != "embedded":
-            raise NotAStore(
-                str(self.path),
-                "it is the directory of a cluster node. Start the node with `blockstore node start`",
+            raise NotAStore(str(self.path), "it is the directory of a cluster node").with_remedy(
+                "Start the node with `blockstore node start`."
             )
         return node_file
 

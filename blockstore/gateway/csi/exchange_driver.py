@@ -103,8 +103,8 @@ class DescriptorExchange(ABC):
             message = decode_exchange_message(packet)
             is_truncated = flags & (socket.MSG_TRUNC | socket.MSG_CTRUNC)
             if is_truncated or len(descriptors) != isinstance(message, StagedMount):
-                raise ProtocolViolation(
-                    "A descriptor is missing or unexpected. Check the limit on open files."
+                raise ProtocolViolation("A descriptor is missing or unexpected.").with_remedy(
+                    "Check the limit on open files."
                 )
             with self._changed:
                 if self._may_leave:  # An exiting process makes no promises.

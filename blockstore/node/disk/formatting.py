@@ -56,10 +56,8 @@ def check_disk(disk: DiskIo, disk_id: DiskId, cluster: str) -> None:
         raise NotAStore(disk.path, f"the disk belongs to cluster {block.cluster}, not {cluster}")
     if block.disk != disk_id:
         raise NotAStore(
-            disk.path,
-            f"it is disk {block.disk} of this cluster, but disk {disk_id} was expected. Mount each disk at "
-            "its original path",
-        )
+            disk.path, f"it is disk {block.disk} of this cluster, but disk {disk_id} was expected"
+        ).with_remedy("Mount each disk at its original path.")
 
 
 def is_blank(disk: DiskIo) -> bool:

@@ -28,6 +28,7 @@ from blockstore.errors import (
     NoSpace,
     NotFound,
     OffsetMismatch,
+    disk_gone,
 )
 from blockstore.ids import ChunkId, DiskId, VolumeId
 from blockstore.metrics import Metric
@@ -99,6 +100,7 @@ class FragmentStore:
         self._disk = disk
         self._cluster = cluster
         self._on_event = on_event
+        self.has_io_error = False  # It failed for another reason than a file that is gone.
         self._early_events: list[tuple[str, str]] | None = []
         self._fence_store = FenceStore(disk, disk_id, self._on_error)
         self._fences = self._fence_store.fences
@@ -225,7 +227,7 @@ class FragmentStore:
     def retire(self, why: str = "it is being closed") -> None:
         """Reject all further writes, by default because the disk is about to be closed."""
         fence_store = self._fence_store
-        fence_store.failed = fence_store.failed or DiskFailed(self._disk.path, why)
+        fence_store.failed = fence_store.failed or disk_gone(self._disk.path, why)
 
     def stop_open_fragments(self) -> None:
         """Reject appends to all unsealed fragments until the next start. Their owners seal them."""
@@ -276,6 +278,7 @@ class FragmentStore:
             self.report_event("room-refused", str(error))
             return
         self.suspect = True
+        self.has_io_error |= not (isinstance(error, DiskFailed) and error.is_gone)
         self.report_event("disk-failed", str(error))
 
     def _register(self, fragment: Fragment) -> None:

@@ -11,7 +11,7 @@ import os
 import time
 from contextlib import suppress
 
-from blockstore.errors import DiskFailed
+from blockstore.errors import DiskFailed, disk_gone
 from blockstore.runtime.disk.statx import identify
 
 GONE = "it was unmounted, moved or deleted"
@@ -40,7 +40,7 @@ class DirectoryPresence:
             if self._has_changed():
                 self._is_gone = True
         if self._is_gone:
-            raise DiskFailed(self._path, GONE)
+            raise disk_gone(self._path, GONE)
 
     def _has_changed(self) -> bool:
         try:

@@ -37,6 +37,7 @@ from blockstore.errors import (
     DiskFailed,
     NoSpace,
     NotFound,
+    disk_gone,
     file_size_limit_reached,
     of_store_file,
 )
@@ -117,7 +118,8 @@ def translate_os_error(error: OSError, location: str) -> BlockStoreError:
         return Busy("the process has too many open files")  # not a disk failure
     if error.errno in (errno.EACCES, errno.EPERM):
         return of_store_file(error, location)
-    return DiskFailed(location, error.strerror or str(error))
+    reason = error.strerror or str(error)
+    return disk_gone(location, reason) if error.errno == errno.ENOENT else DiskFailed(location, reason)
 
 
 class RealDisk:

@@ -44,9 +44,8 @@ def read_secret_file(path: str, description: str) -> bytes:
             raise InvalidRequest(f"The {description} {path!r} is not a regular file.")
         if mode & 0o077:
             raise PermissionDenied(
-                f"The {description} {path!r} contains a secret but is accessible to other users. Run: chmod "
-                f"600 {shlex.quote(path)}"
-            )
+                f"The {description} {path!r} contains a secret but is accessible to other users."
+            ).with_remedy(f"Run `chmod 600 {shlex.quote(path)}`.")
         with open(fd, "rb", closefd=False) as file:
             content = file.read(SECRET_FILE_BYTES_MAX + 1)
     finally:

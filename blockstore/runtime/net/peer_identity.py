@@ -90,8 +90,8 @@ def explain_if_outdated(error: BlockStoreError, address: Address) -> BlockStoreE
     if address.host == EMBEDDED:
         subject = "The process that has this store open"
     return ProtocolViolation(
-        f"{subject} runs an older release that does not support this request. Upgrade it first."
-    )
+        f"{subject} runs an older release that does not support this request."
+    ).with_remedy("Upgrade it first.")
 
 
 class HelloExchange:

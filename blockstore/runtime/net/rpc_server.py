@@ -371,8 +371,8 @@ class RpcServerConnection:
             raise
         except Exception as error:
             log.exception("peer %s: authentication failed with an internal error", self.name)
-            raise PermissionDenied(
-                "Authentication failed with an internal error. See the node's log."
+            raise PermissionDenied("Authentication failed with an internal error.").with_remedy(
+                "See the node's log."
             ) from error
         self.peer = peer
         self.name = f"{peer} at {self.name}"

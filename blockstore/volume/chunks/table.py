@@ -87,7 +87,7 @@ class ChunkTable:
         for extent in extents:
             placement = self.find_placement(extent.chunk)
             if placement is None:
-                raise Unavailable("The value was replaced during the read. Read it again.")
+                raise Unavailable("The value was replaced during the read.").with_remedy("Read it again.")
             placements[extent.chunk] = placement
         return placements
 

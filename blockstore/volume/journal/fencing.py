@@ -27,7 +27,7 @@ from blockstore.codec.messages import (
 from blockstore.codec.wire.general_messages import check_response
 from blockstore.config import ATTEMPT_SECONDS, CHUNK_BYTES_MAX, NODE_LEASE_SECONDS, OPERATION_SECONDS
 from blockstore.control.transactions.decommission import LOST
-from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, from_wire, kind_words
+from blockstore.errors import BlockStoreError, Busy, StaleEpoch, Unavailable, kind_words
 from blockstore.ids import ChunkId, DiskId, MiB, NodeId
 from blockstore.placement.policy import Policy
 from blockstore.runtime.interfaces import Address, RpcResponse
@@ -246,7 +246,7 @@ async def _verify(world: OwnerServices, step: VerifyTail) -> bool:
         response = await _call_while_live(world, step.disk, message, world.clock.now() + OPERATION_SECONDS)
         response.payload.release()
         for failed in check_response(message, response.message).failed.values():
-            error = from_wire(failed.name, failed.fields)
+            error = failed.to_error()
             if isinstance(error, Busy):
                 raise error
             log.warning("journal_tail_unreadable chunk=%s disk=%d why=%s", step.chunk, step.disk, error)

@@ -30,13 +30,14 @@ MISSING_DETAIL = (
 )
 
 
-def is_loss(error: Corrupt) -> bool:
-    """Return True if the error comes from `check_not_lost`."""
-    return error.fields[-1] == LOST_DETAIL
+class ChunkGivenUp(Corrupt):
+    """A journal or checkpoint chunk was given up with its disks, so its volume is lost."""
+
+    wire_name = "Corrupt"
 
 
 async def check_not_lost(world: OwnerServices, placements: Mapping[ChunkId, Placement]) -> None:
-    """Raise `Corrupt` if one of the chunks is certainly lost."""
+    """Raise `ChunkGivenUp` if one of the chunks is certainly lost."""
     views = world.control.views
     shards = {
         chunk: {shard for shard, disk in enumerate(placement.disks) if views.disk(disk) is not None}
@@ -52,7 +53,7 @@ async def check_not_lost(world: OwnerServices, placements: Mapping[ChunkId, Plac
         shards[state.chunk].add(state.shard_index)
     for chunk in endangered:
         if len(shards[chunk]) < placements[chunk].k:
-            raise Corrupt(f"Chunk {chunk}", LOST_DETAIL)
+            raise ChunkGivenUp(f"Chunk {chunk}", LOST_DETAIL)
 
 
 async def check_not_missing(

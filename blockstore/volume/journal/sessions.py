@@ -12,7 +12,8 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from blockstore.codec.files.run_file import Result, StoredSession
+from blockstore.codec.files.run_file import Result, StoredFailure, StoredResult, StoredSession
+from blockstore.codec.messages import Failed
 from blockstore.config import SESSIONS_MAX
 from blockstore.ids import RequestId, SessionId
 
@@ -70,11 +71,27 @@ class SessionTable:
     def to_stored(self) -> tuple[StoredSession, ...]:
         """Return the sessions in checkpoint format."""
         return tuple(
-            StoredSession(key, session.settled, session.last_sequence, dict(session.results))
+            StoredSession(key, session.settled, session.last_sequence, _to_stored(session.results))
             for key, session in self._sessions.items()
         )
 
     def load(self, stored: Iterable[StoredSession]) -> None:
         """Restore the sessions from a checkpoint."""
         for item in stored:
-            self._sessions[item.session] = _Session(item.settled, item.last_sequence, dict(item.results))
+            self._sessions[item.session] = _Session(
+                item.settled, item.last_sequence, _from_stored(item.results)
+            )
+
+
+def _to_stored(results: dict[int, Result]) -> dict[int, StoredResult]:
+    return {
+        number: StoredFailure(result.name, result.fields) if isinstance(result, Failed) else result
+        for number, result in results.items()
+    }
+
+
+def _from_stored(results: dict[int, StoredResult]) -> dict[int, Result]:
+    return {
+        number: Failed(result.name, result.fields) if isinstance(result, StoredFailure) else result
+        for number, result in results.items()
+    }

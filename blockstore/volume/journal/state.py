@@ -98,7 +98,6 @@ from blockstore.errors import (
     SnapshotHeld,
     StaleEpoch,
     no_object,
-    to_wire,
 )
 from blockstore.ids import ChunkId, RequestId, VolumeId
 from blockstore.volume.chunks.table import EVERY_CHUNK, ChunkEntry, ChunkTable
@@ -233,7 +232,7 @@ class VolumeState:
             try:
                 result = self._apply_request(record, sequence, chunk, value_offset)
             except BlockStoreError as error:
-                result = Failed(*to_wire(error))
+                result = Failed.of(error)
             if type(record) in _AUDITED and not isinstance(result, Failed):
                 audited = cast("AuditedRecord", record)
                 if not isinstance(record, RoleRecord) or self.role != role:

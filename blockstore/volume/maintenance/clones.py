@@ -33,7 +33,7 @@ from blockstore.codec.messages import Failed, SnapshotClone, VolumeCall, WriteRe
 from blockstore.config import OPERATION_SECONDS
 from blockstore.control.state.views import clone_key
 from blockstore.control.transactions import commands
-from blockstore.errors import BlockStoreError, Busy, TransactionConflict, Unavailable, from_wire
+from blockstore.errors import BlockStoreError, Busy, TransactionConflict, Unavailable
 from blockstore.ids import RequestId
 from blockstore.volume.journal.checkpoint_driver import Checkpointer
 from blockstore.volume.journal.control_record import wait_for_catch_up
@@ -120,7 +120,7 @@ class CloneManager:
                 own_request, AnchorRecord(own_request, own_request.number, op.name, op.clone)
             )
             if isinstance(result, Failed):
-                raise from_wire(result.name, result.fields)
+                raise result.to_error()
             assert isinstance(result, WriteResponse)
             anchor = result.sequence
             root = await self._checkpointer.write_base(self._state.anchors[anchor], self._checkpoint)
@@ -163,8 +163,8 @@ class CloneManager:
                     ) from None
                 if clock.now() >= deadline:
                     raise Unavailable(
-                        "Timed out creating the clone because of concurrent changes to the volume. Try again."
-                    ) from None
+                        "Timed out creating the clone because of concurrent changes to the volume."
+                    ).with_remedy("Try again.") from None
                 await wait_for_catch_up(control, revision)
                 continue
             control.event("volume-created", f"Created {op.clone!r} as a clone of {op.name!r}.")

@@ -45,7 +45,7 @@ from blockstore.volume.chunks.fault_tolerance import ToleranceGroups
 from blockstore.volume.chunks.node_services import OwnerServices
 from blockstore.volume.journal.control_record import Deposed
 from blockstore.volume.journal.fencing import AcceptedLoss
-from blockstore.volume.journal.lost_chunks import is_loss
+from blockstore.volume.journal.lost_chunks import ChunkGivenUp
 from blockstore.volume.journal.shortfall import Shortfall
 from blockstore.volume.maintenance.deleted_parent import remove_when_unneeded
 from blockstore.volume.serving.activity import Phase
@@ -110,7 +110,7 @@ class VolumeHost:
         self._requested: list[VolumeId] = []
         self._takeovers_changed = trio.Event()
         self._moving: set[VolumeId] = set()  # Stopped, and being assigned to other nodes.
-        self._damaged: dict[VolumeId, Corrupt] = {}  # Their takeovers keep finding damage.
+        self._damaged: dict[VolumeId, type[BlockStoreError]] = {}  # What their takeovers keep raising.
         self._starting: dict[VolumeId, VolumeOwner] = {}  # Their takeovers are in progress.
         self._reconciled: int | None = None  # The revision up to which assignments have been applied.
         self._schedules_revision = 0
@@ -153,7 +153,7 @@ class VolumeHost:
 
     def lost(self) -> tuple[VolumeId, ...]:
         """Return the damaged volumes whose journal or checkpoint was given up with its disks."""
-        return tuple(sorted(volume for volume, error in self._damaged.items() if is_loss(error)))
+        return tuple(sorted(volume for volume, kind in self._damaged.items() if kind is ChunkGivenUp))
 
     def waiting(self) -> tuple[tuple[VolumeId, tuple[NodeId, ...]], ...]:
         """Return the volumes whose takeover waits for a second copy of the journal, and the awaited nodes."""
@@ -584,9 +584,10 @@ class VolumeHost:
                 owned.n_damaged = n_damaged + 1
             if owned.n_damaged >= DAMAGED_TAKEOVERS_MIN:
                 subject = f"The journal or checkpoint of {kind_words(record.kind)} {record.name!r}"
-                owned.damage = Corrupt(subject, str(_first_of(errors).fields[-1]).rstrip("."))
+                cause = _first_of(errors)
+                owned.damage = Corrupt(subject, str(cause.fields[-1]).rstrip("."))
                 if self._owned.get(record.volume) is owned:
-                    self._damaged[record.volume] = owned.damage
+                    self._damaged[record.volume] = type(cause)
             raise
         finally:
             owned.owner, owned.shortfall = None, owner.wait.shortfall

@@ -40,9 +40,9 @@ class OwnerLease:
         if not self._is_current():
             raise self.build_redirect()
         raise Unavailable(
-            f"The node that serves volume {self._record.volume} could not renew its lease with the "
-            "control plane. Try again."
-        )
+            f"The node that serves volume {self._record.volume} could not renew its lease with the control "
+            "plane."
+        ).with_remedy("Try again.")
 
     def build_redirect(self) -> NotOwner:
         """Build a `NotOwner` error that names the current owner and epoch."""

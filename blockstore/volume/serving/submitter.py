@@ -11,7 +11,7 @@ from blockstore.codec.grant import grant_token
 from blockstore.codec.messages import Failed, Grant, Granted, VolumeCall
 from blockstore.config import CHUNK_BYTES_MAX, RESERVE_CHUNK_BYTES, RESERVE_RUN_BYTES
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
-from blockstore.errors import BlockStoreError, QuorumLost, Unavailable, from_wire
+from blockstore.errors import BlockStoreError, QuorumLost, Unavailable
 from blockstore.ids import ChunkId, DiskId, RequestId
 from blockstore.placement.balance import local_replica_disks
 from blockstore.placement.policy import Policy
@@ -181,7 +181,7 @@ class RecordSubmitter:
 def send_result(call: IncomingCall, result: Result | BlockStoreError) -> None:
     """Answer the call with the result, or fail it if the result is an error."""
     if isinstance(result, Failed):
-        call.fail(from_wire(result.name, result.fields))
+        call.fail(result.to_error())
     elif isinstance(result, BlockStoreError):
         call.fail(result)
     else:

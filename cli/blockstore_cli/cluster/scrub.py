@@ -91,6 +91,6 @@ def _wait(store: blockstore.Store, started: dict[DiskId, blockstore.DiskScrub]) 
     if interrupted := [str(disk.disk) for disk in latest.values() if is_unfinished(disk)]:
         raise blockstore.Unavailable(
             "The scrub is incomplete, because the nodes of these disks restarted or stopped responding: "
-            f"{', '.join(interrupted)}. Check `blockstore cluster status`, and scrub again."
-        )
+            f"{', '.join(interrupted)}."
+        ).with_remedy("Check `blockstore cluster status`, and scrub again.")
     return list(latest.values())

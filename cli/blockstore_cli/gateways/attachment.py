@@ -333,8 +333,8 @@ class Attachment:
         """Disconnect the NBD or loop device and wait until it is gone."""
         self._run("nbd-client" if record.way == "kernel" else "losetup", "-d", disk)
         if not _poll_until(lambda: self._find_disk(record) is None, CLOSE_SECONDS):
-            raise Unavailable(
-                f"Another process has {disk} open. Stop that process and detach {self.name} again."
+            raise Unavailable(f"Another process has {disk} open.").with_remedy(
+                f"Stop that process and detach {self.name} again."
             )
 
     def _disconnect(self, record: AttachmentRecord) -> None:

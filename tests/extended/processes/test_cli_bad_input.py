@@ -86,7 +86,7 @@ def refused(capsys: pytest.CaptureFixture[str]) -> Refused:
         assert report["next_step"].endswith(".")
         if advice:
             assert advice == [report["next_step"]]
-        else:  # Only the default of a class may be omitted.
+        elif report["next_step"] not in sentence:  # Only the default of a class may be omitted.
             assert report["next_step"] == getattr(errors, report["error"]).next_step
         refuse.next_step = report["next_step"]
         assert report["error"]

@@ -162,7 +162,7 @@ def test_store_error_prints_message_and_next_step(
 
     monkeypatch.setattr(CliSettings, "open", missing)
     assert main.run(["ls", "photos"]) == 66
-    assert capsys.readouterr().err == f"""{NotFound("bucket 'photos'")}\n{NotFound.next_step}\n"""
+    assert capsys.readouterr().err == f"""{NotFound("bucket 'photos'")}\n{NotFound("bucket").next_step}\n"""
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])

@@ -15,10 +15,17 @@ from blockstore_cli.output import print_error
     ("error", "is_shown"),
     [
         (errors.InvalidRequest("--offline requires --repair."), False),
+        (errors.PreconditionFailed("The bucket is not empty."), False),
+        (errors.etag_mismatch("The object has changed."), True),
         (errors.archived("bucket", "photos"), False),
-        (errors.PermissionDenied("The user's key 'k' is accessible to others. Run: chmod 600 k"), False),
-        (errors.NotAStore("d", "it contains other files. Use an empty directory"), False),
-        (errors.AlreadyExists("node at n:1. If that node is dead, pass `--replace 1`"), False),
+        (
+            errors.PermissionDenied("The user's key 'k' is accessible to others.").with_remedy(
+                "Run: chmod 600 k"
+            ),
+            False,
+        ),
+        (errors.NotAStore("d", "it contains other files").with_remedy("Use an empty directory."), False),
+        (errors.AlreadyExists("node at n:1").with_remedy("If that node is dead, pass `--replace 1`."), False),
         (errors.PermissionDenied("The role read may not write."), True),
         (errors.Unavailable("Node 1 is offline. It may have been removed."), True),
         (errors.AlreadyExists("object '1. Read me'"), True),

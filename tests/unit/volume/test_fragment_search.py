@@ -16,7 +16,7 @@ from blockstore.ids import ChunkId, DiskId, NodeId, VolumeId
 from blockstore.runtime.interfaces import Payload, RpcResponse
 from blockstore.volume.journal import takeover_driver
 from blockstore.volume.journal.fragment_search import find_fragments, locate_chunks
-from blockstore.volume.journal.lost_chunks import check_not_missing, fragment_lengths, is_loss
+from blockstore.volume.journal.lost_chunks import ChunkGivenUp, check_not_missing, fragment_lengths
 from tests.unit.volume.control_in_memory import FakeControlPlane, world_of
 
 A, B = (ChunkId(VolumeId(2), 1, number) for number in (1, 2))
@@ -130,7 +130,7 @@ async def test_chunk_is_missing_only_after_a_search_of_every_disk(placement, has
     nodes.control.live.add(NodeId(4))
     with pytest.raises(Corrupt) as raised:
         await check_not_missing(nodes.world, {A: placement}, {A: length})
-    assert not is_loss(raised.value)
+    assert not isinstance(raised.value, ChunkGivenUp)
 
 
 @pytest.mark.parametrize(
