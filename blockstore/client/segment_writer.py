@@ -20,8 +20,9 @@ from blockstore.chunk.striping import piece_bytes_max
 from blockstore.client.owner_session import OwnerSession
 from blockstore.client.timeouts import TimeLimit
 from blockstore.codec.crc_combination import combine_crcs
+from blockstore.codec.feature_level import LEVEL_WITH_SEGMENTS
 from blockstore.codec.messages import ANY, Extent, JoinKeys, KeyWrite, ListKeys, Put, WriteMany, WriteResponse
-from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, staged_prefix
+from blockstore.codec.segments import staged_prefix
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, StaleEpoch
 from blockstore.ids import KiB, SessionId
 from blockstore.models.bucket import is_missing_object

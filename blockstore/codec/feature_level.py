@@ -39,30 +39,49 @@ LEVEL: Final = max(LEVELS)
 LEVEL_WITH_ARCHIVES: Final = 5
 LEVEL_WITH_ARCHIVE_CHECKS: Final = 6
 LEVEL_WITH_AUDIT: Final = 5
+LEVEL_WITH_AUTHORITIES: Final = 2
 LEVEL_WITH_BUCKET_SETTINGS: Final = 5
-LEVEL_WITH_FILE_SYSTEMS: Final = 5
-"""The feature level from which disk records name their file system, and nodes answer `CheckDisk`."""
+LEVEL_WITH_CLAIMS: Final = 5
+LEVEL_WITH_CLEAN_CLOSE: Final = 5
+LEVEL_WITH_DAMAGED_VOLUMES: Final = 5
+"""The feature level from which heartbeats carry `NodeReport.damaged_volumes` and `lost_volumes`."""
 LEVEL_WITH_DISK_CLASSES: Final = 5
 LEVEL_WITH_DISK_REMOVAL: Final = 5
 """The feature level from which disks can be removed, and a node can run without one of its disks."""
 LEVEL_WITH_EVICTION: Final = 6
 LEVEL_WITH_EXACT_DIFFS: Final = 5
 LEVEL_WITH_EXPIRY_RECORDS: Final = 5
+LEVEL_WITH_FILE_SYSTEMS: Final = 5
+"""The feature level from which disk records name their file system, and nodes answer `CheckDisk`."""
+LEVEL_WITH_FILE_UPLOADS: Final = 5
 LEVEL_WITH_HANDOVERS: Final = 6
 LEVEL_WITH_JOURNAL_FLOORS: Final = 7
+LEVEL_WITH_KEY_MUTATIONS: Final = 2
 LEVEL_WITH_KEY_OPTIONS: Final = 5
 LEVEL_WITH_KNOWN_LENGTHS: Final = 6
+LEVEL_WITH_LIMITED_OVERHANG: Final = 5
 LEVEL_WITH_MACHINES: Final = 5
 LEVEL_WITH_MIRRORS: Final = 5
-LEVEL_WITH_LIMITED_OVERHANG: Final = 5
+LEVEL_WITH_PARTIAL_MOVES: Final = 4
 LEVEL_WITH_RAISED_DEFAULTS: Final = 6
+LEVEL_WITH_REBALANCING_STATUS: Final = 5
+"""The feature level from which owners report whether their fragments can move."""
+LEVEL_WITH_RELAY: Final = 5
 LEVEL_WITH_REPLACEMENT: Final = 6
 """The feature level with `cluster join --replace`, and with audit events for changes of membership."""
+LEVEL_WITH_REQUESTED_VOLUMES: Final = 5
+LEVEL_WITH_RIGHTS: Final = 4
+"""The feature level that introduced the roles `edit` and `join` and bucket-restricted access keys."""
+LEVEL_WITH_SCHEDULES: Final = 2
+LEVEL_WITH_SEGMENTS: Final = 5
 LEVEL_WITH_SEQUENCE_SKIPS: Final = 5
 LEVEL_WITH_SITES: Final = 6
 LEVEL_WITH_SNAPSHOT_NOTES: Final = 6
 """The feature level with notes, aliases and reserved slots for snapshots, and with mirrored undo logs."""
 LEVEL_WITH_SYNC_MARKERS: Final = 6
+LEVEL_WITH_UPLOADS: Final = 4
+LEVEL_WITH_VERIFYING: Final = 5
+"""The feature level from which heartbeats carry `NodeReport.verifying`."""
 LEVEL_WITH_VERSIONS: Final = 6
 LEVEL_WITH_VOLUME_ROLES: Final = 5
 LEVEL_WITH_VOLUME_SETTINGS: Final = 5

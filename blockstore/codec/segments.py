@@ -17,8 +17,6 @@ import msgspec
 from blockstore.codec.wire.volume_messages import HIDDEN, Extent
 from blockstore.ids import ChunkId, RequestId, SessionId, VolumeId
 
-LEVEL_WITH_SEGMENTS: Final = 5
-
 SEGMENTS: Final = HIDDEN + b"x"
 """The prefix of segment keys. Only the owner writes them."""
 

@@ -12,6 +12,11 @@ from dataclasses import replace
 
 import msgspec
 
+from blockstore.codec.feature_level import (
+    LEVEL_WITH_DAMAGED_VOLUMES,
+    LEVEL_WITH_REQUESTED_VOLUMES,
+    LEVEL_WITH_VERIFYING,
+)
 from blockstore.codec.frame import BusWire
 from blockstore.codec.messages import ClusterSummary, Heartbeat, LeaseGranted, LinkProbe
 from blockstore.control.announcer import NodeAnnouncer
@@ -20,19 +25,14 @@ from blockstore.control.health.links import Connectivity, LinkWatch
 from blockstore.control.health.observation import MachineInfo
 from blockstore.control.health.repair_speed import RepairSpeed
 from blockstore.control.health.report_limits import limit_report
-from blockstore.control.health.safety import (
-    LEVEL_WITH_DAMAGED_VOLUMES,
-    LEVEL_WITH_VERIFYING,
-    NodeReport,
-    members_digest,
-)
+from blockstore.control.health.safety import NodeReport, members_digest
 from blockstore.control.liveness import BroadcastThrottle, LeaseHolder
 from blockstore.control.peer_clocks import PeerClocks
 from blockstore.control.relay.exchange import SUMMARY_SECONDS, HeartbeatRelay, is_relayed
 from blockstore.control.relay.liveness import RelayedLiveSet
 from blockstore.control.relay.reports import problems_of
 from blockstore.control.replica import Replica
-from blockstore.control.requested_volumes import LEVEL_WITH_REQUESTED_VOLUMES, RequestedVolumes
+from blockstore.control.requested_volumes import RequestedVolumes
 from blockstore.control.state.views import Views
 from blockstore.control.supervisor import Supervisor
 from blockstore.ids import NodeId

@@ -10,8 +10,6 @@ from __future__ import annotations
 from blockstore import config
 from blockstore.ids import NodeId, VolumeId
 
-LEVEL_WITH_REQUESTED_VOLUMES = 5
-
 OWNER_SILENT_SECONDS = 3 * config.HEARTBEAT_SECONDS
 """The silence of an owner from which lookups count. Followers hear each other every second heartbeat."""
 

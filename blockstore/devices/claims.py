@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
 
 from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_CLAIMS
 from blockstore.codec.messages import ABSENT, ANY, KeyWrite, WriteMany
 from blockstore.devices.fencing import DeviceWriterState, fetch_mark
 from blockstore.devices.reading import fetch_size
@@ -31,8 +31,6 @@ from blockstore.models.device_claim import (
     released_token,
 )
 from blockstore.models.write_scheduler import WakeEvent
-
-LEVEL_WITH_CLAIMS: Final = 5
 
 
 @dataclass(frozen=True)

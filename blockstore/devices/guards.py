@@ -15,9 +15,9 @@ from msgspec.structs import replace
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.feature_level import LEVEL_WITH_CLAIMS
 from blockstore.codec.messages import KeyWrite, WriteMany
 from blockstore.devices.claims import (
-    LEVEL_WITH_CLAIMS,
     DeviceClaim,
     DeviceUse,
     device_identity,

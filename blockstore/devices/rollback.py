@@ -15,14 +15,13 @@ from functools import partial
 from blockstore.client.history import fetch_changes, take_safety_snapshot
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, KeyChange, KeyMutation, SnapshotRecord
 from blockstore.devices.writing import CHANGES_PER_BATCH, Condition, DeviceWriter
 from blockstore.errors import BlockStoreError, InvalidRequest
 from blockstore.ids import MiB
 from blockstore.models import block
 from blockstore.models.object_history import Restored
-
-LEVEL_WITH_KEY_MUTATIONS = 2
 
 OnRestored = Callable[[int], None]
 """A progress callback that receives a count of restored 1 MiB spans."""

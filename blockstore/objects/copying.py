@@ -17,6 +17,7 @@ from contextlib import asynccontextmanager, suppress
 
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit, seconds
+from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import (
     ANY,
     ChangeKeys,
@@ -32,8 +33,6 @@ from blockstore.codec.messages import (
 from blockstore.config import INLINE_BYTES_MAX
 from blockstore.errors import BlockStoreError, NotFound, PreconditionFailed, in_use
 from blockstore.models.bucket import is_missing_object
-
-LEVEL_WITH_KEY_MUTATIONS = 2
 
 UNDO_SECONDS = 3.0
 """The timeout for deleting the temporary snapshot of a failed or canceled copy."""

@@ -18,13 +18,12 @@ from blockstore.client.segment_writer import JoinSource
 from blockstore.client.timeouts import seconds
 from blockstore.client.value_source import BytesSource
 from blockstore.codec.checksum import crc32c
+from blockstore.codec.feature_level import LEVEL_WITH_FILE_UPLOADS
 from blockstore.codec.messages import ABSENT, ANY, Entry, FetchVitals, Put
 from blockstore.errors import AlreadyExists, BlockStoreError, Corrupt, PreconditionFailed
 from blockstore.models.bucket import ObjectInfo, decode_meta, describe_object, encode_meta, etag_of, key_of
 from blockstore.models.multipart import FileUploadKeys, decode_upload, encode_upload, new_keys
 from blockstore.objects.multipart import MultipartUploads
-
-LEVEL_WITH_FILE_UPLOADS = 5
 
 ABANDONED_AFTER_SECONDS = 7 * 86_400.0
 """The time without a new part after which a writer is presumed dead."""

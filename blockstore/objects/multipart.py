@@ -27,8 +27,8 @@ from blockstore.client.segment_writer import (
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_SEGMENTS, LEVEL_WITH_UPLOADS
 from blockstore.codec.messages import ABSENT, ANY, Delete, Entry, JoinKeys, ListKeys, Put, WriteResponse
-from blockstore.codec.segments import LEVEL_WITH_SEGMENTS
 from blockstore.config import OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, InvalidRequest, NotFound, PreconditionFailed
 from blockstore.ids import GiB, VolumeId
@@ -49,8 +49,6 @@ from blockstore.models.multipart import (
 from blockstore.objects.batch import delete_keys
 from blockstore.objects.part_extents import PartLimit, fetch_extent_counts, fewest_extents, group_parts
 from blockstore.objects.streaming import PieceSource, put_pieces, written_entry
-
-LEVEL_WITH_UPLOADS = 4
 
 UPLOADS_MAX = 10_000
 """The maximum number of unfinished uploads per bucket. It bounds the cost of listing them."""

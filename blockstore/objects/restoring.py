@@ -27,6 +27,7 @@ from blockstore.client.history import (
 )
 from blockstore.client.session import VolumeSession
 from blockstore.client.timeouts import TimeLimit
+from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import (
     ABSENT,
     ChangeKeys,
@@ -39,7 +40,6 @@ from blockstore.config import RESTORE_KEY_BYTES_MAX, RESTORE_KEYS_MAX
 from blockstore.errors import InvalidRequest, NotFound, PreconditionFailed
 from blockstore.models.bucket import describe_object, info_of, is_missing_object, key_of, name_of, prefix_key
 from blockstore.models.object_history import Change, MissingRestoreResult, Restored, change_between, change_of
-from blockstore.objects.copying import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.objects.reading import KeyPageCursor
 
 OnChanges = Callable[[Sequence[Change]], None]

@@ -11,10 +11,11 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from blockstore.codec.feature_level import LEVEL_WITH_REBALANCING_STATUS
 from blockstore.codec.messages import Rebalancing, RepairFacts
 from blockstore.control.health.observation import ClusterObservation, report_of, suspect_disks
 from blockstore.control.health.slow_disks import slow_disks
-from blockstore.control.state.disk_loads import LEVEL_WITH_REBALANCING_STATUS, build_disk_loads
+from blockstore.control.state.disk_loads import build_disk_loads
 from blockstore.control.state.views import Views
 from blockstore.metrics import Metric, gauge
 from blockstore.placement.balance import DiskLoad, is_uneven, mean_utilization

@@ -38,11 +38,6 @@ from blockstore.placement.fault_tolerance import (
 from blockstore.placement.policy import Policy
 from blockstore.placement.topology import Topology
 
-LEVEL_WITH_VERIFYING = 5
-"""The feature level from which heartbeats carry `NodeReport.verifying`."""
-LEVEL_WITH_DAMAGED_VOLUMES = 5
-"""The feature level from which heartbeats carry `NodeReport.damaged_volumes` and `lost_volumes`."""
-
 
 @dataclass(frozen=True, slots=True)
 class NodeReport:

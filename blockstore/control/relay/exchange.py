@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from blockstore import config
+from blockstore.codec.feature_level import LEVEL_WITH_RELAY
 from blockstore.codec.messages import ClusterSummary, DiskProblems, LinkProbe, Sighting
 from blockstore.control.health.safety import NodeReport
 from blockstore.control.relay.liveness import RelayedLiveSet
@@ -24,7 +25,6 @@ from blockstore.ids import DiskId, NodeId
 ALL_TO_ALL_NODES_MAX = 12
 """Clusters up to this size send heartbeats from all nodes to all nodes."""
 
-LEVEL_WITH_RELAY = 5
 
 CONTACTS_KEPT = 2
 """The peers that a node without a leader keeps probing, so that they remain its witnesses."""

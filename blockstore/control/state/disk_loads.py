@@ -9,9 +9,6 @@ from blockstore.control.state.views import Views
 from blockstore.ids import DiskId
 from blockstore.placement.balance import DiskLoad, pool_file_systems
 
-LEVEL_WITH_REBALANCING_STATUS = 5
-"""The feature level from which owners report whether their fragments can move."""
-
 
 def build_disk_loads(
     views: Views, used: Mapping[DiskId, int], full: Collection[DiskId], unhealthy: Collection[DiskId]

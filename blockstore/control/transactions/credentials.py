@@ -20,7 +20,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from blockstore.codec.access_key import ACCESS_KEY_PREFIX, check_secret, is_access_key, plain_role
-from blockstore.codec.feature_level import LEVEL_WITH_KEY_OPTIONS, LEVEL_WITH_MACHINES, LEVEL_WITH_MIRRORS
+from blockstore.codec.feature_level import (
+    LEVEL_WITH_KEY_OPTIONS,
+    LEVEL_WITH_MACHINES,
+    LEVEL_WITH_MIRRORS,
+    LEVEL_WITH_RIGHTS,
+)
 from blockstore.codec.files.control_record import (
     JOIN_PREFIX,
     CredentialRecord,
@@ -45,8 +50,6 @@ from blockstore.runtime.interfaces import Peer
 ROLES: Final = ("read", "edit", "write", "admin")
 """The client roles. Each includes the permissions of those before it."""
 
-LEVEL_WITH_RIGHTS: Final = 4
-"""The feature level that introduced the roles `edit` and `join` and bucket-restricted access keys."""
 
 MIRROR: Final = "mirror"
 """The role of a peer's copier. It is outside the order of `ROLES`, and only certificates can have it."""

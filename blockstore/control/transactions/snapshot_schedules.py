@@ -5,6 +5,7 @@ This module performs no I/O. Volume owners take the snapshots (`volume/maintenan
 
 from __future__ import annotations
 
+from blockstore.codec.feature_level import LEVEL_WITH_SCHEDULES
 from blockstore.codec.files.control_record import ScheduleRecord, Transaction
 from blockstore.codec.messages import ScheduleView, SetSchedule
 from blockstore.control.state.transaction_builder import TransactionBuilder
@@ -12,8 +13,6 @@ from blockstore.control.state.views import Views, name_key, schedule_key
 from blockstore.control.transactions.deleted_parents import is_deleted_parent
 from blockstore.errors import InvalidRequest, NotFound
 from blockstore.schedules.slots import parse_schedule
-
-LEVEL_WITH_SCHEDULES = 2
 
 
 def set_schedule(views: Views, message: SetSchedule, now: float) -> Transaction | None:

@@ -14,7 +14,7 @@ from functools import partial
 
 import trio
 
-from blockstore.codec.feature_level import LEVEL_WITH_DISK_REMOVAL
+from blockstore.codec.feature_level import LEVEL_WITH_CLEAN_CLOSE, LEVEL_WITH_DISK_REMOVAL
 from blockstore.codec.files.control_record import NodeRecord, decode_record
 from blockstore.control.replica import read_members
 from blockstore.control.transactions.disk_removal import MissingDisk
@@ -22,7 +22,7 @@ from blockstore.daemon.backends import NodeBackend
 from blockstore.daemon.setup.node_directory import CONTROL, DiskLocation, NodeFile
 from blockstore.errors import BlockStoreError, Corrupt, DiskFailed, NotAStore, NotFound
 from blockstore.ids import DiskId, VolumeId
-from blockstore.node.disk.clean_close import LEVEL_WITH_CLEAN_CLOSE, close_cleanly
+from blockstore.node.disk.clean_close import close_cleanly
 from blockstore.node.disk.formatting import is_emptied, read_superblock
 from blockstore.node.disk.fragment_store import FragmentStore, OnEvent, open_fragment_store
 from blockstore.node.server import highest_epochs

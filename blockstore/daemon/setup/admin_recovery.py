@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 
 from blockstore.codec import credential
+from blockstore.codec.feature_level import LEVEL_WITH_AUTHORITIES
 from blockstore.codec.files import raft_file
 from blockstore.codec.files.control_record import (
     AuditRecord,
@@ -45,7 +46,6 @@ from blockstore.runtime.loop.real_clock import RealClock
 from blockstore.runtime.net.rpc_client import RealNetwork
 from blockstore.runtime.net.tls import client_context
 
-LEVEL_WITH_AUTHORITIES = 2
 PAUSE_SECONDS = 0.2
 
 

@@ -12,7 +12,6 @@ import logging
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final
 
 import trio
 
@@ -32,7 +31,6 @@ from blockstore.runtime.interfaces import DiskIo, FileWrite
 
 log = logging.getLogger("blockstore.node")
 
-LEVEL_WITH_CLEAN_CLOSE: Final = 5
 CLOSE_SECONDS_MAX = 10.0
 """The time for recording one disk's lengths. The remaining fragments are recovered as after a crash."""
 

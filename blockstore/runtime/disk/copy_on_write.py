@@ -1,4 +1,4 @@
-"""A copy-on-write `TopologyDisk` that keeps all changes in memory and never modifies its directory.
+"""A copy-on-write `DiskIo` that keeps all changes in memory and never modifies its directory.
 
 It works on read-only media. An unmodified node runs on it, including recovery, journals and checkpoints, and
 the changes are discarded on close. A file is read from the directory until its first write. It is then mapped
@@ -72,7 +72,7 @@ class _Content:
 
 
 class CopyOnWriteDisk:
-    """A copy-on-write `TopologyDisk` that uses `real` for reads and worker threads."""
+    """A copy-on-write `DiskIo` that uses `real` for reads and worker threads."""
 
     def __init__(self, real: RealDisk) -> None:
         self.real = real

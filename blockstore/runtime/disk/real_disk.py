@@ -1,4 +1,4 @@
-"""The `TopologyDisk` implementation for a real file system, with worker threads and group commit.
+"""The `DiskIo` implementation for a real file system, with worker threads and group commit.
 
 Dedicated threads let a durable write cost one event loop wake-up per batch instead of per write (10 us
 instead of 65), and let the syncing thread batch what arrives meanwhile.
@@ -123,7 +123,7 @@ def translate_os_error(error: OSError, location: str) -> BlockStoreError:
 
 
 class RealDisk:
-    """A `TopologyDisk` on a real file system, created by `open_real_disk`."""
+    """A `DiskIo` on a real file system, created by `open_real_disk`."""
 
     def __init__(self, directory: Path, token: trio.lowlevel.TrioToken) -> None:
         self._directory = directory.absolute()  # file paths are passed to other local processes

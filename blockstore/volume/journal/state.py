@@ -9,7 +9,7 @@ Conditions are evaluated when a record is applied, so the journal orders concurr
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import cast
+from typing import assert_never, cast
 
 import msgspec
 
@@ -22,6 +22,7 @@ from blockstore.codec.files.journal_record import (
     BatchRecord,
     ChangeRecord,
     ChunkDroppedRecord,
+    ChunkOpenedRecord,
     ChunkSealedRecord,
     ClockRecord,
     ControlCopyRecord,
@@ -260,11 +261,13 @@ class VolumeState:
             self.clock = record.time
         elif isinstance(record, MarkRecord):
             self.marks = begin_period(self.marks, record.until, self.changed)
-        elif not isinstance(record, ControlCopyRecord | SkipRecord):
+        elif isinstance(record, EpochRecord):
             _check_epoch(record, self.epoch)
             self.epoch = record.epoch
             until = record.until if isinstance(record, MarkedEpochRecord) else NO_PROMISE
             self.marks = begin_period(self.marks, until, self.changed)
+        elif not isinstance(record, ControlCopyRecord | SkipRecord):
+            assert_never(record)
         return _OK
 
     def _apply_request(
@@ -340,6 +343,8 @@ class VolumeState:
                 self.anchors[record.anchor] = msgspec.structs.replace(anchor, until=sequence)
                 self._note_anchors()
             return _OK
+        if not isinstance(record, ChunkOpenedRecord):
+            assert_never(record)
         session = record.request.session
         entry = ChunkEntry(record.placement, record.capacity, record.purpose, session, opened=sequence)
         self.chunks.open_chunk(record.chunk, entry)
@@ -877,6 +882,30 @@ class VolumeState:
         self.epoch = max([self.epoch, *(stored.chunk.epoch for stored in chunks)])
 
 
+_KeylessRecord = (
+    AnchorFixedRecord
+    | AnchorRecord
+    | AnchorReleasedRecord
+    | ChunkDroppedRecord
+    | ChunkOpenedRecord
+    | ChunkSealedRecord
+    | ClockRecord
+    | ControlCopyRecord
+    | EpochRecord
+    | FlattenedRecord
+    | MarkRecord
+    | PlacedRecord
+    | RevisionRecord
+    | RoleRecord
+    | SettingRecord
+    | SkipRecord
+    | SnapshotAliasRecord
+    | SnapshotCreateRecord
+    | SnapshotDeleteRecord
+    | SnapshotHoldRecord
+)
+
+
 def keys_of(record: JournalRecord) -> Collection[bytes]:
     """Return the keys whose states must be in memory when the record is applied."""
     if isinstance(record, PutRecord | DeleteRecord | HiddenKeyDroppedRecord):
@@ -900,7 +929,9 @@ def keys_of(record: JournalRecord) -> Collection[bytes]:
             key for step in record.steps for key in (step.key, step.successor, object_key(step.key)) if key
         }
         return keys.union(key for key, _ in record.conditions)
-    return ()
+    if isinstance(record, _KeylessRecord):
+        return ()
+    assert_never(record)
 
 
 def changes_versioning(record: JournalRecord) -> bool:

@@ -13,6 +13,7 @@ from functools import partial
 import trio
 
 from blockstore.chunk.client import DataWriter
+from blockstore.codec.feature_level import LEVEL_WITH_PARTIAL_MOVES
 from blockstore.codec.messages import Extent
 from blockstore.config import APPEND_BYTES_MAX, OPERATION_SECONDS
 from blockstore.errors import BlockStoreError, Busy
@@ -37,7 +38,6 @@ ATTEMPTS_MAX = 3
 """Attempts to write a stripe as a single extent."""
 ITEMS_MAX = 1_500
 """Items from which a batch is laid out. Tiny ones all share a stripe, whose values are read in one step."""
-LEVEL_WITH_PARTIAL_MOVES = 4
 
 
 class ValuePacker:

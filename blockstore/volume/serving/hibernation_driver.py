@@ -13,8 +13,8 @@ from itertools import chain
 
 import trio
 
+from blockstore.codec.feature_level import LEVEL_WITH_REBALANCING_STATUS
 from blockstore.codec.messages import RepairFacts
-from blockstore.control.state.disk_loads import LEVEL_WITH_REBALANCING_STATUS
 from blockstore.ids import DiskId, NodeId, VolumeId
 from blockstore.placement.balance import is_uneven
 from blockstore.placement.fault_tolerance import DiskLocations

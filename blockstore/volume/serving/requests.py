@@ -16,6 +16,7 @@ from blockstore.codec.feature_level import (
     LEVEL,
     LEVEL_WITH_EXACT_DIFFS,
     LEVEL_WITH_HANDOVERS,
+    LEVEL_WITH_SEGMENTS,
     LEVEL_WITH_SEQUENCE_SKIPS,
     LEVEL_WITH_SNAPSHOT_NOTES,
     LEVEL_WITH_VERSIONS,
@@ -79,7 +80,7 @@ from blockstore.codec.messages import (
     WriteMirroredVersions,
     condition_keys,
 )
-from blockstore.codec.segments import LEVEL_WITH_SEGMENTS, SEGMENTS, STAGED
+from blockstore.codec.segments import SEGMENTS, STAGED
 from blockstore.codec.snapshot_slots import is_kept_snapshot, is_mirroring_snapshot
 from blockstore.codec.wire.role_messages import MIRRORED_SEQUENCE_MAX
 from blockstore.config import (

@@ -22,7 +22,12 @@ from msgspec.structs import replace
 from blockstore.backoff import backoff_delay
 from blockstore.chunk.client import DataWriter
 from blockstore.chunk.writer_driver import RequestGrant
-from blockstore.codec.feature_level import LEVEL, LEVEL_WITH_VOLUME_SETTINGS
+from blockstore.codec.feature_level import (
+    LEVEL,
+    LEVEL_WITH_KEY_MUTATIONS,
+    LEVEL_WITH_UPLOADS,
+    LEVEL_WITH_VOLUME_SETTINGS,
+)
 from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.files.journal_record import ClockRecord, MarkRecord, RoleRecord, adds_data
 from blockstore.codec.files.run_file import Result
@@ -140,8 +145,6 @@ PASSIVE_OPS = (Watch, VolumeInfo, ExplainChunks, FetchSetting, FetchMarks, Fetch
 CLOSE_POLL_SECONDS_MIN, CLOSE_POLL_SECONDS_MAX = 0.005, 0.5
 CLOCK_STEP_SECONDS = 0.001
 """The resolution of versions' times. S3 clients order delete markers among versions by them."""
-LEVEL_WITH_MUTATIONS = 2
-LEVEL_WITH_UPLOADS = 4
 
 ReadOp = (
     Lookup
@@ -609,7 +612,7 @@ class VolumeService:
         level = self._services.control.views.common_level() if depends_on_level(message.op) else LEVEL
         if (
             isinstance(message.op, ChangeKeys)
-            and self._services.control.views.common_level() < LEVEL_WITH_MUTATIONS
+            and self._services.control.views.common_level() < LEVEL_WITH_KEY_MUTATIONS
         ):
             raise InvalidRequest(
                 "Some nodes run an older release that does not support this operation. Upgrade them first."

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 
 import pytest
@@ -13,9 +14,11 @@ from blockstore.admin.upgrade_plan import plan_upgrade
 from blockstore.codec.feature_level import LEVEL, LEVELS
 from blockstore.codec.messages import Vitals
 from blockstore.control.health.checks.machines import check_releases
+from blockstore.control.health.findings import Finding
 from blockstore.ids import NodeId
 from blockstore.version import RELEASE
 from tests.support.paths import ROOT
+from tests.support.sources import LIBRARY
 from tests.unit.admin.test_upgrade_plan import status
 
 FIRST_RELEASE_OF_LEVEL = {4: "0.2.0", 5: "0.3.0", 6: "0.4.0", 7: "0.5.0"}
@@ -80,6 +83,11 @@ def test_status_reports_a_lower_level_even_if_that_node_is_down() -> None:
     first, second = NodeId(1), NodeId(2)
     assert not list(check_releases({first: RELEASE, second: RELEASE}, {first: LEVEL, second: LEVEL}))
     for releases in ({first: RELEASE, second: RELEASE}, {first: RELEASE}):
-        [fact] = check_releases(releases, {first: LEVEL, second: LEVEL - 1})
+        [fact] = map(Finding.to_fact, check_releases(releases, {first: LEVEL, second: LEVEL - 1}))
         assert (fact.code, fact.severity) == ("releases-differ", "info")
         assert LEVELS[LEVEL] in fact.doing
+
+
+def test_levels_of_features_are_defined_in_one_module() -> None:
+    definition = re.compile(r"^_?LEVEL_WITH_\w+ ?[:=]", re.MULTILINE)
+    assert [path.name for path in LIBRARY if definition.search(path.read_text())] == ["feature_level.py"]

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
+from blockstore.codec.feature_level import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.codec.messages import ChangeKeys, ChangeVersions, KeyMutation, VersionStep
 from blockstore.codec.versions import Stamp, is_head
 from blockstore.errors import PreconditionFailed, Unavailable
@@ -32,7 +33,6 @@ from blockstore.models.s3_metadata import (
     with_pinned_etag,
     with_tags,
 )
-from blockstore.objects.copying import LEVEL_WITH_KEY_MUTATIONS
 from blockstore.runtime.http.messages import HttpResponse
 
 CHANGE_ATTEMPTS_MAX: Final = 8
