@@ -62,8 +62,8 @@ def _run_share(options: argparse.Namespace, job: int, finished: set[str], parent
         if options.verbose:
             logging.disable(logging.NOTSET)
             logging.basicConfig(level=logging.INFO)
-        for case in share:
-            parent.send(runner.run_case(case))
+        for result in runner.run_cases(share):
+            parent.send(result)
 
 
 def _run_workers(options: argparse.Namespace, finished: set[str]) -> Iterator[CaseResult]:

@@ -7,10 +7,12 @@ only the calls that can return them, so a store on a full disk can still read an
 from __future__ import annotations
 
 import errno
+import gc
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
+from copy import deepcopy
 from functools import cached_property, partial
 from pathlib import Path
 from types import FrameType
@@ -106,6 +108,23 @@ class IoErrorSweep:
             raise CaseFailed(f"{failure}\nThe first fault: {operation}") from None
         self._verified.add(state)
         return outcome
+
+    def run_batch(self, names: Sequence[str]) -> list[str]:
+        """Return the outcomes of several cases, which share one fork, or raise CaseFailed if any fails."""
+
+        def run() -> tuple[list[str], set[int]]:
+            outcomes, ledger, allowed = list[str](), self._store.ledger, self._store.ledger.allowed
+            gc.freeze()
+            for error, duration, number in (name.split("/") for name in names):
+                ledger.allowed = deepcopy(allowed)
+                outcome, state = self._run_case(error, duration == "once", int(number))
+                self._verified.add(state)
+                outcomes.append(outcome)
+                gc.collect()
+            return outcomes, self._verified
+
+        outcomes, self._verified = run_in_fork(run)
+        return outcomes
 
     def _record_operations(self) -> list[FileOperation]:
         """List the operations of a run without faults, and check that it includes the maintenance."""

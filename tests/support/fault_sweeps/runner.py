@@ -7,7 +7,7 @@ import os
 import random
 import tempfile
 from collections import Counter
-from collections.abc import Generator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import contextmanager
 from fnmatch import fnmatch
 from pathlib import Path
@@ -21,6 +21,8 @@ from tests.support.fault_sweeps.isolation import CaseFailed
 
 GROUPS = ("files/1", "files/3", "io/1/closed", "io/1/killed", "io/3/closed", "io/3/killed")
 FAILED = "FAILED"
+CASES_PER_FORK = 25
+"""A fork for each case would spend a quarter of its time on page faults."""
 _TMPFS = "/dev/shm"
 
 
@@ -69,6 +71,25 @@ class SweepRunner:
             rounds.setdefault(counts[similar], []).append(case)
             counts[similar] += 1
         return list(rounds.values())
+
+    def run_cases(self, cases: Sequence[str]) -> Iterator[CaseResult]:
+        """Run I/O cases in batches. Those of a failed batch run again, each in a fork of its own."""
+        for group in GROUPS:
+            members = [case for case in cases if case.startswith(group)]
+            for first in range(0, len(members), CASES_PER_FORK):
+                batch, sweep = members[first : first + CASES_PER_FORK], self._prepare(group)
+                if isinstance(sweep, FileSweep) or len(batch) == 1:
+                    yield from map(self.run_case, batch)
+                    continue
+                try:
+                    outcomes = sweep.run_batch([case.removeprefix(f"{group}/") for case in batch])
+                except CaseFailed as failure:
+                    print(
+                        f"A batch failed, so its cases run singly: {str(failure).splitlines()[0]}", flush=True
+                    )
+                    yield from map(self.run_case, batch)
+                else:
+                    yield from map(CaseResult, batch, outcomes)
 
     def run_case(self, case: str) -> CaseResult:
         group = next(filter(case.startswith, GROUPS))
