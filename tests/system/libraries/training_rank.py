@@ -19,6 +19,7 @@ from torch import distributed
 
 import blockstore
 from tests.support.doc_examples import load_function
+from tests.support.waiting import LIMIT_SECONDS
 
 STEPS = itertools.count()
 
@@ -135,5 +136,5 @@ def run_checkpoint(_):
 
 if __name__ == "__main__":
     os.chdir(sys.argv[3])
-    with blockstore.open(sys.argv[2]) as store:
+    with blockstore.open(sys.argv[2], timeout=LIMIT_SECONDS) as store:
         globals()[f"run_{sys.argv[1]}"](store.bucket("numbers").at("v1"))
