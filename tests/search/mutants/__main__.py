@@ -4,28 +4,28 @@ from __future__ import annotations
 
 import argparse
 import signal
+import subprocess
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 
 from tests.search.mutants.copies import SourceCopyPool, copies_of
 from tests.search.mutants.patch import PATCHES, Killer, Mutant, StalePatch, load_mutants
+from tests.search.mutants.progress import MutantProgress
 from tests.search.mutants.trial import (
     MutantTrial,
-    check_baseline,
     failures,
     in_batches,
     median_seconds,
     survivors,
-    try_mutant,
 )
 from tests.support.paths import ROOT
+from tests.support.result_log import ResultLog, read_git
 from tests.support.seeds import FIXED_SEED
 
 
-def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -> int:
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.search.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", metavar="NAME", help="mutants in patches/ to run (default: all)")
     parser.add_argument(
@@ -41,7 +41,16 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     parser.add_argument(
         "--seed", type=int, default=FIXED_SEED, help="random seed (default: %(default)s, as in CI)"
     )
-    args = parser.parse_args(arguments)
+    parser.add_argument(
+        "--changed", metavar="REV", help="only mutants whose patch, source or killing test differs from REV"
+    )
+    return parser.parse_args(arguments)
+
+
+def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -> int:
+    args = _parse(arguments)
+    log = ResultLog(root, f"mutants-{args.seed}{'-all' * args.all}{'-simulations' * args.simulations}")
+    progress = MutantProgress(log, args.seed, whole_suite=args.all)
     print(f"seed {args.seed}", flush=True)
     try:
         mutants = load_mutants(patches)
@@ -53,20 +62,30 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
         print(f"Found no {', '.join(sorted(unknown)) or 'mutants'} in {patches}.")
         return 2
     chosen = [mutant for mutant in mutants if not args.names or mutant.name in args.names]
+    if args.changed:
+        try:
+            chosen = _select_changed(chosen, root, patches, args.changed)
+        except subprocess.CalledProcessError as error:
+            print(error.stderr.strip())
+            return 2
+        if not chosen:
+            print(f"No mutant is affected by the changes since {args.changed}.")
+            return 0
     if args.simulations:
         chosen = [replace(mutant, killers=mutant.simulations) for mutant in chosen if mutant.simulations]
     with copies_of(root, max(1, min(args.jobs, len(chosen)))) as copies:
-        chosen, untried = _split_by_baseline(chosen, copies, args.seed)
+        log.check_source()  # Later edits do not reach the copies.
+        chosen, untried = _split_by_baseline(chosen, copies, progress)
         if not chosen:
             return 1
         trials: list[MutantTrial] = []
-        for trial in copies.map(partial(try_mutant, whole_suite=args.all, seed=args.seed), chosen):
+        for trial in copies.map(progress.run_trial, chosen):
             trials.append(trial)
             print(_line(trial), flush=True)
-    print(_summary(trials))
+    print(f"{_summary(trials)}; {log.describe_source()}")
     if args.table:
         print(_table(trials))
-    problems = survivors(trials) if args.simulations or args.names else failures(trials)
+    problems = survivors(trials) if args.simulations or args.names or args.changed else failures(trials)
     if untried:
         problems.append(f"Not tried, because a baseline check failed: {' '.join(m.name for m in untried)}")
     for problem in problems:
@@ -74,18 +93,39 @@ def main(arguments: Sequence[str], root: Path = ROOT, patches: Path = PATCHES) -
     return 1 if problems else 0
 
 
+def _select_changed(mutants: Sequence[Mutant], root: Path, patches: Path, revision: str) -> list[Mutant]:
+    changed = read_git(root, "diff", "--name-only", "--no-renames", revision, "--").splitlines()
+    changed += read_git(root, "ls-files", "--others", "--exclude-standard").splitlines()
+
+    def is_affected(mutant: Mutant) -> bool:
+        prefixes = (
+            f"{patches.relative_to(root)}/{mutant.name}.patch",
+            *(hunk.path for hunk in mutant.hunks),
+            *(killer.text.partition("::")[0] for killer in mutant.killers),
+        )
+        return any(path.startswith(prefixes) for path in changed)
+
+    return list(filter(is_affected, mutants))
+
+
 def _split_by_baseline(
-    mutants: Sequence[Mutant], copies: SourceCopyPool, seed: int
+    mutants: Sequence[Mutant], copies: SourceCopyPool, progress: MutantProgress
 ) -> tuple[list[Mutant], list[Mutant]]:
     """Return the mutants whose killers are known to pass on the unmodified source, and the others."""
-    batches = in_batches(killer for mutant in mutants for killer in mutant.killers)
-    passed = set[Killer]()
-    for index, wrong in enumerate(copies.map(partial(check_baseline, seed=seed), batches)):
+    killers = {killer for mutant in mutants for killer in mutant.killers}
+    batches = in_batches(killer for killer in killers if not progress.has_baseline(killer))
+    singles: list[list[Killer]] = []
+    for index, wrong in enumerate(copies.map(progress.run_baseline, batches)):
+        print(
+            f"baseline checks {'failed' if wrong else 'passed'}: batch {index + 1} of {len(batches)}",
+            flush=True,
+        )
         if wrong:
-            print(f"A check does not pass on the source as it is:\n{wrong}", flush=True)
-        else:
-            passed.update(batches[index])
-            print(f"baseline checks passed: batch {index + 1} of {len(batches)}", flush=True)
+            print(f"{wrong}\nIts checks will be retried singly.", flush=True)
+            singles += ([killer] for killer in batches[index])
+    for wrong in filter(None, copies.map(progress.run_baseline, singles)):
+        print(f"A check does not pass on the source as it is:\n{wrong}", flush=True)
+    passed = set(filter(progress.has_baseline, killers))
     return (
         [mutant for mutant in mutants if passed.issuperset(mutant.killers)],
         [mutant for mutant in mutants if not passed.issuperset(mutant.killers)],
