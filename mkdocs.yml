@@ -107,4 +107,5 @@ nav:
       - reference/health.md
       - reference/metrics.md
       - reference/benchmarks.md
+      - reference/ceph-on-xeon.md
       - reference/glossary.md
