@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench chaos mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
+.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost chaos mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -40,9 +40,10 @@ help:
 	@echo "make kubernetes   Test the manifests and the CSI driver on Kubernetes (root; KEEP=1 only starts the cluster)"
 	@echo "make pythons      Set up the other installed Python versions for the fork tests"
 	@echo "make chaos        Kill and freeze nodes under load, then verify every acknowledged write"
-	@echo "make mutants      Run mutation testing (JOBS=2, SEED=...)"
+	@echo "make mutants      Run mutation testing (JOBS=2, SEED=..., CHANGED=REV)"
 	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
 	@echo "make bench        Measure the throughput of buckets and block devices"
+	@echo "make cost         Count the work per operation, and compare it with the last release (or COMMIT=...)"
 	@echo "make benchmarks   Run the benchmarks and write docs/reference/benchmarks.md (root, quiet machine)"
 	@echo "make docs         Build the manual into build/site/"
 	@echo "make wheel        Build the wheel into dist/"
@@ -59,11 +60,15 @@ bench: $(VENV)/installed
 benchmarks: $(VENV)-benchmarks/installed
 	@$(VENV)-benchmarks/bin/python -m benchmarks --output docs/reference/benchmarks.md
 
+cost: $(VENV)/installed
+	@$(BIN)/python -m benchmarks.cost $(COMMIT)
+
 chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos
 
 mutants: $(VENV)/installed-dev
-	@$(BIN)/python -m tests.search.mutants $(if $(JOBS),--jobs $(JOBS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.search.mutants $(if $(JOBS),--jobs $(JOBS)) $(if $(SEED),--seed $(SEED)) \
+	  $(if $(CHANGED),--changed $(CHANGED))
 
 soak: $(VENV)/installed-dev
 	@$(BIN)/python -m tests.search.soak --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
@@ -105,7 +110,8 @@ test-all: test test-integration test-extended
 
 test-long: install-programs
 	@echo "== pytest: long"
-	@$(PYTEST) --numprocesses 2 --dist loadfile --no-loadscope-reorder $(REPORT) -vv tests/search/long
+	@$(PYTEST) --numprocesses 2 --dist loadfile --no-loadscope-reorder $(REPORT) -vv \
+	  -p tests.support.resumable_run --resume=long tests/search/long
 
 # Coverage measurement slows the tests and may cause timeouts, so the report is written even if a test fails.
 coverage: $(VENV)/installed-dev

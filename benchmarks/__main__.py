@@ -13,6 +13,7 @@ import argparse
 import importlib
 import os
 import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -28,7 +29,6 @@ SECTIONS = {
     "cluster": "builtin:measure_cluster",
     "ceph": "ceph:measure",
     "ceph_encrypted": "ceph:measure_encrypted",
-    "release": "release_rates:measure",
     "coded": "coded_puts:measure",
     "failover": "failover:measure",
     "heartbeats": "heartbeats:measure",
@@ -61,7 +61,6 @@ SECTIONS = {
     "start": "command_start:measure",
 }
 UNPUBLISHED = {
-    "release",
     "claims",
     "large",
     "large_mount",
@@ -79,6 +78,11 @@ LOAD_MAX = 0.5
 SAVED = Path(__file__).parents[1] / "build" / "benchmarks"
 
 
+def read_cpu_model() -> str:
+    model = re.search(r"^model name\s*: (.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+    return model[1] if model else platform.machine()
+
+
 def introduction() -> str:
     memory_gib = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30
     return "\n\n".join(
@@ -86,7 +90,8 @@ def introduction() -> str:
             "# Benchmarks",
             paragraph(
                 f"""`make benchmarks` measured everything on this page on {date.today()}, at
-                {source_version()}. The machine had {os.cpu_count()} cores, {memory_gib:.0f} GiB of memory and
+                {source_version()}. The machine had {os.cpu_count()} cores ({read_cpu_model()}),
+                {memory_gib:.0f} GiB of memory and
                 one disk, and ran Python {platform.python_version()} on {platform.system()}. Every write was
                 synced before it was acknowledged, and TLS was on unless a section says otherwise."""
             ),

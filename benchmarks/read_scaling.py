@@ -29,12 +29,10 @@ from benchmarks.prepared_data import prepared, read_cpu_seconds, report_progress
 from benchmarks.read_routes import connect, copy_through_mount, local_files, running
 from blockstore.daemon.local_cluster import LocalCluster
 from blockstore_cli.dev import wait_until_settled
-from tests.support.processes.release import released
 
 SIZES, N_FILES, N_ROUNDS = (3, 6, 9), 12_000, 3
 PERIOD_MICROSECONDS, QUOTA_MICROSECONDS = 20_000, 2_000
 READ_SECONDS, IDLE_SECONDS, ATTEMPTS_MAX = 6, 2, 30
-CLIENTS = {"This release": "", "Client of 0.3.0": "1756af66"}
 
 READER = """
 import sys, time
@@ -114,9 +112,9 @@ def read_idle_seconds() -> float:
     return float(Path("/proc/uptime").read_text().split()[1]) / (os.cpu_count() or 1)
 
 
-def run_reader(cluster: LocalCluster, commit: str) -> ThrottledRun:
-    arguments = cluster.location, str(cluster.credentials), str(READ_SECONDS), "1" if commit else "3"
-    command = [*(released(commit) if commit else ()), sys.executable, "-c", READER, *arguments]
+def run_reader(cluster: LocalCluster) -> ThrottledRun:
+    arguments = cluster.location, str(cluster.credentials), str(READ_SECONDS), "3"
+    command = [sys.executable, "-c", READER, *arguments]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader,
         ExitStack() as stack,
@@ -132,7 +130,7 @@ def run_reader(cluster: LocalCluster, commit: str) -> ThrottledRun:
         return ThrottledRun(rate, counts, (read_idle_seconds() - idle) / (time.monotonic() - began))
 
 
-def measure_client(cluster: LocalCluster, commit: str, first_owner: int) -> ThrottledRun:
+def measure_client(cluster: LocalCluster, first_owner: int) -> ThrottledRun:
     """Return a run in which a daemon was throttled, and `first_owner` was the owner but not the leader."""
     for _ in range(ATTEMPTS_MAX):
         roles = leader, owner, _ = fetch_roles(cluster)
@@ -146,8 +144,8 @@ def measure_client(cluster: LocalCluster, commit: str, first_owner: int) -> Thro
             cluster.start()
             wait_until_settled(cluster)
             continue
-        run = run_reader(cluster, commit)
-        report_progress(f"{len(cluster.nodes)} nodes, {commit or 'current'}, roles {roles}: {run}")
+        run = run_reader(cluster)
+        report_progress(f"{len(cluster.nodes)} nodes, roles {roles}: {run}")
         if any(run.n_throttled) and fetch_roles(cluster) == roles:
             return run
     raise RuntimeError("No run had a throttled daemon and the owner that wrote the tree.")
@@ -163,12 +161,9 @@ def measure_idle_share(cluster: LocalCluster) -> float:
     )
 
 
-def format_row(
-    label: str, n_nodes: int, runs: Sequence[ThrottledRun], smallest: Sequence[ThrottledRun]
-) -> list[str]:
+def format_row(n_nodes: int, runs: Sequence[ThrottledRun], smallest: Sequence[ThrottledRun]) -> list[str]:
     median = sorted(runs)[len(runs) // 2]
     return [
-        label,
         str(n_nodes),
         spread((run.files_per_second for run in runs), ",.0f"),
         spread(
@@ -180,7 +175,7 @@ def format_row(
 
 
 def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
-    runs, idle_shares = defaultdict[tuple[str, int], list[ThrottledRun]](list), []
+    runs, idle_shares = defaultdict[int, list[ThrottledRun]](list), []
     with ExitStack() as stack, patch.dict(os.environ, BLOCKSTORE_REMOTE="1"):
         folders = [
             stack.enter_context(prepared(f"journal-{size}-{n_files}", partial(write_tree, size, n_files)))
@@ -191,19 +186,15 @@ def measure(n_files: int = N_FILES, n_rounds: int = N_ROUNDS) -> str:
             with running(folder / "cluster") as cluster:
                 wait_until_idle([node.pid for node in cluster.nodes])
                 idle_shares.append(measure_idle_share(cluster))
-                for label, commit in CLIENTS.items():
-                    runs[label, len(cluster.nodes)].append(measure_client(cluster, commit, first_owner))
-    rows = [format_row(label, n, runs[label, n], runs[label, SIZES[0]]) for label in CLIENTS for n in SIZES]
+                runs[len(cluster.nodes)].append(measure_client(cluster, first_owner))
+    rows = [format_row(n, runs[n], runs[SIZES[0]]) for n in SIZES]
     method = f"""Each daemon is limited to 10% of a core, in periods of 20 ms, and uses
         {statistics.median(idle_shares):.1%} when idle. Three remote ranks in one unlimited process read the
         `dataset()` of a tree's snapshot for {READ_SECONDS} s. The tree has {n_files:,} files of 110 KB under
         `replicated(3)`, written through a mount. Its owner is the node that received those writes, and is not
-        the leader. Sizes and clients alternate for {n_rounds} rounds,
-        with the same daemons for both clients. The old client has one rank, which saturates the owner.
-        With three, the throttled owner keeps being replaced. This shows whether one process limits the
+        the leader. Sizes alternate for {n_rounds} rounds. This shows whether one process limits the
         rate, and says nothing about disks or networks."""
     header = [
-        "Client",
         "Nodes",
         "Files per second",
         "Ratio to 3 nodes",

@@ -1,4 +1,4 @@
-"""The CPU time of versioned and unversioned buckets, beside a commit without versioning."""
+"""The CPU time of versioned and unversioned buckets."""
 
 from __future__ import annotations
 
@@ -12,27 +12,17 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.markdown import section, table
-from tests.support.processes.release import released
 
 N_ROUNDS, N_NAMES, N_VERSIONS = 40, 2_000, 100_000
-BASELINE = "30ac71f8"
-"""The last commit without versioning."""
 WORKER = Path(__file__).with_name("versioning_worker.py")
 
 Worker = Callable[[str], float]
 """Runs a workload of `versioning_worker.py`, and returns the CPU seconds per operation."""
 
 
-def start_worker(stack: ExitStack, commit: str, *arguments: object) -> Worker:
+def start_worker(stack: ExitStack, *arguments: object) -> Worker:
     folder = stack.enter_context(tempfile.TemporaryDirectory())
-    command = [
-        *(released(commit) if commit else ()),
-        sys.executable,
-        "-P",
-        WORKER,
-        folder,
-        *map(str, arguments),
-    ]
+    command = [sys.executable, "-P", WORKER, folder, *map(str, arguments)]
     process = stack.enter_context(
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     )
@@ -58,18 +48,17 @@ def compare(sides: list[tuple[Worker, str]], n_rounds: int) -> list[str]:
     return [f"{median(times[0]) * 1e6:.1f}", *(f"{ratio:.2f}" for ratio in ratios)]
 
 
-def measure(n_rounds: int = N_ROUNDS, n_versions: int = N_VERSIONS, baseline: str = BASELINE) -> str:
+def measure(n_rounds: int = N_ROUNDS, n_versions: int = N_VERSIONS) -> str:
     rows = []
     for route in ("embedded", "node"):
         with ExitStack() as stack:
-            sides = (baseline, "plain"), ("", "plain"), ("", "versioned")
-            workers = [start_worker(stack, commit, route, kind, N_NAMES, 0) for commit, kind in sides]
+            workers = [start_worker(stack, route, kind, N_NAMES, 0) for kind in ("plain", "versioned")]
             for workload in ("get", "list", "put"):
                 rows.append(
                     [f"{workload}, {route}", *compare([(each, workload) for each in workers], n_rounds)]
                 )
     with ExitStack() as stack:
-        worker = start_worker(stack, "", "node", "versioned", N_NAMES, n_versions)
+        worker = start_worker(stack, "node", "versioned", N_NAMES, n_versions)
         depths = [
             [verb, *compare([(worker, f"{verb}-shallow"), (worker, f"{verb}-deep")], n_rounds)]
             for verb in ("get", "put")
@@ -80,7 +69,7 @@ def measure(n_rounds: int = N_ROUNDS, n_versions: int = N_VERSIONS, baseline: st
     return section(
         "Versioning",
         method,
-        table(["Operation", f"{baseline} (µs)", "Unversioned, ratio", "Versioned, ratio"], rows),
+        table(["Operation", "Unversioned (µs)", "Versioned, ratio"], rows),
         table(["Operation on a node", "About 10 versions (µs)", f"{n_versions:,} versions, ratio"], depths),
     )
 
@@ -89,9 +78,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.versioning", description=__doc__)
     parser.add_argument("--rounds", type=int, default=N_ROUNDS)
     parser.add_argument("--versions", type=int, default=N_VERSIONS, help="the versions of one name")
-    parser.add_argument("--baseline", default=BASELINE, help="the commit to compare with")
     args = parser.parse_args()
-    print(measure(args.rounds, args.versions, args.baseline))
+    print(measure(args.rounds, args.versions))
 
 
 if __name__ == "__main__":

@@ -1,0 +1,115 @@
+"""The workloads of the cost meter. `meter.py` runs this script with the source of the commit to measure.
+
+One operation is in flight at a time, because the batching of concurrent ones depends on the scheduler.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import sys
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import trio
+
+from blockstore import aio
+from blockstore.daemon.local_cluster import LocalCluster
+from blockstore_cli.dev import wait_until_settled
+
+KiB, MiB = 2**10, 2**20
+DATA = random.Random(0).randbytes(4 * MiB)
+MEMORY_BYTES = 1024 * MiB
+"""The default budget depends on the machine."""
+N_WARM = 4
+SETTLE_SECONDS = 2.0
+"""The time for deferred work of earlier writes, and for a volume to grant read leases."""
+
+
+async def synchronize(*message: object) -> None:
+    """Wait until the meter has started or stopped counting."""
+    print(json.dumps(message), flush=True)
+    await trio.lowlevel.wait_readable(0)
+    os.read(0, 1)
+
+
+async def count(name: str, n_operations: int, operation: Callable[[int], Awaitable[object]]) -> None:
+    """Count the operations, after a few that open connections and import modules."""
+    await trio.sleep(SETTLE_SECONDS)
+    for number in range(N_WARM):
+        await operation(number)
+    await synchronize(name, n_operations)
+    for number in range(N_WARM, N_WARM + n_operations):
+        await operation(number)
+    await synchronize()
+
+
+async def count_objects(
+    store: aio.Store, route: str, label: str, size: int, n_operations: int, policy: str
+) -> None:
+    bucket, value = await store.create_bucket(f"{policy[:2]}{size}", policy=policy), DATA[:size]
+    await count(f"{route} put {label}", n_operations, lambda number: bucket.put(str(number), value))
+    await count(f"{route} get {label}", n_operations, lambda number: bucket.get(str(number)))
+
+
+async def count_blocks(
+    store: aio.Store, route: str, label: str, size: int, n_operations: int, policy: str
+) -> None:
+    device, value = await store.create_block_device(f"device{size}", 128 * MiB, policy=policy), DATA[:size]
+    await count(
+        f"{route} device write {label}", n_operations, lambda number: device.write(number * size, value)
+    )
+    await count(f"{route} device read {label}", n_operations, lambda number: device.read(number * size, size))
+
+
+async def count_volumes(store: aio.Store, route: str, policy: str) -> None:
+    await count_objects(store, route, "4 KiB", 4 * KiB, 128, policy)
+    await count_objects(store, route, "128 KiB", 128 * KiB, 64, policy)
+    await count_objects(store, route, "4 MiB", 4 * MiB, 48, policy)
+    await count_blocks(store, route, "4 KiB", 4 * KiB, 128, policy)
+    await count_blocks(store, route, "1 MiB", MiB, 48, policy)
+
+
+async def count_embedded() -> None:
+    async with aio.open("embedded", memory=MEMORY_BYTES) as store:
+        await count_volumes(store, "embedded", "replicated(1)")
+
+
+async def count_open() -> None:
+    async def get(_: int) -> None:
+        async with aio.open("reopened", memory=MEMORY_BYTES) as store:
+            await (await store.bucket("bucket")).get("0")
+
+    async def put(number: int) -> None:
+        async with aio.open("reopened", memory=MEMORY_BYTES) as store:
+            await (await store.bucket("bucket")).put(str(number), DATA[: 4 * KiB])
+
+    async with aio.open("reopened", memory=MEMORY_BYTES) as store:
+        await (await store.create_bucket("bucket")).put("0", DATA[: 4 * KiB])
+    await count("embedded open, get, close", 8, get)
+    await count("embedded open, put, close", 8, put)
+
+
+def count_remote() -> None:
+    async def run() -> None:
+        async with aio.connect(cluster.location, credentials=cluster.credentials) as store:
+            await count_volumes(store, "remote", "replicated(3)")
+            await count_objects(store, "remote", "4 MiB, ec(2,1)", 4 * MiB, 48, "ec(2,1)")
+
+    os.environ["BLOCKSTORE_REMOTE"] = "1"
+    with LocalCluster.create(Path("cluster").absolute(), 3, memory_bytes=MEMORY_BYTES) as cluster:
+        wait_until_settled(cluster)
+        trio.run(run)
+    del os.environ["BLOCKSTORE_REMOTE"]
+
+
+GROUPS: dict[str, Callable[[], None]] = {
+    "embedded": lambda: trio.run(count_embedded),
+    "open": lambda: trio.run(count_open),
+    "remote": count_remote,
+}
+
+if __name__ == "__main__":
+    for group in sys.argv[1:]:
+        GROUPS[group]()
