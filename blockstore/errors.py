@@ -122,8 +122,8 @@ _LISTING_COMMANDS = {
     "node": "node list",
     "peer": "peer list",
     "schedule": "schedule show",
-    "snapshot": "snapshot list",
-    "version": "log",
+    "snapshot": "snapshot list VOLUME",
+    "version": "log BUCKET:NAME",
     **dict.fromkeys(("block device", "bucket", "file tree", "object", "volume"), "ls --all"),
 }
 
@@ -275,7 +275,7 @@ class PreconditionFailed(BlockStoreError):
 def etag_mismatch(message: str) -> PreconditionFailed:
     """Build the error for an `if_etag` condition that was not met."""
     error = PreconditionFailed(message)
-    error.next_step = "Check the current state of the object. To replace it, retry with its current etag."
+    error.next_step = "Check the current state of the object. If it exists, retry with its current etag."
     return error
 
 
@@ -789,7 +789,9 @@ def of_path(error: OSError, where: str) -> BlockStoreError:
     if error.errno == errno.EFBIG:
         return file_size_limit_reached(path)
     if error.errno in NO_SPACE:
-        return NoSpace(path)
+        full = NoSpace(path)
+        full.next_step = "Make room on the file system of that path."
+        return full
     if error.errno in (errno.EACCES, errno.EPERM, errno.EROFS):
         return NoAccess(path, reason)
     return InvalidRequest(f"Cannot use {path}: {reason}.")

@@ -13,7 +13,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from blockstore.errors import NO_SPACE, InvalidRequest, NoSpace, NotFound, PermissionDenied, Unavailable
+from blockstore.errors import (
+    NO_SPACE,
+    InvalidRequest,
+    NoAccess,
+    NoSpace,
+    NotFound,
+    PermissionDenied,
+    Unavailable,
+)
 from blockstore.ids import MiB
 from blockstore.runtime.file_creation import create_directories, create_file
 from blockstore.runtime.interfaces import Buffer
@@ -226,9 +234,16 @@ def _sync_folder(folder: Path) -> None:
 def _translate_error(path: Path, error: OSError) -> InvalidRequest | NoSpace | PermissionDenied | Unavailable:
     """Convert an `OSError` about `path` into the matching store error."""
     if error.errno in NO_SPACE:
-        return NoSpace(str(path))
+        full = NoSpace(str(path))
+        full.next_step = (
+            "Make room on the repository's file system, or run `blockstore backup prune`. Do not delete the "
+            "repository's files by hand."
+        )
+        return full
     if isinstance(error, PermissionError):
-        return PermissionDenied(f"Cannot access {path}: {error.strerror}.")
+        denied = PermissionDenied(f"Cannot access {path}: {error.strerror}.")
+        denied.next_step = NoAccess.next_step
+        return denied
     if error.errno in {errno.EIO, errno.ESTALE, errno.ETIMEDOUT, errno.ENODEV, errno.ENXIO}:
         return Unavailable(f"Cannot reach {path}: {error.strerror}.")
     return InvalidRequest(f"Cannot use {path}: {error.strerror}.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import errno
 import io
+import os
 import pickle
 from typing import NoReturn
 
@@ -17,6 +18,7 @@ from blockstore.codec.messages import Failed
 from blockstore.errors import BlockStoreError, from_wire, to_wire
 from blockstore.ids import RequestId
 from blockstore.runtime.interfaces import ExpectedRefusal
+from blockstore.runtime.object_store import DirectoryStore
 from blockstore.volume.journal.lost_chunks import ChunkGivenUp
 from blockstore.volume.journal.sessions import SessionTable
 
@@ -100,6 +102,17 @@ def test_advice_fits_the_reason() -> None:
     assert "`" not in errors.NotFound("upload 7").next_step
     assert "etag" not in errors.PreconditionFailed("The bucket is not empty.").next_step
     assert "etag" in errors.etag_mismatch("It has changed.").next_step
+
+
+def test_other_full_file_system_is_no_reason_to_delete_stored_data(tmp_path, monkeypatch) -> None:
+    def fail(_: int) -> NoReturn:
+        raise OSError(errno.ENOSPC, "full")
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(errors.NoSpace) as full:
+        DirectoryStore(tmp_path).create("pack", [b"x"])
+    assert "backup prune" in full.value.next_step
+    assert errors.of_path(OSError(errno.ENOSPC, "full"), "download").next_step != errors.NoSpace.next_step
 
 
 def test_os_errors_have_matching_errno() -> None:

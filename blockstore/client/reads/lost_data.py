@@ -19,7 +19,8 @@ CHECK_SECONDS = 1.0
 """The time for which a read must keep failing before the owner is asked, and between further questions."""
 
 LOST_ADVICE = (
-    "Restore the data from a backup, or delete it. `blockstore cluster status` lists affected volumes."
+    "If files of a disk were moved away, put them back. Otherwise, restore the data from a backup. "
+    "`blockstore cluster status` lists affected volumes."
 )
 
 

@@ -9,9 +9,7 @@ from blockstore.codec.files.control_record import VolumeRecord
 from blockstore.codec.messages import RepairFacts
 from blockstore.control.health.checks.evicted_nodes import find_unfit
 from blockstore.control.health.checks.expiry import estimate_cluster_time
-from blockstore.control.health.checks.machines import (
-    OLDEST_RELEASE,
-)
+from blockstore.control.health.checks.machines import OLDEST_RELEASE
 from blockstore.control.health.data_ports import find_blocked_ports
 from blockstore.control.health.eviction import ProbeVerdict
 from blockstore.control.health.links import Link

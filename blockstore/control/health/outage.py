@@ -8,10 +8,7 @@ from dataclasses import dataclass
 from blockstore.control.health.checks.disks import missing_disks
 from blockstore.control.health.checks.shared_machines import find_dead_machines
 from blockstore.control.health.impairments import evicted_nodes
-from blockstore.control.health.observation import (
-    ClusterObservation,
-    suspect_disks,
-)
+from blockstore.control.health.observation import ClusterObservation, suspect_disks
 from blockstore.control.state.views import Views
 
 

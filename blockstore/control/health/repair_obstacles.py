@@ -13,7 +13,7 @@ from blockstore.control.health.observation import ClusterObservation, repairs_of
 from blockstore.control.health.safety import DataSafety
 from blockstore.control.state.class_guard import has_classes
 from blockstore.control.state.views import Views
-from blockstore.ids import VolumeId
+from blockstore.ids import DiskId, VolumeId
 from blockstore.placement.class_needs import describe_domains, policy_parts
 from blockstore.placement.policy import Policy
 
@@ -26,6 +26,7 @@ class RepairObstacles:
     """The policies in use that have too few failure domains with free space. Some repairs may still fit."""
     blocked: frozenset[VolumeId]
     """The volumes with a repair that has, or may have, no target."""
+    full_disks: frozenset[DiskId]
 
     @classmethod
     def of(cls, views: Views, observed: ClusterObservation, safety: DataSafety) -> RepairObstacles:
@@ -51,7 +52,7 @@ class RepairObstacles:
             for volume, n_chunks, _ in report.under_protected
             if n_chunks and (record := views.volume(volume)) and record.policy in crowded
         )
-        return cls(shortages, frozenset(crowded), frozenset(blocked))
+        return cls(shortages, frozenset(crowded), frozenset(blocked), frozenset(full))
 
     def describe(self) -> str:
         """Return why missing fragments may not be rebuilt, or "" if nothing is known to prevent it."""

@@ -24,7 +24,7 @@ from blockstore.control.health.observation import (
     repairs_of,
     volume_name,
 )
-from blockstore.control.health.outage import Outage, find_outage, format_ids, join_with_and
+from blockstore.control.health.outage import find_outage, format_ids, join_with_and
 from blockstore.control.health.repair_obstacles import RepairObstacles
 from blockstore.control.health.safety import DataSafety, shared_machines
 from blockstore.control.state.views import Views
@@ -161,7 +161,13 @@ def build_summary(
     if lost := format_volume_names(views, find_lost_volumes(views, observed)):
         says_no_more = {outlook.unknown, outlook.lost} - {""} == {lost} and not outage.has_failures
         text = _paragraph(f"All data in {lost} is lost.", "" if says_no_more else text)
-    return _paragraph(text, describe_worst(findings), _describe_repair(views, observed, obstacles, outage))
+    if obstacles.blocked:  # The remedy of an outage also unblocks the repair.
+        repair = "" if outage.has_failures else _advise_on_blocked_repair(views, observed, obstacles)
+    else:  # Unreadable chunks have no estimate.
+        repair = (
+            "" if outlook.lost or (outlook.durability_margin or 0) < 0 else _describe_repair_time(observed)
+        )
+    return _paragraph(text, describe_worst(findings), repair)
 
 
 def describe_worst(findings: Iterable[Finding]) -> str:
@@ -230,17 +236,14 @@ def _describe_leader_loss(observed: ClusterObservation) -> str:
     )
 
 
-def _describe_repair(
-    views: Views, observed: ClusterObservation, obstacles: RepairObstacles, outage: Outage
-) -> str:
-    """Return when repair will finish, or what it needs unless the remedy of an outage provides that."""
-    if not obstacles.blocked:
-        return _describe_repair_time(observed)
-    if outage.has_failures:
-        return ""
+def _advise_on_blocked_repair(views: Views, observed: ClusterObservation, obstacles: RepairObstacles) -> str:
     if disk_class := find_lacking_class(views, observed.live, min(obstacles.blocked)):
         return f"Run `{add_disk_command(disk_class)}` so that repair can finish."
-    return f"Add a {'node' if len(views.nodes()) > 1 else 'disk'} so that repair can finish."
+    unit = "node" if len(views.nodes()) > 1 else "disk"
+    if obstacles.full_disks and not obstacles.shortages:
+        disks = format_ids("disk", sorted(obstacles.full_disks)[:NAMES_MAX])
+        return f"Add a {unit}, or free space on the full {disks}, so that repair can finish."
+    return f"Add a {unit} so that repair can finish."
 
 
 def _describe_repair_time(observed: ClusterObservation) -> str:

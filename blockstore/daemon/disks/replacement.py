@@ -72,7 +72,13 @@ async def replace_empty_disks(
         return node_file
     for location in empty:
         if Path(location.directory).is_absolute() and not accept_external:
-            raise empty_disk_error(location, node_file.cluster, how_to_accept)
+            error = empty_disk_error(location, node_file.cluster, how_to_accept)
+            if others := ", ".join(other.directory for other in empty if other != location):
+                error.with_remedy(
+                    f"These disks are empty too, and would also be given up permanently: {others}. First "
+                    "mount every disk that still exists."
+                )
+            raise error
     start_flags = replace(
         start_flags, unopened_disks=tuple(location for location in node_file.disks if location not in empty)
     )

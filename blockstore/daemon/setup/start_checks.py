@@ -78,7 +78,10 @@ def not_mounted_error(location: DiskLocation, how_to_accept: str) -> NotAStore:
         f"it should contain disk {location.disk} of this node, but that disk's files are missing. Check that "
         f"its file system is mounted. If it is a replacement disk, {how_to_accept}",
     )
-    error.next_step = "Mount the file system and try again."
+    error.next_step = (
+        "Mount the file system and try again. Accepting empty disks permanently gives up every disk that "
+        "is not mounted."
+    )
     return error
 
 

@@ -227,3 +227,13 @@ def test_store_without_any_fragment_file_is_refused(tmp_path: Path, n_opens: int
     away.rename(path / "disk-1" / "fragments")
     with blockstore.open(path) as store:
         assert store.bucket("b").get("key") == b"value"
+
+
+def test_refusal_names_every_disk_that_would_be_given_up(tmp_path: Path) -> None:
+    paths = [tmp_path / name for name in ("first", "replaced", "unmounted")]
+    blockstore.open(paths).close()
+    for path in paths[1:]:
+        shutil.rmtree(path / "disk")
+    with pytest.raises(NotAStore) as refusal:
+        blockstore.open(paths)
+    assert all(str(path) in str(refusal.value) for path in paths[1:])

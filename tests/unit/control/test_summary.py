@@ -20,7 +20,10 @@ from tests.unit.control.test_health import assess_cluster, observed
 from tests.unit.mentions import mentions
 
 ALL = (1, 2, 3, 4, 5)
-RESCUE = "Copy the data out before any restart. Then put any moved files back, or restore a backup."
+RESCUE = (
+    "Copy the data out before any restart of a running node. Then put any moved files back, or "
+    "restore a backup."
+)
 SPARE = "The data can survive the loss of 2 nodes."
 
 

@@ -50,7 +50,7 @@ def test_drain_hides_neither_a_full_disk_nor_a_blocked_repair():
     cluster.apply(change_node(cluster.views, node=4, state="retiring", request=cluster.requests.next()))
     stuck = replace(LACKING, repairs=(RepairFacts(1, 7, MiB, 7, 0),))
     summary = assess_cluster(cluster, reports={1: stuck, 3: FULL}, chunks=DEGRADED, voters=ALL).sentence
-    assert summary == mentions("Disk 3 is full", "delete data", "Add a node")
+    assert summary == mentions("Disk 3 is full", "delete data", "Add a node", "free space")
 
 
 def test_dead_node_does_not_hide_a_full_disk():
@@ -91,3 +91,9 @@ def test_rest_is_not_called_readable_if_it_is_on_a_dead_node():
     chunks = {"v": (((0, 0, 0), 2), ((5,), 0))}
     summary = assess_cluster(five_nodes(), 5, chunks=chunks, voters=ALL).sentence
     assert summary == mentions("is lost", "node 5", without=("readable",))
+
+
+def test_repair_of_lost_data_is_not_promised():
+    repairing = replace(LACKING, repairs=(RepairFacts(1, 7, MiB, 0, MiB),))
+    health = assess_cluster(five_nodes(), reports={1: repairing}, chunks={"v": (((0, 0, 0), 2),)}, voters=ALL)
+    assert repr(health) == mentions("under-protected", without=("'None.'", "will finish"))

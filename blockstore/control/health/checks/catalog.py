@@ -29,11 +29,7 @@ from blockstore.control.health.checks import (
 )
 from blockstore.control.health.findings import Finding, HealthCode
 from blockstore.control.health.impairments import evicted_disks
-from blockstore.control.health.observation import (
-    ClusterObservation,
-    repairs_of,
-    report_of,
-)
+from blockstore.control.health.observation import ClusterObservation, repairs_of, report_of
 from blockstore.control.health.outage import find_outage
 from blockstore.control.health.repair_obstacles import RepairObstacles
 from blockstore.control.health.report_limits import limit_findings

@@ -8,16 +8,10 @@ from dataclasses import replace
 
 from blockstore import config
 from blockstore.codec.files.control_record import NodeRecord
-from blockstore.control.health.checks.redundancy import (
-    describe_margin,
-)
+from blockstore.control.health.checks.redundancy import describe_margin
 from blockstore.control.health.findings import Concern, Finding, HealthCode, severity_at
 from blockstore.control.health.no_leader import NETWORK_ADVICE, RECOVERY_ADVICE
-from blockstore.control.health.observation import (
-    ClusterObservation,
-    repairs_of,
-    report_of,
-)
+from blockstore.control.health.observation import ClusterObservation, repairs_of, report_of
 from blockstore.control.health.outage import Outage, format_ids
 from blockstore.control.health.summary import FailureMargins
 from blockstore.control.state.views import Views
@@ -194,16 +188,20 @@ def check_drains(views: Views, observed: ClusterObservation) -> Iterable[Finding
     left: Counter[DiskId] = Counter()
     for facts in repairs_of(observed):
         left.update(dict(facts.leaving))
+    blocked = {disk for facts in repairs_of(observed) if facts.stuck for disk, _ in facts.leaving}
     for node in views.nodes():
         if node.state != "active":
             n_left = sum(left[disk.disk] for disk in views.disks_of(node.node))
             is_empty = not any(used for _, used in report_of(observed, node.node).used_bytes)
+            progress = f"Fragments left to move: {n_left:,}."
+            if any(disk.disk in blocked for disk in views.disks_of(node.node)):
+                progress += " No suitable disk has space."
             yield NODE_LEAVING.finding(
                 node.node,
                 severity="info",
                 what=f"Node {node.node} is being drained{DRAIN_SUFFIXES.get(node.state, '')}.",
                 impact="Moving its data to other nodes does not reduce the redundancy.",
-                recovery="The node is empty." if is_empty else f"Fragments left to move: {n_left:,}.",
+                recovery="The node is empty." if is_empty else progress,
                 action=f"To cancel the drain, run `blockstore node keep {node.node}`.",
             )
 

@@ -7,12 +7,8 @@ from dataclasses import replace
 from functools import lru_cache
 
 from blockstore.codec.messages import FaultTolerance, RepairFacts
-from blockstore.control.health.checks.disks import (
-    advise_on_suspect_disk,
-)
-from blockstore.control.health.checks.shared_machines import (
-    VOLUME_COMMANDS,
-)
+from blockstore.control.health.checks.disks import advise_on_suspect_disk
+from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
 from blockstore.control.health.class_advice import advise_on_class, find_lacking_class
 from blockstore.control.health.findings import Concern, Finding, HealthCode, severity_at
 from blockstore.control.health.observation import (
@@ -144,8 +140,10 @@ def check_redundancy(
         elif obstacles.blocked:
             advice = "Repair is blocked for other volumes. Follow the advice for those."
         tolerance = safety.tolerance_of_volume(volume)
-        if tolerance is not None and tolerance.is_lost and volume not in repairs:
-            continue  # Nothing can be repaired, and `data-lost` reports the chunks.
+        if tolerance is not None and tolerance.is_lost:
+            if volume not in repairs:
+                continue  # Nothing can be repaired, and `data-lost` reports the chunks.
+            advice = advice or "Some of these chunks may be beyond repair. Follow the advice for `data-lost`."
         risk = (
             f"The affected data can survive {max(spare, 0) or 'no'} more failure{'' if spare == 1 else 's'}."
         )

@@ -6,15 +6,9 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from blockstore import config
-from blockstore.control.health.checks.disks import (
-    describe_nearly_full,
-    is_near_reserve,
-)
+from blockstore.control.health.checks.disks import describe_nearly_full, is_near_reserve
 from blockstore.control.health.findings import Concern, Finding, HealthCode
-from blockstore.control.health.observation import (
-    ClusterObservation,
-    report_of,
-)
+from blockstore.control.health.observation import ClusterObservation, report_of
 from blockstore.control.state.views import Views
 
 DISK_FULL = HealthCode(

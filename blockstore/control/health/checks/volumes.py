@@ -6,9 +6,7 @@ from collections.abc import Container, Iterable
 from dataclasses import replace
 
 from blockstore.codec.files.control_record import DELETED, VolumeRecord
-from blockstore.control.health.checks.shared_machines import (
-    VOLUME_COMMANDS,
-)
+from blockstore.control.health.checks.shared_machines import VOLUME_COMMANDS
 from blockstore.control.health.findings import Concern, Finding, HealthCode
 from blockstore.control.health.observation import (
     ClusterObservation,
@@ -31,7 +29,10 @@ VOLUME_DAMAGED = HealthCode(
     blocks_reads=True,
 )
 DATA_LOST = HealthCode("data-lost", "volume", Concern.LOSS, headline="")
-_RESCUE = "Copy the data out before any restart. Then put any moved files back, or restore a backup."
+_RESCUE = (
+    "Copy the data out before any restart of a running node. Then put any moved files back, or "
+    "restore a backup."
+)
 
 
 def check_missing_owners(views: Views, observed: ClusterObservation) -> Iterable[Finding]:
@@ -133,6 +134,6 @@ def check_lost_data(views: Views, observed: ClusterObservation, safety: DataSafe
             impact="The data in these chunks is lost. Other chunks are not affected, but writes may fail.",
             recovery="The cluster cannot repair these chunks.",
             action="If files were moved away, put them back. If they were deleted, copy the data out before "
-            "any restart. Otherwise, restore it from a backup. `blockstore durability explain` lists the "
-            "chunks.",
+            "any restart. Otherwise, restore it from a backup. `blockstore durability explain VOLUME` lists "
+            "the chunks.",
         )
