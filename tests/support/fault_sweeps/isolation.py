@@ -1,4 +1,4 @@
-"""Running one case in a fork, so that a hang or a leak cannot affect the next case."""
+"""Running cases in a fork, so that a hang or a leak cannot affect later ones."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.waiting import LIMIT_SECONDS
 T = TypeVar("T")
 
 CPU_SECONDS_MAX = 30
-"""A case needs less than a second, so this detects a busy loop."""
+"""A case needs less than a second and a batch about ten, so this detects a busy loop."""
 
 _result_pipes = list[int]()
 
