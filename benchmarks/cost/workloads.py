@@ -51,7 +51,7 @@ async def count_objects(
     bucket, value = await store.create_bucket(f"{policy[:2]}{size}", policy=policy), DATA[:size]
     await count(f"{route} put {label}", n_operations, lambda number: bucket.put(str(number), value))
     # Large puts bypass the page cache, and the path of a cold read depends on the speed of the disk.
-    n_names = N_WARM if size >= MiB else N_WARM + n_operations
+    n_names = 1 if size >= MiB else N_WARM + n_operations
     await count(f"{route} get {label}", n_operations, lambda number: bucket.get(str(number % n_names)))
 
 
