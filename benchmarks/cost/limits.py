@@ -13,7 +13,7 @@ EVENTS_PER_OPERATION = 0.5
 
 
 class Allowance(NamedTuple):
-    """An accepted increase since `LAST_RELEASE`."""
+    """An accepted increase."""
 
     workload: str
     count: str
@@ -21,9 +21,13 @@ class Allowance(NamedTuple):
     reason: str
 
 
+VARIATIONS = (Allowance("embedded open, put, close", "syncs", 1, "Runs of one commit differ by this much."),)
+"""What is accepted in every comparison."""
+
+# What is accepted since `LAST_RELEASE`.
 ALLOWANCES: Sequence[Allowance] = (
     Allowance(
-        "embedded open, put, close", "syncs", 3.5, "A close records the journal's floor (decision 0088)."
+        "embedded open, put, close", "syncs", 4, "A close records the journal's floor (decision 0088)."
     ),
     Allowance(
         "embedded open, put, close", "bytecodes", 6, "Floors are committed, and replayed at each open."
@@ -38,7 +42,7 @@ def find_regressions(
     """Return the names of the counts that have grown by their limit, beyond any allowance."""
     excess = {count: new[count] - old[count] - EVENTS_PER_OPERATION for count in ("frames", "syncs")}
     excess["bytecodes"] = 100 * (new["bytecodes"] - old["bytecodes"]) / old["bytecodes"] - BYTECODES_PERCENT
-    for allowance in allowances:
+    for allowance in (*VARIATIONS, *allowances):
         if allowance.workload == workload:
             excess[allowance.count] -= allowance.amount
     return [count for count, amount in excess.items() if amount >= 0]

@@ -26,6 +26,8 @@ from benchmarks.cost import probe
 
 IDLE_SECONDS = 0.01
 """How long no thread may have run before the processes count as idle."""
+STALLED_SECONDS = 0.3
+"""The same before the clock moves during a count. A transfer may be waiting for a timer of TCP."""
 STEP_SECONDS_MAX = 0.05
 """The largest step of the clock. ZeroMQ and thread locks use the real one, and must not fall far behind."""
 HANG_SECONDS = 600
@@ -68,13 +70,13 @@ class _ProbedProcesses:
                 self._connections.pop(pid).close()
         return answers
 
-    def wait_until_idle(self, deadline: float) -> None:
+    def wait_until_idle(self, seconds: float, deadline: float) -> None:
         previous = None
         while (current := self._sample_threads()) is None or current != previous:
             if time.monotonic() > deadline:
                 raise MeterFailed(f"A workload did not end within {HANG_SECONDS} s.")
             previous = current
-            if select.select([self._listener], [], [], IDLE_SECONDS)[0]:
+            if select.select([self._listener], [], [], seconds if current else IDLE_SECONDS)[0]:
                 self._accept()
 
     def advance(self, *, is_counting: bool) -> None:
@@ -147,7 +149,7 @@ def _run_until_message(
     assert worker.stdout is not None
     deadline = time.monotonic() + HANG_SECONDS
     while True:
-        processes.wait_until_idle(deadline)
+        processes.wait_until_idle(STALLED_SECONDS if is_counting else IDLE_SECONDS, deadline)
         if select.select([worker.stdout], [], [], 0)[0]:
             return worker.stdout.readline()
         processes.advance(is_counting=is_counting)

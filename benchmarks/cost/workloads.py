@@ -23,6 +23,8 @@ DATA = random.Random(0).randbytes(4 * MiB)
 MEMORY_BYTES = 1024 * MiB
 """The default budget depends on the machine."""
 N_WARM = 4
+IDLE_SECONDS = 1e-5
+"""Any sleep lasts until all work has ended, so the next step cannot share a sync with it."""
 SETTLE_SECONDS = 2.0
 """The time for deferred work of earlier writes, and for a volume to grant read leases."""
 
@@ -51,8 +53,8 @@ async def count_objects(
     bucket, value = await store.create_bucket(f"{policy[:2]}{size}", policy=policy), DATA[:size]
     await count(f"{route} put {label}", n_operations, lambda number: bucket.put(str(number), value))
     # Large puts bypass the page cache, and the path of a cold read depends on the speed of the disk.
-    n_names = 1 if size >= MiB else N_WARM + n_operations
-    await count(f"{route} get {label}", n_operations, lambda number: bucket.get(str(number % n_names)))
+    n_names, n_gets = (1, 3 * n_operations) if size >= MiB else (N_WARM + n_operations, n_operations)
+    await count(f"{route} get {label}", n_gets, lambda number: bucket.get(str(number % n_names)))
 
 
 async def count_blocks(
@@ -85,7 +87,10 @@ async def count_open() -> None:
 
     async def put(number: int) -> None:
         async with aio.open("reopened", memory=MEMORY_BYTES) as store:
-            await (await store.bucket("bucket")).put(str(number), DATA[: 4 * KiB])
+            bucket = await store.bucket("bucket")
+            await trio.sleep(IDLE_SECONDS)
+            await bucket.put(str(number), DATA[: 4 * KiB])
+            await trio.sleep(IDLE_SECONDS)
 
     async with aio.open("reopened", memory=MEMORY_BYTES) as store:
         await (await store.create_bucket("bucket")).put("0", DATA[: 4 * KiB])
