@@ -84,10 +84,11 @@ class SweepRunner:
                 try:
                     outcomes = sweep.run_batch([case.removeprefix(f"{group}/") for case in batch])
                 except CaseFailed as failure:
-                    print(
-                        f"A batch failed, so its cases run singly: {str(failure).splitlines()[0]}", flush=True
-                    )
-                    yield from map(self.run_case, batch)
+                    results = list(map(self.run_case, batch))
+                    if all(result.outcome != FAILED for result in results):
+                        details = f"Its batch failed, although each case passes alone: {batch}\n{failure}"
+                        results[0] = CaseResult(batch[0], FAILED, details)
+                    yield from results
                 else:
                     yield from map(CaseResult, batch, outcomes)
 
