@@ -149,7 +149,8 @@ def build_summary(
 ) -> str:
     """Return the summary: the state of the data, the worst finding, what to do, and the state of repair."""
     outage = find_outage(views, observed)
-    if stopped := _describe_leader_loss(observed):
+    lost = format_volume_names(views, find_lost_volumes(views, observed))
+    if stopped := _describe_leader_loss(observed, lost or outlook.lost):
         if observed.needs_recovery():
             return _paragraph("The cluster is unavailable.", RECOVERY_ADVICE)
         if observed.address_advice:
@@ -158,7 +159,7 @@ def build_summary(
         return _paragraph(stopped, f"Start {format_ids('node', down)}." if down else "")
     is_repairing = not obstacles.blocked and any(repair.n_bytes for repair in repairs_of(observed))
     text = _describe_data(outlook, join_with_and(outage.phrases()), findings, is_repairing=is_repairing)
-    if lost := format_volume_names(views, find_lost_volumes(views, observed)):
+    if lost:
         says_no_more = {outlook.unknown, outlook.lost} - {""} == {lost} and not outage.has_failures
         text = _paragraph(f"All data in {lost} is lost.", "" if says_no_more else text)
     if obstacles.blocked:  # The remedy of an outage also unblocks the repair.
@@ -223,15 +224,16 @@ def _describe_data(
     return f"{state} {outlook.describe_margin()}"
 
 
-def _describe_leader_loss(observed: ClusterObservation) -> str:
+def _describe_leader_loss(observed: ClusterObservation, lost: str) -> str:
     """Describe the outage if there is no leader, or return "". Without one, all leases expire in seconds."""
     n_voters, n_up = len(observed.voters), len(observed.voters & observed.live)
     if observed.leader and (not n_voters or n_up > n_voters // 2):
         return ""
+    data = f"Some data in {lost} may be lost, and" if lost else "No data is lost, but"
     if not n_voters or n_up > n_voters // 2:
-        return "No data is lost, but the cluster is unavailable until the control plane elects a leader."
+        return f"{data} the cluster is unavailable until the control plane elects a leader."
     return (
-        "No data is lost, but the cluster is unavailable. The control plane has "
+        f"{data} the cluster is unavailable. The control plane has "
         f"{n_up} of its {n_voters} voters and needs {n_voters // 2 + 1} for a quorum."
     )
 

@@ -160,6 +160,11 @@ def test_failed_disks_and_nodes_are_listed_together() -> None:
     assert never.endswith(". Start or remove node 6.")
 
 
+def test_lost_data_is_reported_without_a_leader() -> None:
+    health = assess_cluster(five_nodes(), leader=0, chunks={"v": (((0, 0, 0), 2),)}, voters=ALL)
+    assert health.sentence.startswith("Some data in bucket 'v' may be lost, and the cluster is unavailable")
+
+
 def test_a_few_volumes_are_named_and_the_others_counted() -> None:
     cluster = ControlStateHarness(3)
     for number in range(6):
