@@ -86,7 +86,7 @@ HAND_OVER_SECONDS_MAX = 2.0
 """The handover timeout. A commit and an election take a tenth of it, and after it failover happens anyway."""
 
 CLOSE_JOURNALS_SECONDS_MAX = 1.0
-"""The time for closing journals before a handover. If all nodes stop together, there may be no quorum."""
+"""The time for each round of closing journals. If all nodes stop together, there may be no quorum."""
 
 FLOORS_SECONDS_MAX = 5.0
 """The time for recording the floors when an embedded store closes, which takes one sync for 200 volumes."""
@@ -366,14 +366,19 @@ class StorageNode:
         await self.control_disk.offload(work)
 
     async def close_journals(self) -> None:
-        """Record where the journals end before a daemon stops, within `CLOSE_JOURNALS_SECONDS_MAX`."""
+        """Record where the journals end before a daemon stops.
+
+        Volumes accept writes during the first round, which waits for other nodes.
+        """
         with trio.move_on_after(CLOSE_JOURNALS_SECONDS_MAX) as deadline:
             await self.host.close_journals()
+            deadline.deadline = trio.current_time() + CLOSE_JOURNALS_SECONDS_MAX
+            await self.host.stop_journals()
         if deadline.cancelled_caught:
             log.warning("journal_ends_not_recorded timeout_seconds=%g", CLOSE_JOURNALS_SECONDS_MAX)
 
     async def hand_over(self) -> None:
-        """Close idle journals, and transfer volumes and control plane leadership to other nodes.
+        """Close the journals, and transfer volumes and control plane leadership to other nodes.
 
         Fragments are served until the node exits. A writer with an open chunk here moves to another chunk at
         its next append.

@@ -242,7 +242,11 @@ class Journal:
 
     def end_if_idle(self) -> ChunkWriter | None:
         """End the current chunk if no record is waiting or in flight, and return its writer."""
-        if not self.is_idle or self.phase is JournalPhase.WAITING:
+        return self.end() if self.is_idle else None
+
+    def end(self) -> ChunkWriter | None:
+        """End the current chunk, if any, after its last committed batch, and return its writer."""
+        if self.phase is JournalPhase.WAITING:
             return None
         self._end_chunk()
         return self.writer

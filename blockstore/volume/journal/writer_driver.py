@@ -121,6 +121,7 @@ class JournalDriver:
         self._on_open = on_open
         self._is_wanted = False  # A chunk must be opened even if nothing is queued.
         self._may_be_open = False  # The control plane may list an open chunk.
+        self._is_stopped = False  # No further chunk is opened.
         self._is_watching = trio.Event()
         self._is_watching.set()
 
@@ -171,6 +172,22 @@ class JournalDriver:
         while self._may_be_open and self.core.writer is writer and not self._needs_chunk():  # noqa: ASYNC110
             await trio.sleep(STOP_POLL_SECONDS)
 
+    async def stop(self) -> None:
+        """Close the journal permanently, even if it is busy. The owner must stop next.
+
+        As after a member's failure, the chunk ends after its last committed batch. Later records are never
+        acknowledged, so their clients send them to the next owner. A chunk with one member stays open.
+        """
+        if self._control_record.holds_journal:
+            return  # The control plane does not list this owner's chunks yet.
+        self._is_stopped = True
+        while self._may_be_open:  # A chunk that is being opened is ended in a later round.
+            if self.core.writer is not None and len(self.core.writer.members) < 2:
+                return
+            if (writer := self.core.end()) is not None:
+                self._seal(writer)
+            await trio.sleep(STOP_POLL_SECONDS)
+
     @property
     def is_closed(self) -> bool:
         """Whether there is nothing to write and the control plane lists no open chunk."""
@@ -178,6 +195,9 @@ class JournalDriver:
 
     def _needs_chunk(self) -> bool:
         return self._is_wanted or not self.core.is_idle or self._control_record.holds_journal
+
+    def _should_open_chunk(self) -> bool:
+        return self._needs_chunk() and not self._is_stopped
 
     def suspend(self) -> None:
         """Stop watching the members and the free space of a closed journal."""
@@ -401,7 +421,9 @@ class JournalDriver:
         while True:
             await self._switch_due.wait()
             self._switch_due = trio.Event()
-            if self.core.phase is not JournalPhase.WAITING or self.is_closed:
+            if self.core.phase is not JournalPhase.WAITING or not (
+                self._may_be_open or self._should_open_chunk()
+            ):
                 continue
             pause = 0.0
             if self._n_open_attempts:
@@ -414,7 +436,7 @@ class JournalDriver:
                 self._is_repeatedly_full = False
                 await trio.sleep(RETRY_SECONDS_MAX)
             try:
-                await (self._open_chunk() if self._needs_chunk() else self._commit_length())
+                await (self._open_chunk() if self._should_open_chunk() else self._commit_length())
             except BlockStoreError as error:
                 if str(error) != last_error:
                     last_error = str(error)

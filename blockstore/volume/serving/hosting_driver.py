@@ -344,19 +344,28 @@ class VolumeHost:
         """
         self._leaving = True
         await self._hand_over_all()
-        await self._services.floors.flush()  # Busy journals have grown since `close_journals`.
+        await self._services.floors.flush()  # Journals that are still open may have grown.
 
     async def close_journals(self) -> None:
         """Close the idle journals and record the floors of the others, before this node shuts down."""
-        services = list(
-            filter(None, map(self.find_service, self._owned))
-        )  # Their parts refer to them weakly.
+        services = self._running_services()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._services.floors.flush)
             nursery.start_soon(self._wait_for_other_journals)
             for service in services:
                 if not service.journal.is_closed:
                     nursery.start_soon(service.journal.close_before_stop)
+
+    async def stop_journals(self) -> None:
+        """Close all journals permanently. Writes then wait for the next owners."""
+        services = self._running_services()
+        async with trio.open_nursery() as nursery:
+            for service in services:
+                nursery.start_soon(service.journal.stop)
+
+    def _running_services(self) -> list[VolumeService]:
+        """Return the services. A caller keeps the list, because their parts refer to them weakly."""
+        return list(filter(None, map(self.find_service, self._owned)))
 
     async def _wait_for_other_journals(self) -> None:
         """Give other nodes a moment to close their journals, in case they are stopping and need this vote."""

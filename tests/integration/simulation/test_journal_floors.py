@@ -125,3 +125,40 @@ def test_cleanly_stopped_volume_needs_only_one_member() -> None:
         assert await scenario.bucket.get("small-59", timeout=20.0) == SMALL_VALUES["small-59"]
 
     run("replicated(2)", 3, script, SETTINGS)
+
+
+@pytest.mark.parametrize(
+    ("first_write_seconds", "n_writers"), [(0.4, 1), (0.0, 2)], ids=["reopened", "never-idle"]
+)
+def test_volume_that_is_written_during_a_stop_needs_only_one_member(first_write_seconds, n_writers) -> None:
+    async def script(scenario: SimScenario) -> None:
+        cluster, acknowledged, is_stopped = scenario.cluster, {}, trio.Event()
+        other = await scenario.store.create_bucket("other")
+        await other.put("key", b"An open journal on another node delays the stop.")
+        await scenario.bucket.put("key", b"value")
+        record = volume_record(scenario)
+        owner = cluster.node(record.owner)
+        assert record.owner in record.journal[-1].disks
+
+        async def write(writer: int) -> None:
+            await trio.sleep(first_write_seconds)
+            while not is_stopped.is_set():
+                name = f"{writer}-{len(acknowledged)}"
+                await scenario.bucket.put(name, name.encode(), timeout=10.0)
+                acknowledged[name] = name.encode()
+
+        async with trio.open_nursery() as nursery:
+            for writer in range(n_writers):
+                nursery.start_soon(write, writer)
+            await trio.sleep(0.05)
+            await owner.node.close_journals()
+            assert acknowledged
+            await trio.sleep(0.1)  # The queued writes must not open another chunk.
+            assert volume_record(scenario).journal[-1].length != OPEN
+            cluster.kill(owner, power=False)
+            is_stopped.set()
+        assert await scenario.bucket.get("key", timeout=10.0) == b"value"
+        cluster.start(owner)
+        await check_values(scenario, acknowledged)
+
+    run("replicated(2)", 3, script, SETTINGS)
