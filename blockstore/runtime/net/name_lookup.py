@@ -2,20 +2,30 @@
 
 `getaddrinfo(3)` cannot be interrupted, so a caller that gives up abandons the thread, which exits when the
 resolver times out. Numeric addresses need neither a resolver nor a thread.
+
+A process runs at most one query per name, and remembers its result even if no caller waits for it any more.
+While the name server is slow or unavailable, callers get the last known addresses.
 """
 
 from __future__ import annotations
 
+import os
 import socket
 import threading
+import time
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Any
 
 from blockstore.runtime.loop.lazy_trio import trio
 
 AddressInfos = Sequence[tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]]
 """A non-empty result of `socket.getaddrinfo`."""
+
+FRESH_RESULT_SECONDS = 0.1
+"""How long a query may run before the last known addresses are used."""
+NAMES_MAX = 1_024
 
 
 async def resolve_host(host: str, port: int) -> AddressInfos:
@@ -73,9 +83,74 @@ def find_numeric(host: str, port: int) -> AddressInfos | None:
         return None
 
 
+@dataclass(slots=True)
+class _Query:
+    started_at: float
+    is_done: threading.Event = field(default_factory=threading.Event)
+    error: OSError | None = None
+
+
+class NameCache:
+    """The last known addresses of host names, and the queries in progress. It is thread-safe."""
+
+    def __init__(self) -> None:
+        self._addresses: dict[str, AddressInfos] = {}
+        self.forget_queries()
+
+    def forget_queries(self) -> None:
+        """Reset the state that belongs to threads, which do not survive a fork."""
+        self._lock = threading.Lock()
+        self._queries: dict[str, _Query] = {}
+
+    def resolve(self, host: str) -> AddressInfos:
+        """Return the host's TCP addresses with port 0, or raise OSError. This blocks."""
+        with self._lock:
+            query = self._queries.get(host) or self._start_query(host)
+            is_known = bool(self._addresses.get(host))
+        query.is_done.wait(query.started_at + FRESH_RESULT_SECONDS - time.monotonic() if is_known else None)
+        if addresses := self._addresses.get(host):
+            return addresses
+        raise socket.gaierror(
+            *(query.error.args if query.error else (socket.EAI_AGAIN, "Name lookup failed"))
+        )
+
+    def _start_query(self, host: str) -> _Query:
+        query = _Query(time.monotonic())
+        try:
+            threading.Thread(target=self._run, args=(host, query), name="name query", daemon=True).start()
+        except RuntimeError as error:
+            raise socket.gaierror(socket.EAI_AGAIN, f"Cannot look up {host!r}: {error}") from error
+        self._queries[host] = query
+        return query
+
+    def _run(self, host: str, query: _Query) -> None:
+        addresses: AddressInfos = ()
+        try:
+            addresses = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM)
+        except UnicodeError:  # a label is empty or longer than 63 characters
+            query.error = socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name")
+        except OSError as error:
+            query.error = error
+        finally:
+            with self._lock:
+                if query.error is None or query.error.errno == socket.EAI_NONAME:
+                    self._replace(host, addresses)
+                del self._queries[host]
+            query.is_done.set()
+
+    def _replace(self, host: str, addresses: AddressInfos) -> None:
+        self._addresses[host] = addresses
+        if len(self._addresses) > NAMES_MAX:
+            del self._addresses[next(iter(self._addresses))]
+
+
+_cache = NameCache()
+os.register_at_fork(after_in_child=_cache.forget_queries)
+
+
 def _resolve(host: str, port: int) -> AddressInfos:
-    """Return the host's TCP addresses from a blocking `getaddrinfo` call."""
-    try:
-        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except UnicodeError as error:  # a label is empty or longer than 63 characters
-        raise socket.gaierror(socket.EAI_NONAME, f"{host!r} is not a valid host name") from error
+    """Return the host's TCP addresses. This blocks."""
+    return [
+        (family, kind, protocol, name, (address[0], port, *address[2:]))
+        for family, kind, protocol, name, address in _cache.resolve(host)
+    ]

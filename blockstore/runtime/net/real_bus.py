@@ -15,6 +15,9 @@ Every queue is bounded in messages (high-water marks) and bytes (`maxmsgsize`). 
 accepted. libzmq buffers a multipart message until its last frame, but only an authorized node can send one.
 Nothing is queued for a disconnected peer (`IMMEDIATE`), so a restarted peer gets no stale messages.
 
+libzmq gets only numeric addresses, because it would resolve a name in the thread that carries the messages
+of all peers. A link looks its peer's name up while it cannot send, and keeps its address if that fails.
+
 Message loss is normal, and is counted in `dropped` and `refused`.
 """
 
@@ -36,6 +39,8 @@ from blockstore.errors import AddressInUse, Busy, Corrupt, InvalidRequest, Proto
 from blockstore.ids import NodeId
 from blockstore.runtime.interfaces import BusPeer, Clock, OnBusMessage
 from blockstore.runtime.net.bus_pack import MESSAGE_BYTES_MAX, encode_packs, unpack
+from blockstore.runtime.net.name_lookup import find_numeric
+from blockstore.runtime.net.sockets import choose_address
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +66,9 @@ UNREACHED_SECONDS_MIN, UNREACHED_SECONDS_MAX = 1.0, 5.0
 libzmq never reconnects after a permanent rejection. That occurs while a node is being set up, since the setup
 listens on its port, and while it is down and another program has the port.
 """
+
+LOOKUP_PAUSE_SECONDS = 0.5
+"""The pause between two lookups of an unreachable peer's name."""
 
 UNSENT_BYTES_MAX = BUS_PACK_BYTES_MAX * BUS_PACKS_QUEUED_MAX
 """The limit per peer and tick. More would not fit in the peer's queue."""
@@ -108,12 +116,15 @@ class _Link:
     """The outgoing connection to one peer."""
 
     peer: BusPeer
+    address: str  # numeric, or "" until the peer's name has been resolved
     key: bytes  # the one of the peer's keys that the socket expects
     socket: zmq.Socket[bytes] | None  # None if the peer's address or key is unusable
     last_sent_at: float  # time of the last successful send, or of the socket's creation
     unsent: list[bytes]
     unsent_bytes: int = 0
     retry: float = UNREACHED_SECONDS_MIN
+    is_looking_up: bool = False
+    lookup_error: str = ""
 
 
 class RealBus:
@@ -200,8 +211,9 @@ class RealBus:
                 _close(link.socket)
         for node, peer in peers.items():
             if node != self._me and node not in self._links:
-                socket = self._connect(node, peer, peer.public_key)
-                self._links[node] = _Link(peer, peer.public_key, socket, self._clock.now(), [])
+                address = peer.host if find_numeric(peer.host, 0) else ""
+                socket = self._connect(node, address, peer.port, peer.public_key)
+                self._links[node] = _Link(peer, address, peer.public_key, socket, self._clock.now(), [])
 
     def _enqueue(self, links: Iterable[_Link], message: bytes) -> None:
         """Queue a message on each link that has room, and wake the flush task."""
@@ -245,17 +257,38 @@ class RealBus:
             self.packs_sent += 1
             n_unsent -= count
         self.dropped += n_unsent
+        if n_unsent and link.address != link.peer.host and not link.is_looking_up:
+            link.is_looking_up = True
+            self._nursery.start_soon(self._look_up, link)
         if n_unsent and now - link.last_sent_at > link.retry:
             link.retry = min(2 * link.retry, UNREACHED_SECONDS_MAX)
             for node, candidate in self._links.items():
                 if candidate is link:
                     self._reconnect(node, link, _other_key(link))
 
+    async def _look_up(self, link: _Link) -> None:
+        """Resolve the peer's name, and reconnect if its address has changed."""
+        peer = link.peer
+        try:
+            address = await choose_address(peer.host, peer.port, link.address, CONNECT_TIMEOUT_MS / 1_000)
+        except (OSError, RuntimeError) as error:  # RuntimeError: no thread can be started.
+            if str(error) != link.lookup_error:
+                log.warning("bus: cannot resolve %s: %s", peer.host, error)
+            link.lookup_error = str(error)
+        else:
+            link.lookup_error = ""
+            for node, candidate in self._links.items():  # The peer may have been removed meanwhile.
+                if candidate is link and address != link.address:
+                    link.address = address
+                    self._reconnect(node, link, link.key)
+        await trio.sleep(LOOKUP_PAUSE_SECONDS)
+        link.is_looking_up = False
+
     def _reconnect(self, node: NodeId, link: _Link, key: bytes) -> None:
         """Replace a link's socket with one that expects the peer to own `key`."""
         link.last_sent_at = self._clock.now()
         try:
-            socket = self._connect(node, link.peer, key)
+            socket = self._connect(node, link.address, link.peer.port, key)
         except Busy:
             return  # The old socket keeps trying until the next attempt.
         _close(link.socket)
@@ -387,12 +420,14 @@ class RealBus:
         self.port = int(socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2].rstrip("\0"))
         return socket
 
-    def _connect(self, node: NodeId, peer: BusPeer, key: bytes) -> zmq.Socket[bytes] | None:
-        """Create the sending socket for a peer, or return None if ZeroMQ rejects it.
+    def _connect(self, node: NodeId, address: str, port: int, key: bytes) -> zmq.Socket[bytes] | None:
+        """Create the sending socket for a peer, or return None if it has no address or ZeroMQ rejects it.
 
         Raises:
             Busy: No socket can be created now, for example for lack of file descriptors.
         """
+        if not address:
+            return None
         try:
             socket = self._socket(zmq.PUSH)
         except zmq.ZMQError as error:
@@ -402,16 +437,16 @@ class RealBus:
         socket.setsockopt(zmq.RECONNECT_IVL_MAX, RECONNECT_MS_MAX)
         socket.setsockopt(zmq.CONNECT_TIMEOUT, CONNECT_TIMEOUT_MS)
         _enable_keepalive(socket)
-        socket.setsockopt(zmq.IPV6, ":" in peer.host)
+        socket.setsockopt(zmq.IPV6, ":" in address)
         try:
             if self._keys is not None:
                 socket.setsockopt(zmq.CURVE_PUBLICKEY, self._keys.public)
                 socket.setsockopt(zmq.CURVE_SECRETKEY, self._keys.secret)
                 socket.setsockopt(zmq.CURVE_SERVERKEY, key)
-            socket.connect(_endpoint(peer.host, peer.port))
+            socket.connect(_endpoint(address, port))
         except zmq.ZMQError as error:
             # One invalid member record must not take down this node's bus.
-            log.warning("bus: cannot connect to node %d at %s:%d: %s", node, peer.host, peer.port, error)
+            log.warning("bus: cannot connect to node %d at %s:%d: %s", node, address, port, error)
             socket.close()
             return None
         return socket

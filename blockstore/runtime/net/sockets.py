@@ -45,6 +45,21 @@ async def connect_tcp(host: str, port: int) -> socket.socket:
     raise last_error
 
 
+async def choose_address(host: str, port: int, current: str, connect_seconds: float) -> str:
+    """Return a numeric address of the host. Of several, choose one that accepts connections, if any does.
+
+    The `current` address is preferred, and then IPv4.
+    """
+    found = dict.fromkeys(str(sockaddr[0]) for *_, sockaddr in await resolve_host(host, port))
+    addresses = sorted(found, key=lambda address: (address != current, ":" in address))
+    if len(addresses) > 1:
+        for address in addresses:
+            with suppress(OSError), trio.move_on_after(connect_seconds):
+                (await connect_tcp(address, port)).close()
+                return address
+    return addresses[0]
+
+
 async def connect_unix(path: str) -> socket.socket:
     with short_path(path) as short:
         sock = await _connect(socket.socket(socket.AF_UNIX, socket.SOCK_STREAM), short)
