@@ -25,11 +25,20 @@ class ResumableRun:
     def __init__(self, log: ResultLog, *, is_worker: bool) -> None:
         self._log, self._is_worker = log, is_worker
         self._outcomes: dict[str, str] = {}
+        self._has_omitted = False
 
+    @pytest.hookimpl(trylast=True)
     def pytest_collection_modifyitems(self, config: pytest.Config, items: list[pytest.Item]) -> None:
         passed = [item for item in items if self._log.find_last(item.nodeid) == "passed"]
         config.hook.pytest_deselected(items=passed)
         items[:] = [item for item in items if item not in passed]
+        self._has_omitted = bool(passed)
+        if self._is_worker:
+            config.workeroutput["has_omitted"] = self._has_omitted
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_testnodedown(self, node) -> None:
+        self._has_omitted |= getattr(node, "workeroutput", {}).get("has_omitted", False)
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         """Record a failure immediately, and any other outcome once the teardown has succeeded."""
@@ -42,9 +51,7 @@ class ResumableRun:
             self._log.record(report.nodeid, self._outcomes[report.nodeid])
 
     def pytest_sessionfinish(self, session: pytest.Session) -> None:
-        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and set(self._count_outcomes()) == {
-            "passed"
-        }:
+        if session.exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and self._has_omitted:
             session.exitstatus = pytest.ExitCode.OK
 
     def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:

@@ -108,10 +108,10 @@ def test_results_belong_to_one_unchanged_commit(project):
 
 
 def test_long_tests_resume_and_report_earlier_failures(project):
-    def run(fault, n_workers):
+    def run(fault, n_workers, *options):
         (project / "build/ran").write_text("")
         command = [sys.executable, "-m", "pytest", "-p", "xdist", f"-n{n_workers}", "test_long.py"]
-        command += ["-p", "tests.support.resumable_run", "--resume=long"]
+        command += ["-p", "tests.support.resumable_run", "--resume=long", *options]
         variables = {"FAULT": fault, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
         result = subprocess.run(
             command, cwd=project, env=os.environ | variables, stdout=subprocess.PIPE, text=True, check=False
@@ -125,3 +125,4 @@ def test_long_tests_resume_and_report_earlier_failures(project):
     assert (code, ran) == (0, "")
     assert "\nfailed, then passed: test_long.py::test_it[b]" in report
     assert "In total: 3 passed" in report
+    assert run("", 1, "-k", "misspelled")[0] == pytest.ExitCode.NO_TESTS_COLLECTED
