@@ -13,7 +13,7 @@ QUICKLY := --quiet --disable-pip-version-check --no-compile
 .DEFAULT_GOAL := help
 # The targets start hundreds of processes. Without cached bytecode, compiling takes half of their startup time.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost chaos mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
+.PHONY: help demo test test-integration test-extended test-all test-system test-long coverage lint types unit lowest newest-python test-newest-python newcomer machines install-programs programs pythons bench cost flow chaos mutants soak benchmarks docs reference wheel deb image containers smb mpi nfs kubernetes clean
 
 help:
 	@echo "make demo         Start six local nodes, store files, kill a node and verify the data"
@@ -44,6 +44,7 @@ help:
 	@echo "make soak         Replay the recorded seeds, then search with new ones (MINUTES=60, SEED=...)"
 	@echo "make bench        Measure the throughput of buckets and block devices"
 	@echo "make cost         Count the work per operation, and compare it with the last release (or COMMIT=...)"
+	@echo "make flow         Measure transfers over slow links and disks (root; CASES=... selects by name or glob)"
 	@echo "make benchmarks   Run the benchmarks and write docs/reference/benchmarks.md (root, quiet machine)"
 	@echo "make docs         Build the manual into build/site/"
 	@echo "make wheel        Build the wheel into dist/"
@@ -62,6 +63,9 @@ benchmarks: $(VENV)-benchmarks/installed
 
 cost: $(VENV)/installed
 	@$(BIN)/python -m benchmarks.cost $(COMMIT)
+
+flow: $(VENV)/installed
+	@set -f; $(BIN)/python -m benchmarks.flow $(CASES)
 
 chaos: $(VENV)/installed
 	@$(BIN)/python -m chaos

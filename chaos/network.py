@@ -22,7 +22,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Callable, Generator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from types import TracebackType
 from typing import Self
@@ -153,6 +153,17 @@ class NamespaceNetwork:
 
     def fast(self, sender: int) -> None:
         _run("tc", *_in(sender), "qdisc", "delete", "dev", _device(sender), "root")
+
+    @contextmanager
+    def limited(self, host: int, mbits: int, queue_ms: int) -> Generator[None]:
+        """Limit both directions of the host's link to `mbits` Mbit/s with tc-tbf(8)."""
+        burst = "500kb" if mbits >= 1000 else "80kb"
+        tbf = ("tbf", "rate", f"{mbits}mbit", "burst", burst, "latency", f"{queue_ms}ms")
+        with ExitStack() as stack:
+            for side, device in ((host, _device(host)), (CLIENT, f"veth{host}")):
+                _run("tc", *_in(side), "qdisc", "add", "dev", device, "root", *tbf)
+                stack.callback(_run, "tc", *_in(side), "qdisc", "delete", "dev", device, "root")
+            yield
 
     @contextmanager
     def dropping(self, receiver: int, filters: Sequence[str]) -> Generator[None]:
